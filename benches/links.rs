@@ -52,7 +52,8 @@ impl Server {
     fn cpu(&self) -> f64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()));
         let stat = stat.unwrap_or_default();
-        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+        let fields: Vec<&str> =
+            stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
         let ticks = |n: usize| fields.get(n).and_then(|v| v.parse::<f64>().ok()).unwrap_or(0.0);
         (ticks(11) + ticks(12)) / 100.0
     }
@@ -85,8 +86,9 @@ fn pair(way: &str) -> Fallible<[Server; 2]> {
             let remotes = format!(
                 "gateways: [{{ name: A, url: \"nats://{first}\" }}, {{ name: B, url: \"nats://{second}\" }}]"
             );
-            [("A", first), ("B", second)]
-                .map(|(name, at)| format!("gateway {{ name: {name}, listen: \"{at}\", {remotes} }}"))
+            [("A", first), ("B", second)].map(|(name, at)| {
+                format!("gateway {{ name: {name}, listen: \"{at}\", {remotes} }}")
+            })
         }
         _ => [
             format!("leafnodes {{ listen: \"{first}\", compression: off }}"),
@@ -104,7 +106,9 @@ impl Client {
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(Duration::from_secs(60)))?;
         let mut client = Client(socket);
-        client.0.write_all(b"CONNECT {\"verbose\":false,\"headers\":true,\"no_responders\":true}\r\n")?;
+        client.0.write_all(
+            b"CONNECT {\"verbose\":false,\"headers\":true,\"no_responders\":true}\r\n",
+        )?;
         client.sync()?;
         Ok(client)
     }
@@ -182,7 +186,11 @@ fn messages(way: &str, size: usize, count: usize) -> Fallible<String> {
     let (took, used) = (begun.elapsed().as_secs_f64(), cpu(&servers) - before);
     sending.join().map_err(|_| "the publisher failed")??;
     let count = (rounds * in_batch) as f64;
-    Ok(format!("{:>10.0}/s  {:.2} µs CPU of both servers a message", count / took, used * 1e6 / count))
+    Ok(format!(
+        "{:>10.0}/s  {:.2} µs CPU of both servers a message",
+        count / took,
+        used * 1e6 / count
+    ))
 }
 
 /// Requests here, answers there, one at a time.
@@ -220,7 +228,11 @@ fn requests(way: &str, count: usize) -> Fallible<String> {
     times.sort();
     let p99 = times.get(count * 99 / 100).copied().unwrap_or_default().as_secs_f64() * 1e6;
     let count = count as f64;
-    Ok(format!("{:>10.0}/s  {:.1} µs CPU a request, p99 {p99:.0} µs", count / took, used * 1e6 / count))
+    Ok(format!(
+        "{:>10.0}/s  {:.1} µs CPU a request, p99 {p99:.0} µs",
+        count / took,
+        used * 1e6 / count
+    ))
 }
 
 /// How long a new server takes to hear of all subscriptions.
@@ -236,7 +248,10 @@ fn interest(count: usize) -> Fallible<String> {
     client.0.write_all(format!("SUB last {count}\r\n").as_bytes())?;
     client.sync()?;
     let before = first.cpu();
-    let config = format!("cluster {{ name: C, listen: \"{}\", pool_size: 1, routes: [\"nats://{at}\"] }}", free()?);
+    let config = format!(
+        "cluster {{ name: C, listen: \"{}\", pool_size: 1, routes: [\"nats://{at}\"] }}",
+        free()?
+    );
     let begun = Instant::now();
     let second = Server::start(&config)?;
     reach(&second, &format!("interest.{}", count - 1))?;

@@ -509,8 +509,7 @@ impl Fanout {
         (link, queues): (&Arc<Link>, &[&[u8]]),
         share: Share<'_>,
     ) -> Option<usize> {
-        const NOT_SENT: &str =
-            "Not delivered because remote does not support message tracing";
+        const NOT_SENT: &str = "Not delivered because remote does not support message tracing";
         const NO_TRACE: &str = "Message delivered but remote does not support message tracing so \
                                 no trace event generated from there";
         const DENIED: &str = "Not delivered because publish denied for this subject";

@@ -50,7 +50,15 @@ impl Client {
             let may_publish = |to: &str| self.may_publish_trace(to.as_bytes());
             let header = p.header();
             let size = p.payload.len();
-            Tracer::begin(ingress_of(&shared, &|text| shared.error(text)), &account, header, original, size, may_publish, random)
+            Tracer::begin(
+                ingress_of(&shared, &|text| shared.error(text)),
+                &account,
+                header,
+                original,
+                size,
+                may_publish,
+                random,
+            )
         };
         let mut tracer = match begun {
             Begun::Untraced => return self.publish_untraced(fanout, own, io, input, p, trace),

@@ -286,10 +286,7 @@ impl Crew {
 
 impl Worker {
     /// Calls the engine.
-    fn drive<T>(
-        &mut self,
-        call: impl FnOnce(&mut Member, Timestamp, &mut Driver<'_>) -> T,
-    ) -> T {
+    fn drive<T>(&mut self, call: impl FnOnce(&mut Member, Timestamp, &mut Driver<'_>) -> T) -> T {
         let Worker { engine, clock, subscriptions, publisher, .. } = self;
         let time = clock.tell(engine);
         call(engine, time, &mut Driver { subscriptions, publisher })

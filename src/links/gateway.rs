@@ -4,10 +4,11 @@
 //! accounts' sublists, and messages go out. On one that was accepted, this server tells the interest of its
 //! cluster ([`GatewayTeller`]), and messages come in.
 
-use super::common::{
-    AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state, login_time, millis,
-};
 use super::cluster::TRACES_SINCE;
+use super::common::{
+    AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state, login_time,
+    millis,
+};
 use super::gateways::{DialedGateway, Gateways, Leads};
 use super::link::{Link, Shown};
 use super::remote::RemoteInterest;

@@ -103,7 +103,8 @@ impl RemoteInterest {
     pub fn weight(&self, subject: &[u8], queue: Option<&[u8]>, origin: &[u8]) -> u32 {
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (0, self.origin(origin), subject, queue);
-        let found = self.table.find(self.hasher.hash_one(wanted), |entry| key(entry, ignores) == wanted);
+        let found =
+            self.table.find(self.hasher.hash_one(wanted), |entry| key(entry, ignores) == wanted);
         found.map_or(0, |(_, subscription)| match &subscription.to {
             Destination::Link(remote) if queue.is_some() => remote.weight(),
             _ => 1,
@@ -144,8 +145,9 @@ impl RemoteInterest {
         let to = Destination::Link(Remote::new(link.clone(), what.weight));
         let subscription = Arc::new(Subscription::new(what.subject, what.queue, what.origin, to));
         let hasher = &self.hasher;
-        self.table
-            .insert_unique(hash, (at, subscription.clone()), |entry| hasher.hash_one(key(entry, ignores)));
+        self.table.insert_unique(hash, (at, subscription.clone()), |entry| {
+            hasher.hash_one(key(entry, ignores))
+        });
         if self.waiting_for != at {
             self.flush();
             self.waiting_for = at;
@@ -160,7 +162,9 @@ impl RemoteInterest {
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (at, self.origin(what.origin), what.subject, what.queue);
         let hash = self.hasher.hash_one(wanted);
-        let Ok(found) = self.table.find_entry(hash, |entry| key(entry, ignores) == wanted) else { return };
+        let Ok(found) = self.table.find_entry(hash, |entry| key(entry, ignores) == wanted) else {
+            return;
+        };
         let ((_, subscription), _) = found.remove();
         self.flush();
         subscription.close();

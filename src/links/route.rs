@@ -8,7 +8,8 @@
 
 use super::cluster::{Cluster, Dialed, TRACES_SINCE, mode, thresholds};
 use super::common::{
-    AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state, login_time, millis,
+    AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state, login_time,
+    millis,
 };
 use super::gateways::Leads;
 use super::link::{Link, Screen, Shown};

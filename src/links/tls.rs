@@ -48,7 +48,7 @@ pub fn certificate_decides(
         | Candidate::Subject(name) => name == user,
         Candidate::Name(name) => {
             DistinguishedName::parse(user).is_some_and(|user| user.equals_in_any_order(name))
-        },
+        }
     };
     Some(!user.is_empty() && peer.candidates().any(names_user))
 }

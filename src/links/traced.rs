@@ -13,8 +13,7 @@ use std::sync::Arc;
 /// Whether a message may ask to be traced. Cheap, and true too often.
 #[inline]
 pub fn may_be_traced(message: &Message<'_>) -> bool {
-    message.header_len > 0
-        && message.payload_crlf.get(..message.header_len).is_some_and(may_ask)
+    message.header_len > 0 && message.payload_crlf.get(..message.header_len).is_some_and(may_ask)
 }
 
 impl Common {

@@ -50,10 +50,8 @@ impl AccountStat {
         let load = |n: &AtomicI64| n.load(Ordering::Relaxed);
         let links = &account.link_traffic;
         let kinds = [&links.gateways, &links.routes, &links.leafnodes];
-        let sent = kinds.map(|t| MessagesBytes {
-            msgs: load(&t.out_messages),
-            bytes: load(&t.out_bytes),
-        });
+        let sent =
+            kinds.map(|t| MessagesBytes { msgs: load(&t.out_messages), bytes: load(&t.out_bytes) });
         let received =
             kinds.map(|t| MessagesBytes { msgs: load(&t.in_messages), bytes: load(&t.in_bytes) });
         let data = |msgs: &AtomicI64, bytes: &AtomicI64, [gateways, routes, leafs]: [_; 3]| {

@@ -9,9 +9,9 @@ use super::subsz::SubDetail;
 use super::token::ShownToken;
 use super::{parameters, parameters::Subscriptions};
 use crate::account::GLOBAL_ACCOUNT;
-use crate::delivery::Kind;
 use crate::client::{ClientShared, ClosedClient, Details, ShownSubscription};
 use crate::config::text::SignedDuration;
+use crate::delivery::Kind;
 use crate::server::Server;
 use crate::tls::PeerCertificate;
 use ::sublist::Subscription as _;
@@ -531,9 +531,7 @@ fn choose(
             let client = server.client(options.cid).filter(of_account);
             chosen.extend(client.map(Connection::Open));
             total += match server.account(account) {
-                Some(account) => {
-                    account.client_count() + account.leafnodes.load(Ordering::Relaxed)
-                }
+                Some(account) => account.client_count() + account.leafnodes.load(Ordering::Relaxed),
                 None => server.client_count() + server.links.count(Kind::Leaf),
             };
         } else {

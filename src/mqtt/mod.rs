@@ -15,14 +15,14 @@ pub mod deliveries;
 pub mod hub;
 pub mod message;
 pub mod names;
-#[cfg(test)]
-mod sizes;
 mod publishing;
 pub mod receiver;
 pub mod record;
 pub mod retained;
 pub mod session;
 pub mod sessions;
+#[cfg(test)]
+mod sizes;
 pub mod sparkplug;
 mod subscribing;
 mod trace;

@@ -578,7 +578,8 @@ impl Server {
         if !text.is_empty()
             && let Err(e) = crate::advertise::parse_host_port(text, address.port())
         {
-            let text = format!("Error setting route INFO with Cluster.Advertise value of {text}, err={e}");
+            let text =
+                format!("Error setting route INFO with Cluster.Advertise value of {text}, err={e}");
             return Err(StartError::Routes(text));
         }
         let settings = crate::links::cluster::settings(self, options, address);

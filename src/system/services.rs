@@ -430,7 +430,10 @@ impl Request<'_> {
                     accounts: o.switch("accounts"),
                     account: o.text("account_name"),
                     // Both asked for, the list wins.
-                    subscriptions: match (o.switch("subscriptions"), o.switch("subscriptions_detail")) {
+                    subscriptions: match (
+                        o.switch("subscriptions"),
+                        o.switch("subscriptions_detail"),
+                    ) {
                         (true, _) => Subscriptions::List,
                         (false, true) => Subscriptions::Detail,
                         (false, false) => Subscriptions::No,

@@ -3,8 +3,8 @@
 
 use super::events::{
     ACCOUNT_AUTH_ERROR_SUBJECT, ConnectEvent, ConnectionsEvent, DisconnectEvent, LeafnodeEvent,
-    ServerInfo, leafnode_subject,
-    auth_error_subject, connect_subject, connections_subjects, disconnect_subject, server_subject,
+    ServerInfo, auth_error_subject, connect_subject, connections_subjects, disconnect_subject,
+    leafnode_subject, server_subject,
 };
 use super::heartbeat::Heartbeat;
 use super::others::Others;
@@ -260,8 +260,7 @@ pub(super) fn run(mut context: Context, system: &Arc<System>, interests: Vec<Int
     };
     let mut heartbeat = Heartbeat::new(now);
     loop {
-        let deadline =
-            speaker.schedule.next().min(heartbeat.next()).min(speaker.others.deadline());
+        let deadline = speaker.schedule.next().min(heartbeat.next()).min(speaker.others.deadline());
         let wake = speaker.context.wait(Some(deadline));
         // What happened comes before what is asked, so that answers do not run ahead of events.
         for order in system.take() {

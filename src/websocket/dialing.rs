@@ -97,8 +97,9 @@ impl Dialing {
                 && lists(extensions, "server_no_context_takeover")
                 && lists(extensions, "client_no_context_takeover"))
         {
-            return Err("Error soliciting websocket connection: compression negotiation error"
-                .to_owned());
+            return Err(
+                "Error soliciting websocket connection: compression negotiation error".to_owned()
+            );
         }
         let unmasked =
             self.wanted.no_masking && all(super::upgrade::NO_MASKING).any(|v| v.trim() == "true");

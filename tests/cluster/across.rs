@@ -48,7 +48,9 @@ pub fn pair(way: Way, others: &str) -> [Server; 2] {
         }
         Way::Gateway => {
             let block = |name: &str, remotes: &str| {
-                format!("gateway {{ name: {name}, listen: \"127.0.0.1:-1\", gateways: [{remotes}] }}")
+                format!(
+                    "gateway {{ name: {name}, listen: \"127.0.0.1:-1\", gateways: [{remotes}] }}"
+                )
             };
             let first = start("one", block("X", ""));
             let at = listening(&first, "gateways");
@@ -207,7 +209,9 @@ fn way_of(trace: &Value) -> Vec<(String, u64, String)> {
     let text = |event: &Value, key: &str| event[key].as_str().unwrap_or_default().to_owned();
     events
         .filter(|event| event["type"] == "in" || event["type"] == "eg")
-        .map(|event| (text(event, "type"), event["kind"].as_u64().expect("a kind"), text(event, "hop")))
+        .map(|event| {
+            (text(event, "type"), event["kind"].as_u64().expect("a kind"), text(event, "hop"))
+        })
         .collect()
 }
 
@@ -239,7 +243,8 @@ fn a_trace_follows_the_message_to_the_other_server() {
             found.sort_by_key(|trace| trace["hops"].as_u64().unwrap_or(0));
             let [second, first] = found;
             assert_eq!(first["hops"], 1, "{way:?}: {first}");
-            let event = |kind_of: &str, kind: u64, hop: &str| (kind_of.to_owned(), kind, hop.to_owned());
+            let event =
+                |kind_of: &str, kind: u64, hop: &str| (kind_of.to_owned(), kind, hop.to_owned());
             assert_eq!(way_of(&first), [event("in", 0, ""), event("eg", kind, "1")], "{way:?}");
             assert_eq!(second["request"]["header"]["Nats-Trace-Hop"][0], "1", "{way:?}: {second}");
             assert_eq!(way_of(&second), [event("in", kind, ""), event("eg", 0, "")], "{way:?}");

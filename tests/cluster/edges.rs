@@ -31,7 +31,10 @@ fn users_and_keys_of_the_leafnode_port_decide_about_the_account() {
     let users = "authorization { users: [{ user: x, password: p, account: A }, { user: y, password: p, account: B }] }";
     for (rules, remotes) in [
         (users.to_owned(), vec![("x:p@", "A", ""), ("y:p@", "B", "")]),
-        (format!("authorization {{ nkey: {}, account: B }}", key.public_key()), vec![("", "B", seed.as_str())]),
+        (
+            format!("authorization {{ nkey: {}, account: B }}", key.public_key()),
+            vec![("", "B", seed.as_str())],
+        ),
         ("authorization { user: z, password: p, account: A }".to_owned(), vec![("z:p@", "A", "")]),
     ] {
         let (hub, at) = hub(&rules, USERS);
@@ -136,7 +139,8 @@ fn a_chain_of_leafnodes_passes_interest_and_messages_to_both_ends() {
 #[test]
 fn a_cluster_of_leafnodes_gets_messages_once_and_shares_work() {
     let hubs = cluster(2, "", "leafnodes { listen: \"127.0.0.1:-1\" }");
-    let routes = Member::start(&crate::servers::config(&[], "", "").replace("name: C,", "name: L,"));
+    let routes =
+        Member::start(&crate::servers::config(&[], "", "").replace("name: C,", "name: L,"));
     let (first_route, _seed) = (routes.routes, routes);
     let leafs: Vec<Member> = (0..2)
         .map(|n| {
@@ -173,7 +177,9 @@ fn a_cluster_of_leafnodes_gets_messages_once_and_shares_work() {
 
 #[test]
 fn an_isolated_leafnode_hears_nothing_of_others() {
-    for (hub_options, remote) in [("isolate_leafnode_interest: true", ""), ("", "request_isolation: true")] {
+    for (hub_options, remote) in
+        [("isolate_leafnode_interest: true", ""), ("", "request_isolation: true")]
+    {
         let (hub, at) = hub(hub_options, "server_name: hub");
         let isolated = spoke(at, remote, "server_name: x");
         let other = spoke(at, "", "server_name: y");
@@ -195,7 +201,9 @@ fn a_leafnode_that_comes_back_replaces_its_old_connection() {
     let (hub, at) = hub("", "");
     let connect = |wire: &mut Wire| {
         wire.answer_pings();
-        wire.send("CONNECT {\"name\":\"edge\",\"remote_account\":\"X\",\"server_id\":\"E\"}\r\nPING\r\n");
+        wire.send(
+            "CONNECT {\"name\":\"edge\",\"remote_account\":\"X\",\"server_id\":\"E\"}\r\nPING\r\n",
+        );
     };
     let (mut old, mut new) = (Wire::open(at), Wire::open(at));
     connect(&mut old);
@@ -210,7 +218,10 @@ fn a_leafnode_that_comes_back_replaces_its_old_connection() {
 fn remotes_come_go_and_change_by_a_reload() {
     let (one, two) = (hub("", "server_name: h1"), hub("", "server_name: h2"));
     let config = |remotes: &[String]| {
-        format!("server_name: edge\nhttp: \"127.0.0.1:-1\"\nleafnodes {{ reconnect: \"20ms\", remotes: [{}] }}", remotes.join(", "))
+        format!(
+            "server_name: edge\nhttp: \"127.0.0.1:-1\"\nleafnodes {{ reconnect: \"20ms\", remotes: [{}] }}",
+            remotes.join(", ")
+        )
     };
     let remote = |at: SocketAddr, more: &str| format!("{{ url: \"nats://{at}\"\n{more} }}");
     let edge = Server::start(&config(&[remote(one.1, "")]));
@@ -226,7 +237,8 @@ fn remotes_come_go_and_change_by_a_reload() {
     assert_eq!(id(&one.0), before, "whoever stays is not disturbed");
     edge.reload(&config(&[remote(two.1, "disabled: true"), remote(one.1, "")])).expect("a reload");
     counts(1, 0);
-    edge.reload(&config(&[remote(two.1, ""), remote(one.1, "compression: s2_best")])).expect("a reload");
+    edge.reload(&config(&[remote(two.1, ""), remote(one.1, "compression: s2_best")]))
+        .expect("a reload");
     counts(1, 1);
     wait_until("other compression", || {
         let leafz = edge.monitor("/leafz");
@@ -234,14 +246,20 @@ fn remotes_come_go_and_change_by_a_reload() {
     });
     edge.reload(&config(&[remote(two.1, "")])).expect("a reload");
     counts(0, 1);
-    edge.reload("http: \"127.0.0.1:-1\"\nserver_name: edge\nleafnodes { reconnect: \"1s\" }").expect("a reload");
+    edge.reload("http: \"127.0.0.1:-1\"\nserver_name: edge\nleafnodes { reconnect: \"1s\" }")
+        .expect("a reload");
     counts(0, 0);
 }
 
 #[test]
 fn mappings_hold_for_messages_of_leafnodes_and_are_told_when_they_change() {
-    let mapped = |to: &str| format!("{USERS}\nserver_name: hub").replace("A { users", &format!("A {{ mappings {{ foo: {to} }}, users"));
-    let config = |to: &str| format!("http: \"127.0.0.1:-1\"\n{}\nleafnodes {{ listen: \"127.0.0.1:-1\" }}", mapped(to));
+    let mapped = |to: &str| {
+        format!("{USERS}\nserver_name: hub")
+            .replace("A { users", &format!("A {{ mappings {{ foo: {to} }}, users"))
+    };
+    let config = |to: &str| {
+        format!("http: \"127.0.0.1:-1\"\n{}\nleafnodes {{ listen: \"127.0.0.1:-1\" }}", mapped(to))
+    };
     let hub = Server::start(&config("bar"));
     let edge = spoke(listening(&hub, "leafnode"), "", "server_name: edge");
     wait_for_interest(&edge, "foo", 1);
@@ -269,10 +287,15 @@ fn a_leafnode_can_be_kicked_and_comes_back() {
     let server_id = hub.monitor("/varz")["server_id"].as_str().expect("an id").to_owned();
     let mut admin = hub.client("\"user\":\"s\",\"pass\":\"s\"");
     let body = format!("{{\"cid\":{cid}}}");
-    admin.send(format!("SUB r 1\r\nPUB $SYS.REQ.SERVER.{server_id}.KICK r {}\r\n{body}\r\n", body.len()));
+    admin.send(format!(
+        "SUB r 1\r\nPUB $SYS.REQ.SERVER.{server_id}.KICK r {}\r\n{body}\r\n",
+        body.len()
+    ));
     admin.message();
     hub.wait_for_log("Leafnode connection closed: Kicked");
-    hub.wait_for_monitor("/leafz", |leafz| leafz["leafnodes"] == 1 && leafz["leafs"][0]["id"] != cid);
+    hub.wait_for_monitor("/leafz", |leafz| {
+        leafz["leafnodes"] == 1 && leafz["leafs"][0]["id"] != cid
+    });
 }
 
 #[test]

@@ -40,7 +40,9 @@ impl Line {
             for client in listener.incoming().flatten() {
                 let Ok(server) = TcpStream::connect(target) else { continue };
                 connections.fetch_add(1, Ordering::Relaxed);
-                for (way, (from, to)) in [(&client, &server), (&server, &client)].into_iter().enumerate() {
+                for (way, (from, to)) in
+                    [(&client, &server), (&server, &client)].into_iter().enumerate()
+                {
                     let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
                     let (ways, cut_after) = (ways.clone(), cut_after.clone());
                     std::thread::spawn(move || carry(from, to, &ways[way], &cut_after));
@@ -112,7 +114,8 @@ fn a_line_cut_in_the_middle_of_a_message_loses_that_one_and_comes_back() {
 #[test]
 fn a_line_that_is_dead_in_one_direction_is_noticed_and_made_anew() {
     for way in [0, 1] {
-        let (first, second, line) = over_a_line("pool_size: -1, ping_interval: \"100ms\", ping_max: 2");
+        let (first, second, line) =
+            over_a_line("pool_size: -1, ping_interval: \"100ms\", ping_max: 2");
         let before = line.connections.load(Ordering::Relaxed);
         line.ways[way].store(HOLDS, Ordering::Relaxed);
         wait_until("another connection", || {
@@ -141,9 +144,13 @@ fn interest_is_the_same_after_a_line_was_cut_while_it_changed() {
     }
     wait_until("the same interest", || {
         let routes = second.monitor("/routez?subs=1");
-        let lists = routes["routes"].as_array()?.iter().filter_map(|r| r["subscriptions_list"].as_array());
-        let mut subjects: Vec<String> =
-            lists.flatten().filter_map(|s| Some(s.as_str()?.to_owned())).filter(|s| !s.starts_with('$')).collect();
+        let lists =
+            routes["routes"].as_array()?.iter().filter_map(|r| r["subscriptions_list"].as_array());
+        let mut subjects: Vec<String> = lists
+            .flatten()
+            .filter_map(|s| Some(s.as_str()?.to_owned()))
+            .filter(|s| !s.starts_with('$'))
+            .collect();
         subjects.sort();
         (subjects == ["last.0", "last.1", "last.2", "last.3", "last.4"]).then_some(())
     });
@@ -175,7 +182,11 @@ fn a_peer_that_floods_with_interest_holds_up_nobody() {
     }
     let mut r = flooding.join().expect("no panic");
     let mut a = Actor::client(&server, "");
-    play("the flood counts", &mut [('a', &mut a), ('r', &mut r)], "r< RS+ $G foo\na> PUB flood.7 1|x\nr< RMSG $G flood.7 1|x");
+    play(
+        "the flood counts",
+        &mut [('a', &mut a), ('r', &mut r)],
+        "r< RS+ $G foo\na> PUB flood.7 1|x\nr< RMSG $G flood.7 1|x",
+    );
 }
 
 #[test]
@@ -223,7 +234,10 @@ fn random_bytes_on_any_port_close_that_connection_only() {
         ("gateways", "CONNECT {\"gateway\":\"B\"}\r\nINFO {\"gateway\":\"B\"}\r\n"),
         ("leafnode", "CONNECT {}\r\n"),
     ];
-    let verbs = ["RS+ ", "RS- ", "RMSG ", "HMSG ", "LMSG ", "LS+ ", "LS- ", "A+ ", "A- ", "INFO ", "CONNECT ", ""];
+    let verbs = [
+        "RS+ ", "RS- ", "RMSG ", "HMSG ", "LMSG ", "LS+ ", "LS- ", "A+ ", "A- ", "INFO ",
+        "CONNECT ", "",
+    ];
     for round in 0..150 {
         let (port, connect) = connects[round % connects.len()];
         let mut wire = Wire::open(listening(&server, port));

@@ -127,7 +127,9 @@ fn what_makes_no_sense_ends_the_connection() {
         ("-ERR 'over'\r\n", "Gateway Error 'over'"),
     ] {
         let mut wire = Wire::open(at);
-        wire.send("CONNECT {\"gateway\":\"B\"}\r\nINFO {\"gateway\":\"B\",\"server_id\":\"G\"}\r\n");
+        wire.send(
+            "CONNECT {\"gateway\":\"B\"}\r\nINFO {\"gateway\":\"B\",\"server_id\":\"G\"}\r\n",
+        );
         wire.try_send(said);
         while wire.try_line().is_some() {}
         server.wait_for_log(log);
@@ -151,7 +153,10 @@ fn the_wrong_server_at_the_other_end_is_told_so() {
         let mut g = Actor::accepted(&listener, info);
         assert_eq!(g.any_line(), format!("-ERR '{error}'"));
         // It goes on trying.
-        let mut again = Actor::accepted(&listener, "\"gateway\":\"B\",\"server_id\":\"G\",\"gateway_iom\":true");
+        let mut again = Actor::accepted(
+            &listener,
+            "\"gateway\":\"B\",\"server_id\":\"G\",\"gateway_iom\":true",
+        );
         let line = again.any_line();
         assert!(line.starts_with("CONNECT {"), "{line}");
     }

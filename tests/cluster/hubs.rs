@@ -35,7 +35,11 @@ fn leafnodes_reach_their_hub_over_websocket() {
         let deflated = hub_options.contains("compression") && remote.contains("ws_compression");
         let compressed = !deflated && !remote.contains("off");
         let shown = hub.monitor("/leafz")["leafs"][0]["compression"].clone();
-        assert_eq!(shown.as_str().is_some_and(|mode| mode.starts_with("s2_")), compressed, "{shown}");
+        assert_eq!(
+            shown.as_str().is_some_and(|mode| mode.starts_with("s2_")),
+            compressed,
+            "{shown}"
+        );
     }
 }
 
@@ -115,7 +119,8 @@ fn tunnel(mut client: TcpStream, login: &str, heard: &Mutex<Vec<String>>) {
     let target = head.split(' ').nth(1).expect("a target");
     let Ok(mut server) = TcpStream::connect(target) else { return };
     let _ = client.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n");
-    let (mut from_client, mut to_server) = (client.try_clone().unwrap(), server.try_clone().unwrap());
+    let (mut from_client, mut to_server) =
+        (client.try_clone().unwrap(), server.try_clone().unwrap());
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut from_client, &mut to_server);
         let _ = to_server.shutdown(std::net::Shutdown::Both);
@@ -142,7 +147,8 @@ fn leafnodes_reach_their_hub_through_a_proxy() {
         let begins = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
         assert!(asked.starts_with(&begins), "{asked}");
     }
-    let remote = format!("url: \"ws://127.0.0.1:{port}\", proxy {{ url: \"http://{}\" }}", proxy.at);
+    let remote =
+        format!("url: \"ws://127.0.0.1:{port}\", proxy {{ url: \"http://{}\" }}", proxy.at);
     let refused = spoke(at, &remote, "");
     refused.wait_for_log("proxy CONNECT failed: 407 Proxy Authentication Required");
 }

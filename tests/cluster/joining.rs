@@ -11,11 +11,19 @@ fn free() -> SocketAddr {
 }
 
 /// Starts servers at these addresses, each with routes to the others that `knows` names.
-fn start_at(places: &[SocketAddr], knows: impl Fn(usize) -> Vec<usize>, options: impl Fn(usize) -> String) -> Vec<Member> {
+fn start_at(
+    places: &[SocketAddr],
+    knows: impl Fn(usize) -> Vec<usize>,
+    options: impl Fn(usize) -> String,
+) -> Vec<Member> {
     let start = |at: usize| {
         let routes: Vec<SocketAddr> = knows(at).iter().map(|n| places[*n]).collect();
         let config = config(&routes, &options(at), &format!("debug: true\nserver_name: s{at}"));
-        Member::start(&config.replacen("cluster { name: C, listen: \"127.0.0.1:-1\"", &format!("cluster {{ name: C, listen: \"{}\"", places[at]), 1))
+        Member::start(&config.replacen(
+            "cluster { name: C, listen: \"127.0.0.1:-1\"",
+            &format!("cluster {{ name: C, listen: \"{}\"", places[at]),
+            1,
+        ))
     };
     (0..places.len()).map(start).collect()
 }
@@ -40,7 +48,8 @@ fn servers_that_know_each_other_keep_one_pool_and_call_it_configured() {
     settled(&members, &[4, 4]);
     for member in &members {
         wait_until("both sides to call them theirs", || {
-            let is_own = |route: &Value| route["did_solicit"] == true && route["is_configured"] == true;
+            let is_own =
+                |route: &Value| route["did_solicit"] == true && route["is_configured"] == true;
             routes(member).iter().all(is_own).then_some(())
         });
     }
@@ -56,9 +65,15 @@ fn pools_of_different_sizes_settle_at_the_larger_one() {
     let with_account = |at: usize| format!("{}", options(at));
     let start = |at: usize| {
         let routes: Vec<SocketAddr> = if at == 0 { vec![] } else { vec![places[0]] };
-        let others = format!("server_name: s{at}\naccounts {{ A {{ users: [{{ user: a, password: a }}] }} }}");
+        let others = format!(
+            "server_name: s{at}\naccounts {{ A {{ users: [{{ user: a, password: a }}] }} }}"
+        );
         let text = config(&routes, &with_account(at), &others);
-        Member::start(&text.replacen("listen: \"127.0.0.1:-1\", routes", &format!("listen: \"{}\", routes", places[at]), 1))
+        Member::start(&text.replacen(
+            "listen: \"127.0.0.1:-1\", routes",
+            &format!("listen: \"{}\", routes", places[at]),
+            1,
+        ))
     };
     let members: Vec<Member> = (0..3).map(start).collect();
     // Of every pair: the larger pool, one for `A`, and one for the system account.
@@ -77,9 +92,8 @@ fn a_server_that_is_its_own_route_notices() {
 
 #[test]
 fn a_cluster_without_a_name_takes_that_of_others() {
-    let nameless = |routes: &[SocketAddr]| {
-        Member::start(&config(routes, "", "").replace("name: C, ", ""))
-    };
+    let nameless =
+        |routes: &[SocketAddr]| Member::start(&config(routes, "", "").replace("name: C, ", ""));
     let first = nameless(&[]);
     let second = nameless(&[first.routes]);
     first.wait_for_peers(1);
@@ -87,9 +101,7 @@ fn a_cluster_without_a_name_takes_that_of_others() {
     wait_until("one name", || (name(&first) == name(&second)).then_some(()));
     let named = Member::start(&config(&[first.routes], "", ""));
     named.wait_for_peers(2);
-    wait_until("the chosen name", || {
-        (name(&first) == "C" && name(&second) == "C").then_some(())
-    });
+    wait_until("the chosen name", || (name(&first) == "C" && name(&second) == "C").then_some(()));
 }
 
 #[test]
@@ -147,7 +159,11 @@ fn both_sides_agree_on_compression() {
 
 #[test]
 fn an_address_to_advertise_is_what_others_are_told() {
-    let first = Member::start(&config(&[], "advertise: \"me.example:1234\"", "client_advertise: \"c.example:99\""));
+    let first = Member::start(&config(
+        &[],
+        "advertise: \"me.example:1234\"",
+        "client_advertise: \"c.example:99\"",
+    ));
     let wire = crate::support::Wire::open(first.routes);
     assert_eq!((&wire.info["host"], &wire.info["port"]), (&"me.example".into(), &1234.into()));
     assert_eq!(wire.info["ip"], "nats-route://me.example:1234/");
@@ -199,7 +215,8 @@ fn ports_that_are_taken_stop_the_start() {
 
 #[test]
 fn a_route_that_nobody_answers_is_told_of_as_often_as_configured() {
-    let config = config(&[free()], "connect_backoff: false", "debug: true\nconnect_error_reports: 2");
+    let config =
+        config(&[free()], "connect_backoff: false", "debug: true\nconnect_error_reports: 2");
     let member = Member::start(&config);
     let line = member.wait_for_log("Error trying to connect to route (attempt 2)");
     assert!(line.contains("[ERR]"), "{line}");

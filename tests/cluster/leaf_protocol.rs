@@ -116,10 +116,7 @@ fn who_does_not_fit_is_told_why() {
         ("\"lang\":\"go\"", "attempted to connect to leaf node port"),
         ("\"cluster\":\"a b\"", "cluster name cannot contain spaces"),
         ("\"cluster\":\"me\"", "remote leafnode has same cluster name"),
-        (
-            "\"gateway\":\"X\"",
-            "Rejecting connection from gateway \"X\" on the leafnode port",
-        ),
+        ("\"gateway\":\"X\"", "Rejecting connection from gateway \"X\" on the leafnode port"),
         (
             "\"version\":\"2.7.4\"",
             "connection rejected since minimum version required is \"2.8.0\"",

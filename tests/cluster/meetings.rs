@@ -54,7 +54,8 @@ fn certificates_with_names_are_enough_for_servers_that_are_told_of_by_address() 
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     });
     let (cert, key) = authority.write("node", &pair);
-    let tls = format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, {} }}", authority.ca_config());
+    let tls =
+        format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, {} }}", authority.ca_config());
     let first = Member::start(&config(&[], &tls, ""));
     let by_name = |_| {
         let url = format!("routes: [\"nats://localhost:{}\"]", first.routes.port());
@@ -69,15 +70,21 @@ fn certificates_with_names_are_enough_for_servers_that_are_told_of_by_address() 
 fn whoever_wants_no_checks_of_certificates_is_warned() {
     let authority = Authority::new();
     let (cert, key) = authority.write("node", &authority.client("nobody"));
-    let tls = format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, {}, insecure: true }}", authority.ca_config());
+    let tls = format!(
+        "tls {{ cert_file: {cert:?}, key_file: {key:?}, {}, insecure: true }}",
+        authority.ca_config()
+    );
     let first = Member::start(&config(&[], &tls, ""));
     let second = Member::start(&config(&[first.routes], &tls, ""));
     first.wait_for_peers(1);
-    second.wait_for_log("TLS certificate chain and hostname of solicited routes will not be verified");
+    second.wait_for_log(
+        "TLS certificate chain and hostname of solicited routes will not be verified",
+    );
     for (block, what) in [
         (format!("gateway {{ name: A, listen: \"127.0.0.1:-1\"\n{tls} }}"), "gateways"),
         (
-            "leafnodes { remotes: [{ url: \"nats://127.0.0.1:1\", tls { insecure: true } }] }".to_owned(),
+            "leafnodes { remotes: [{ url: \"nats://127.0.0.1:1\", tls { insecure: true } }] }"
+                .to_owned(),
             "leafnodes",
         ),
     ] {
@@ -109,7 +116,9 @@ fn a_server_without_pools_is_one_of_the_cluster() {
             wire.sync();
         }
         for (at, member) in members.iter().enumerate() {
-            (0..3).filter(|n| *n != at).for_each(|n| member.wait_for_interest(&format!("at.{n}"), 1));
+            (0..3)
+                .filter(|n| *n != at)
+                .for_each(|n| member.wait_for_interest(&format!("at.{n}"), 1));
         }
         members[old].client("").send("PUB foo 1\r\nx\r\n");
         for wire in &mut subscribers {
@@ -126,12 +135,15 @@ fn passwords_of_a_cluster_may_be_hashed() {
     let user = format!("authorization {{ user: r, password: \"{hash}\" }}");
     let first = Member::start(&config(&[], &user, ""));
     let join = |password: &str| {
-        Member::start(&config(&[first.routes], "", "").replace("nats://", &format!("nats://r:{password}@")))
+        Member::start(
+            &config(&[first.routes], "", "").replace("nats://", &format!("nats://r:{password}@")),
+        )
     };
     let wrong = join("wrong");
     first.wait_for_log("Router connection closed: Authentication Failure");
     // About one attempt a second, however many connections a pool wants.
-    let attempts = first.log_lines().iter().filter(|line| line.contains("Authentication Failure")).count();
+    let attempts =
+        first.log_lines().iter().filter(|line| line.contains("Authentication Failure")).count();
     assert!(attempts <= 4, "{attempts}");
     drop(wrong);
     let _right = join("secret");
@@ -158,7 +170,9 @@ fn clusters_tell_each_other_where_all_their_gateways_are() {
     drop(second);
     info(&mut g, |info| info["gateway_urls"].as_array().is_some_and(|urls| urls.len() == 1));
     // An address to advertise takes the place of the real one.
-    let server = Server::start("gateway { name: A, listen: \"127.0.0.1:-1\", advertise: \"me.example:99\" }");
+    let server = Server::start(
+        "gateway { name: A, listen: \"127.0.0.1:-1\", advertise: \"me.example:99\" }",
+    );
     let told = Wire::open(listening(&server, "gateways")).info;
     assert_eq!(told["gateway_url"], "me.example:99");
     assert_eq!((&told["host"], &told["port"]), (&"me.example".into(), &99.into()));
@@ -178,7 +192,8 @@ fn leafnodes_are_told_of_all_servers_that_take_them() {
     for key in ["client_id", "nonce", "info_on_connect", "compression", "cluster"] {
         assert!(info.get(key).is_some(), "{key} in {info}");
     }
-    let alone = Server::start("leafnodes { listen: \"127.0.0.1:-1\", advertise: \"me.example:99\" }");
+    let alone =
+        Server::start("leafnodes { listen: \"127.0.0.1:-1\", advertise: \"me.example:99\" }");
     let info = Wire::open(listening(&alone, "leafnode")).info;
     assert_eq!(info["leafnode_urls"], serde_json::json!(["me.example:99"]));
     assert!(info.get("cluster").is_none(), "{info}");

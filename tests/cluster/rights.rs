@@ -79,7 +79,9 @@ fn gateways_check_passwords_and_certificates() {
     assert_eq!(outbound(&first), 0);
     drop(wrong);
     let right = start("B", &remote, &user("right"));
-    wait_until("both connections", || (outbound(&first) == 1 && outbound(&right) == 1).then_some(()));
+    wait_until("both connections", || {
+        (outbound(&first) == 1 && outbound(&right) == 1).then_some(())
+    });
     let plain = start("C", &remote, "authorization { user: g, password: right }");
     first.wait_for_log("TLS gateway handshake error");
     assert_eq!(outbound(&plain), 0);
@@ -90,7 +92,11 @@ fn permissions_say_which_interest_crosses_a_route() {
     let rights = |import: &str, export: &str| {
         format!("permissions {{ import {{ {import} }}, export {{ {export} }} }}")
     };
-    let first = Member::start(&config(&[], &rights("allow: [\"in.>\", both]", "allow: [\"out.>\", both], deny: \"out.no\""), ""));
+    let first = Member::start(&config(
+        &[],
+        &rights("allow: [\"in.>\", both]", "allow: [\"out.>\", both], deny: \"out.no\""),
+        "",
+    ));
     let second = Member::start(&config(&[first.routes], "", ""));
     first.wait_for_peers(1);
     let (mut here, mut there) = (first.client(""), second.client(""));
@@ -102,7 +108,9 @@ fn permissions_say_which_interest_crosses_a_route() {
     second.wait_for_interest("both", 1);
     second.wait_for_interest("in.a", 1);
     first.wait_for_interest("out.*", 1);
-    for (member, subject) in [(&first, "in.a"), (&first, "other"), (&second, "out.a"), (&second, "other")] {
+    for (member, subject) in
+        [(&first, "in.a"), (&first, "other"), (&second, "out.a"), (&second, "other")]
+    {
         member.wait_for_interest(subject, 0);
     }
     let shown = first.monitor("/routez");

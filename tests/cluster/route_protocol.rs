@@ -29,10 +29,13 @@ const ORIGINS: &str = "\"lnoc\":true,\"lnocu\":true";
 
 #[test]
 fn interest_is_told_as_it_changes() {
-    check("", "", &[
-        (
-            "plain subscriptions count once, members of queue groups each",
-            "a> SUB foo 1
+    check(
+        "",
+        "",
+        &[
+            (
+                "plain subscriptions count once, members of queue groups each",
+                "a> SUB foo 1
              a> SUB foo 2
              r< RS+ $G foo
              a> SUB foo bar 3
@@ -47,10 +50,10 @@ fn interest_is_told_as_it_changes() {
              r< RS- $G foo
              a> UNSUB 4
              r< RS- $G foo bar",
-        ),
-        (
-            "a subscription that has had its messages is gone there too",
-            "a> SUB foo 1
+            ),
+            (
+                "a subscription that has had its messages is gone there too",
+                "a> SUB foo 1
              r< RS+ $G foo
              a> UNSUB 1 2
              r=
@@ -59,17 +62,18 @@ fn interest_is_told_as_it_changes() {
              a> PUB foo 1|y
              a< MSG foo 1 1|y
              r< RS- $G foo",
-        ),
-        (
-            "what other servers tell is not told on",
-            "r> RS+ $G foo
+            ),
+            (
+                "what other servers tell is not told on",
+                "r> RS+ $G foo
              r> RS+ $G foo q 3
              r=
              r> RS- $G foo
              r> RS- $G bar
              r=",
-        ),
-    ]);
+            ),
+        ],
+    );
 }
 
 #[test]
@@ -87,10 +91,13 @@ fn subscriptions_from_before_are_told_and_all_end_with_their_client() {
 
 #[test]
 fn messages_come_in_and_go_out_once_with_the_groups_that_were_chosen() {
-    check("", "", &[
-        (
-            "in",
-            "a> SUB foo 1
+    check(
+        "",
+        "",
+        &[
+            (
+                "in",
+                "a> SUB foo 1
              a> SUB foo bar 2
              a> SUB foo baz 3
              r< RS+ $G foo
@@ -116,10 +123,10 @@ fn messages_come_in_and_go_out_once_with_the_groups_that_were_chosen() {
              r> RMSG nobody foo 2|ok
              a=
              r=",
-        ),
-        (
-            "out",
-            "r> RS+ $G foo
+            ),
+            (
+                "out",
+                "r> RS+ $G foo
              a> PUB foo 2|ok
              r< RMSG $G foo 2|ok
              a> PUB foo reply 2|ok
@@ -135,23 +142,24 @@ fn messages_come_in_and_go_out_once_with_the_groups_that_were_chosen() {
              r> RS- $G foo bar
              a> PUB foo 2|ok
              r=",
-        ),
-        (
-            "a member here is as good as one there, and one message is for one of them",
-            "a> SUB foo bar 1
+            ),
+            (
+                "a member here is as good as one there, and one message is for one of them",
+                "a> SUB foo bar 1
              r< RS+ $G foo bar 1
              r> RMSG $G foo | bar 2|ok
              a< MSG foo 1 2|ok
              r=",
-        ),
-        (
-            "a consumer's delivery is shown under the stream's subject",
-            "a> SUB deliver 1
+            ),
+            (
+                "a consumer's delivery is shown under the stream's subject",
+                "a> SUB deliver 1
              r< RS+ $G deliver
              r> RMSG $G deliver $JS.ACK.S.C.1.2.3.4.0@orders.1 2|ok
              a< MSG orders.1 1 $JS.ACK.S.C.1.2.3.4.0 2|ok",
-        ),
-    ]);
+            ),
+        ],
+    );
 }
 
 #[test]
@@ -167,9 +175,12 @@ fn headers_are_left_out_for_a_server_without_them() {
 
 #[test]
 fn leaf_clusters_keep_their_names_on_routes() {
-    check("", ORIGINS, &[(
-        "both ways",
-        "r> LS+ ln1 $G foo
+    check(
+        "",
+        ORIGINS,
+        &[(
+            "both ways",
+            "r> LS+ ln1 $G foo
          r> LS+ ln1 $G foo q 1
          a> PUB foo 2|ok
          r< RMSG $G foo | q 2|ok
@@ -183,17 +194,22 @@ fn leaf_clusters_keep_their_names_on_routes() {
          a< MSG bar 1 2|ok
          r> LMSG ln1 $G bar reply 17 19|NATS/1.0~K:V~~ok
          a< HMSG bar 1 reply 17 19|NATS/1.0~K:V~~ok",
-    )]);
+        )],
+    );
     // One that names them only when they come.
-    check("", "\"lnoc\":true", &[(
-        "an older server",
-        "r> LS+ ln1 $G foo
+    check(
+        "",
+        "\"lnoc\":true",
+        &[(
+            "an older server",
+            "r> LS+ ln1 $G foo
          a> PUB foo 2|ok
          r< RMSG $G foo 2|ok
          r> LS- $G foo
          a> PUB foo 2|ok
          r=",
-    )]);
+        )],
+    );
 }
 
 /// Account, subject and group of one are not mixed up with origin, account and subject of another.
@@ -201,9 +217,12 @@ fn leaf_clusters_keep_their_names_on_routes() {
 fn subscriptions_with_the_same_words_stay_apart() {
     let accounts = "accounts { foo { users: [{ user: a, password: p }] }\n\
                     bar { users: [{ user: b, password: p }] } }\nno_auth_user: a";
-    check(accounts, ORIGINS, &[(
-        "same words",
-        "r> RS+ foo bar baz 1
+    check(
+        accounts,
+        ORIGINS,
+        &[(
+            "same words",
+            "r> RS+ foo bar baz 1
          r> LS+ foo bar baz
          a> PUB bar 1|x
          r< RMSG foo bar | baz 1|x
@@ -214,15 +233,19 @@ fn subscriptions_with_the_same_words_stay_apart() {
          r=
          a> PUB bar 1|x
          r< RMSG foo bar | baz 1|x",
-    )]);
+        )],
+    );
 }
 
 #[test]
 fn imports_are_made_where_the_client_is() {
-    check(ACCOUNTS, "", &[
-        (
-            "streams",
-            "b> SUB s.1 1
+    check(
+        ACCOUNTS,
+        "",
+        &[
+            (
+                "streams",
+                "b> SUB s.1 1
              r< RS+ B s.1
              r< RS+ A s.1
              r> RMSG A s.1 2|ok
@@ -232,14 +255,15 @@ fn imports_are_made_where_the_client_is() {
              b> UNSUB 1
              r< RS- B s.1
              r< RS- A s.1",
-        ),
-        (
-            "requests for services elsewhere leave in the account of the service",
-            "r> RS+ A svc.x
+            ),
+            (
+                "requests for services elsewhere leave in the account of the service",
+                "r> RS+ A svc.x
              r> RMSG B ask r 1|?
              r=",
-        ),
-    ]);
+            ),
+        ],
+    );
 }
 
 #[test]

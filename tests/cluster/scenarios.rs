@@ -34,10 +34,17 @@ use std::net::TcpListener;
 #[test]
 fn one_name_is_enough_to_find_everybody() {
     let at = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a port");
-    let first = config(&[], "", "").replacen("listen: \"127.0.0.1:-1\", routes", &format!("listen: \"{at}\", routes"), 1);
+    let first = config(&[], "", "").replacen(
+        "listen: \"127.0.0.1:-1\", routes",
+        &format!("listen: \"{at}\", routes"),
+        1,
+    );
     let first = Member::start(&first);
     let by_name = |_| {
-        Member::start(&config(&[], "", "").replace("routes: []", &format!("routes: [\"nats://localhost:{}\"]", at.port())))
+        Member::start(
+            &config(&[], "", "")
+                .replace("routes: []", &format!("routes: [\"nats://localhost:{}\"]", at.port())),
+        )
     };
     let others: Vec<Member> = (0..2).map(by_name).collect();
     first.wait_for_peers(2);
@@ -47,7 +54,8 @@ fn one_name_is_enough_to_find_everybody() {
 #[test]
 fn a_busy_server_does_not_take_late_logins_for_wrong_ones() {
     let hash = "$2a$11$3kIDaCxw.Glsl1.u5nKa6eUnNDLV5HV9tIuUp7EHhMt6Nm9myW1aS";
-    let server = Server::start(&format!("authorization {{ user: u, password: \"{hash}\", timeout: 1 }}"));
+    let server =
+        Server::start(&format!("authorization {{ user: u, password: \"{hash}\", timeout: 1 }}"));
     let mut waiting: Vec<Wire> = (0..40).map(|_| server.connect()).collect();
     for wire in &mut waiting {
         wire.send("CONNECT {\"user\":\"u\",\"pass\":\"wrong\"}\r\n");
@@ -87,13 +95,15 @@ fn renewed_certificates_reach_links_without_closing_them() {
     let issue = |name: &str| {
         authority.issue(|params| {
             params.distinguished_name.push(DnType::CommonName, name);
-            params.subject_alt_names = vec![SanType::IpAddress(std::net::Ipv4Addr::LOCALHOST.into())];
+            params.subject_alt_names =
+                vec![SanType::IpAddress(std::net::Ipv4Addr::LOCALHOST.into())];
             params.extended_key_usages =
                 vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         })
     };
     let (cert, key) = authority.write("node", &issue("old"));
-    let tls = format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, {} }}", authority.ca_config());
+    let tls =
+        format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, {} }}", authority.ca_config());
     let first = Member::start(&config(&[], &tls, ""));
     let second_config = config(&[first.routes], &tls, "");
     let second = Member::start(&second_config);
@@ -160,13 +170,16 @@ fn a_restart_in_a_chain_leaves_no_interest_and_loses_none() {
 #[test]
 fn several_remotes_of_a_cluster_are_no_loop() {
     let hubs = cluster(2, "", "leafnodes { listen: \"127.0.0.1:-1\" }");
-    let ats: Vec<String> = hubs.iter().map(|hub| format!("\"nats://{}\"", listening(hub, "leafnode"))).collect();
+    let ats: Vec<String> =
+        hubs.iter().map(|hub| format!("\"nats://{}\"", listening(hub, "leafnode"))).collect();
     let accounts = "accounts { A { users: [{ user: a, password: p }] }, B { users: [{ user: b, password: p }] } }\nno_auth_user: a";
     let remotes = format!(
         "{accounts}\nleafnodes {{ remotes: [{{ urls: [{0}], account: A }}, {{ urls: [{0}], account: B }}] }}",
         ats.join(", ")
     );
-    let named = |routes: &[std::net::SocketAddr]| Member::start(&config(routes, "", &remotes).replace("name: C,", "name: L,"));
+    let named = |routes: &[std::net::SocketAddr]| {
+        Member::start(&config(routes, "", &remotes).replace("name: C,", "name: L,"))
+    };
     let first = named(&[]);
     let second = named(&[first.routes]);
     first.wait_for_peers(1);

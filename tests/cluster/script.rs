@@ -59,7 +59,9 @@ impl Actor {
     pub fn gateway(at: SocketAddr, name: &str) -> Actor {
         let mut wire = Wire::open(at);
         wire.send(format!("CONNECT {{\"gateway\":\"{name}\"}}\r\n"));
-        wire.send(format!("INFO {{\"gateway\":\"{name}\",\"server_id\":\"G\",\"headers\":true}}\r\n"));
+        wire.send(format!(
+            "INFO {{\"gateway\":\"{name}\",\"server_id\":\"G\",\"headers\":true}}\r\n"
+        ));
         let mut actor = Actor::server(wire);
         actor.sync();
         actor
@@ -96,7 +98,8 @@ impl Actor {
     fn next(&mut self) -> Option<String> {
         loop {
             let line = self.wire.try_line()?;
-            let has_payload = ["MSG ", "HMSG ", "RMSG ", "LMSG "].iter().any(|v| line.starts_with(v));
+            let has_payload =
+                ["MSG ", "HMSG ", "RMSG ", "LMSG "].iter().any(|v| line.starts_with(v));
             if !has_payload {
                 if (self.is_server && is_noise(&line)) || line.is_empty() {
                     continue;

@@ -3,7 +3,7 @@
 use crate::certificates::Authority;
 use crate::leafnodes::{check_both_ways, hub, spoke, wait_for_leafs};
 use crate::script::{Actor, listening, play};
-use crate::servers::{cluster};
+use crate::servers::cluster;
 use crate::support::{Server, Wire};
 use rcgen::{DnType, ExtendedKeyUsagePurpose, SanType};
 
@@ -11,18 +11,26 @@ use rcgen::{DnType, ExtendedKeyUsagePurpose, SanType};
 fn tls_comes_first_where_both_sides_say_so() {
     let authority = Authority::new();
     let (cert, key) = authority.write("hub", &authority.server("localhost"));
-    let tls = |first: &str| format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, handshake_first: {first} }}");
-    let remote = |port: u16, first: &str| {
-        format!("url: \"nats://localhost:{port}\", tls {{ {}, handshake_first: {first} }}", authority.ca_config())
+    let tls = |first: &str| {
+        format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, handshake_first: {first} }}")
     };
-    for (accepts, dials) in [("true", "true"), ("\"300ms\"", "true"), ("\"50ms\"", "false"), ("false", "false")] {
+    let remote = |port: u16, first: &str| {
+        format!(
+            "url: \"nats://localhost:{port}\", tls {{ {}, handshake_first: {first} }}",
+            authority.ca_config()
+        )
+    };
+    for (accepts, dials) in
+        [("true", "true"), ("\"300ms\"", "true"), ("\"50ms\"", "false"), ("false", "false")]
+    {
         let (hub, at) = hub(&tls(accepts), "");
         let spoke = spoke(at, &remote(at.port(), dials), "");
         check_both_ways([&hub, &spoke], ["", ""]);
     }
     // Whoever waits for an INFO gets none.
     let (_hub, at) = hub(&tls("true"), "");
-    let waits = spoke(at, &format!("{}, first_info_timeout: \"100ms\"", remote(at.port(), "false")), "");
+    let waits =
+        spoke(at, &format!("{}, first_info_timeout: \"100ms\"", remote(at.port(), "false")), "");
     waits.wait_for_log("Leafnode connection closed: Read Error");
 }
 
@@ -30,7 +38,10 @@ fn tls_comes_first_where_both_sides_say_so() {
 fn certificates_name_the_users_of_leafnodes() {
     let authority = Authority::new();
     let (cert, key) = authority.write("hub", &authority.server("localhost"));
-    let tls = format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, {}, verify_and_map: true }}", authority.ca_config());
+    let tls = format!(
+        "tls {{ cert_file: {cert:?}, key_file: {key:?}, {}, verify_and_map: true }}",
+        authority.ca_config()
+    );
     let users = "authorization { users: [{ user: \"edge@example.com\", account: A }] }";
     let accounts = "accounts { A { users: [{ user: a, password: p }] } }\nno_auth_user: a";
     let (hub, at) = hub(&format!("{tls}\n{users}"), accounts);
@@ -41,7 +52,8 @@ fn certificates_name_the_users_of_leafnodes() {
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         });
         let (cert, key) = authority.write("edge", &pair);
-        let tls = format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, {} }}", authority.ca_config());
+        let tls =
+            format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, {} }}", authority.ca_config());
         spoke(at, &format!("url: \"nats://localhost:{}\", {tls}", at.port()), "")
     };
     let stranger = edge("other@example.com");
@@ -96,7 +108,11 @@ fn answers_are_allowed_where_the_user_may_answer() {
 
 #[test]
 fn leafnodes_over_websocket_hear_of_other_servers() {
-    let members = cluster(2, "", "leafnodes { listen: \"127.0.0.1:-1\" }\nwebsocket { listen: \"127.0.0.1:-1\", no_tls: true }");
+    let members = cluster(
+        2,
+        "",
+        "leafnodes { listen: \"127.0.0.1:-1\" }\nwebsocket { listen: \"127.0.0.1:-1\", no_tls: true }",
+    );
     let port = |n: usize| {
         let line = members[n].wait_for_log("Listening for websocket clients on ws");
         line.rsplit("//").next().expect("an address").to_owned()
@@ -106,6 +122,8 @@ fn leafnodes_over_websocket_hear_of_other_servers() {
         "GET /leafnode HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n",
     );
-    let info = std::iter::repeat_with(|| wire.line()).find(|line| line.contains("INFO {")).expect("an INFO");
+    let info = std::iter::repeat_with(|| wire.line())
+        .find(|line| line.contains("INFO {"))
+        .expect("an INFO");
     assert!(info.contains(&format!("\"ws_connect_urls\":[\"{}\"]", port(1))), "{info}");
 }

@@ -29,7 +29,23 @@ fn routez_shows_every_connection() {
     assert_eq!(routez["num_routes"], 4);
     let routes = routez["routes"].as_array().expect("a list");
     for route in routes {
-        has(route, &["rid", "remote_id", "remote_name", "ip", "port", "start", "last_activity", "rtt", "uptime", "idle", "pending_size", "compression"]);
+        has(
+            route,
+            &[
+                "rid",
+                "remote_id",
+                "remote_name",
+                "ip",
+                "port",
+                "start",
+                "last_activity",
+                "rtt",
+                "uptime",
+                "idle",
+                "pending_size",
+                "compression",
+            ],
+        );
         has(route, &COUNTERS);
         assert_eq!(route["remote_name"], "two");
     }
@@ -48,12 +64,16 @@ fn gatewayz_shows_both_directions_and_the_accounts() {
     exchange(&here, &there);
     let gatewayz = here.monitor("/gatewayz?accs=1&subs=1");
     assert_eq!(gatewayz["name"], "X");
-    let (outbound, inbound) = (&gatewayz["outbound_gateways"]["Y"], &gatewayz["inbound_gateways"]["Y"]);
+    let (outbound, inbound) =
+        (&gatewayz["outbound_gateways"]["Y"], &gatewayz["inbound_gateways"]["Y"]);
     for connection in [&outbound["connection"], &inbound[0]["connection"]] {
         has(connection, &["cid", "kind", "ip", "port", "start", "rtt", "uptime", "name"]);
         has(connection, &COUNTERS);
     }
-    assert_eq!((&outbound["configured"], &inbound[0]["configured"]), (&false.into(), &false.into()));
+    assert_eq!(
+        (&outbound["configured"], &inbound[0]["configured"]),
+        (&false.into(), &false.into())
+    );
     let accounts = outbound["accounts"].as_array().expect("accounts");
     let a = accounts.iter().find(|account| account["name"] == "A").expect("the account");
     assert_eq!(a["interest_mode"], "Interest-Only");

@@ -21,7 +21,8 @@ fn a_leafnode_reaches_other_clusters_and_groups_get_one_message() {
     let mut events = second.client("\"user\":\"sys\",\"pass\":\"p\"");
     events.send("SUB $SYS.ACCOUNT.A.LEAFNODE.CONNECT 1\r\n");
     events.sync();
-    first.wait_for_monitor("/gatewayz", |gatewayz| gatewayz["outbound_gateways"].get("Y").is_some());
+    first
+        .wait_for_monitor("/gatewayz", |gatewayz| gatewayz["outbound_gateways"].get("Y").is_some());
     let mut here = first.client("\"user\":\"sys\",\"pass\":\"p\"");
     wait_until("interest in events", || {
         here.send("PUB $SYS.ACCOUNT.A.LEAFNODE.CONNECT 4\r\ntest\r\n");
@@ -36,9 +37,11 @@ fn a_leafnode_reaches_other_clusters_and_groups_get_one_message() {
     };
     let (left, right) = (edge("left", &first), edge("right", &second));
     // The other cluster hears that an account has leafnodes.
-    let (_, event) = std::iter::repeat_with(|| events.message()).find(|m| m.1 != b"test").expect("an event");
+    let (_, event) =
+        std::iter::repeat_with(|| events.message()).find(|m| m.1 != b"test").expect("an event");
     assert!(String::from_utf8_lossy(&event).contains("\"acc\":\"A\""));
-    let mut subscribers: Vec<Wire> = [&left, &first, &second, &right].iter().map(|s| s.client("")).collect();
+    let mut subscribers: Vec<Wire> =
+        [&left, &first, &second, &right].iter().map(|s| s.client("")).collect();
     for (at, wire) in subscribers.iter_mut().enumerate() {
         wire.send(format!("SUB all 1\r\nSUB at.{at} 2\r\n"));
         wire.sync();

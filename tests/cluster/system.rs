@@ -23,9 +23,13 @@ fn every_server_answers_whoever_asks_all() {
         crate::script::wait_until_reached(&there, login, "inbox", &mut asks);
         let ping = "$SYS.REQ.SERVER.PING";
         let names: BTreeSet<String> = [&here, &there]
-            .map(|server| server.monitor("/varz")["server_name"].as_str().expect("a name").to_owned())
+            .map(|server| {
+                server.monitor("/varz")["server_name"].as_str().expect("a name").to_owned()
+            })
             .into();
-        for service in ["", ".VARZ", ".CONNZ", ".ROUTEZ", ".GATEWAYZ", ".LEAFZ", ".SUBSZ", ".HEALTHZ", ".IDZ"] {
+        for service in
+            ["", ".VARZ", ".CONNZ", ".ROUTEZ", ".GATEWAYZ", ".LEAFZ", ".SUBSZ", ".HEALTHZ", ".IDZ"]
+        {
             let all = answers(&mut asks, &format!("{ping}{service}"), "", 2);
             let name = |answer: &Value| {
                 let named = if service == ".IDZ" { answer } else { &answer["server"] };
@@ -38,7 +42,8 @@ fn every_server_answers_whoever_asks_all() {
         let id = there.monitor("/varz")["server_id"].as_str().expect("an id").to_owned();
         let one = answers(&mut asks, &format!("$SYS.REQ.SERVER.{id}.VARZ"), "", 1);
         assert_eq!(one[0]["data"]["server_id"], id.as_str(), "{way:?}");
-        let filter = format!("{{\"server_name\":\"{}\"}}", one[0]["server"]["name"].as_str().unwrap());
+        let filter =
+            format!("{{\"server_name\":\"{}\"}}", one[0]["server"]["name"].as_str().unwrap());
         let one = answers(&mut asks, &format!("{ping}.VARZ"), &filter, 1);
         assert_eq!(one[0]["data"]["server_id"], id.as_str(), "{way:?}");
         asks.expect_nothing();
@@ -117,7 +122,8 @@ fn claims_that_one_server_gets_are_known_to_all() {
     let realm = crate::realm::Realm::new();
     let tenant = crate::realm::Tenant::new("T");
     let config = |kind: &str, routes: &str| {
-        let limits = if kind == "full" { "interval: \"1s\", allow_delete: true" } else { "limit: 100" };
+        let limits =
+            if kind == "full" { "interval: \"1s\", allow_delete: true" } else { "limit: 100" };
         format!(
             "{}resolver {{ type: {kind}, dir: jwt, {limits} }}\n{}http: \"127.0.0.1:-1\"\n\
              cluster {{ name: C, listen: \"127.0.0.1:-1\", routes: [{routes}] }}",
@@ -170,7 +176,8 @@ fn mappings_may_hold_for_one_cluster_only() {
 fn the_ports_file_has_the_port_for_routes() {
     let member = Member::start(&crate::servers::config(&[], "", "ports_file_dir: \".\""));
     let ports: Value = wait_until("the file", || {
-        let mut paths = std::fs::read_dir(member.dir.path()).ok()?.filter_map(|e| Some(e.ok()?.path()));
+        let mut paths =
+            std::fs::read_dir(member.dir.path()).ok()?.filter_map(|e| Some(e.ok()?.path()));
         let path = paths.find(|path| path.extension().is_some_and(|e| e == "ports"))?;
         serde_json::from_str(&std::fs::read_to_string(path).ok()?).ok()
     });

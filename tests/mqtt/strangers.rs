@@ -113,7 +113,8 @@ fn half_a_packet_takes_little_and_long_ids_are_served() {
 fn who_does_not_read_takes_no_memory() {
     let server = start("", "max_pending: 8MB\nwrite_deadline: 1s");
     let mut witness = witness(&server);
-    for (qos, hello) in [(0, Hello::clean("zero")), (1, Hello::clean("one")), (1, Hello::v5("five", &[]))]
+    for (qos, hello) in
+        [(0, Hello::clean("zero")), (1, Hello::clean("one")), (1, Hello::v5("five", &[]))]
     {
         let mut deaf = Device::connect(&server, &hello);
         deaf.subscribe(&[("much/#", qos)]);

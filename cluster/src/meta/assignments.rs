@@ -65,10 +65,8 @@ impl Assignments {
     /// it; nobody waits for answers any more.
     pub fn recovered(&mut self) -> Vec<Change> {
         let Some(removed) = self.recovering.take() else { return Vec::new() };
-        let mut changes: Vec<Change> = removed
-            .into_values()
-            .map(|gone| Change::NoStream(gone, String::new()))
-            .collect();
+        let mut changes: Vec<Change> =
+            removed.into_values().map(|gone| Change::NoStream(gone, String::new())).collect();
         let mut consumers = Vec::new();
         for streams in self.accounts.values_mut() {
             for stream in Arc::make_mut(streams).values_mut() {

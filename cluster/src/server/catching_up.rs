@@ -277,7 +277,8 @@ impl Cluster {
             let Ok(op) = StreamOp::Message(agreed).encode() else { break };
             let size = op.len() + COST;
             let reply = format!("{}.{size}", served.confirms);
-            let message = Outgoing { reply: reply.as_bytes(), ..Outgoing::plain(&served.inbox, &op) };
+            let message =
+                Outgoing { reply: reply.as_bytes(), ..Outgoing::plain(&served.inbox, &op) };
             turn.out.send(&system, ClientId::API, message);
             served.under_way += size;
             served.next = served.next.next();
@@ -297,8 +298,9 @@ impl Cluster {
 
     /// Asks again for what has not come.
     pub(super) fn tick_catch_ups(&mut self, turn: &mut Turn<'_>) {
-        let is_due =
-            |copy: &Copy| copy.catch_up.as_ref().is_some_and(|catch_up| catch_up.until <= turn.time);
+        let is_due = |copy: &Copy| {
+            copy.catch_up.as_ref().is_some_and(|catch_up| catch_up.until <= turn.time)
+        };
         let due: Vec<u64> =
             self.copies.iter().filter(|(_, copy)| is_due(copy)).map(|(id, _)| *id).collect();
         for id in due {

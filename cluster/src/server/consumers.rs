@@ -59,8 +59,7 @@ impl Cluster {
             });
             return;
         }
-        let (account, stream, name) =
-            (assignment.account(), &assignment.stream, &assignment.name);
+        let (account, stream, name) = (assignment.account(), &assignment.stream, &assignment.name);
         let labels =
             [("type", "consumer"), ("account", account), ("stream", stream), ("consumer", name)];
         let number = self.open_group(group, &labels, turn);

@@ -294,7 +294,8 @@ impl Groups {
             Ok(Some(message)) => message,
             Ok(None) => return,
             Err(error) => {
-                let text = format!("RAFT [{}] received a message that is none: {error}", group.name);
+                let text =
+                    format!("RAFT [{}] received a message that is none: {error}", group.name);
                 return out.log(Level::Warn, &text);
             }
         };
@@ -586,7 +587,11 @@ fn read(
         name.and_then(|rest| rest.strip_prefix(b".")) == Some(group.name.as_bytes())
     };
     Ok(Some(if is_of("AE") {
-        Incoming::AppendEntry { record: Arc::new(Record::decode(payload.clone())?), reply, by: None }
+        Incoming::AppendEntry {
+            record: Arc::new(Record::decode(payload.clone())?),
+            reply,
+            by: None,
+        }
     } else if *to == group.raft.append_inbox().0 {
         let response = AppendEntryResponse::decode(payload)?;
         Incoming::AppendEntryResponse { response, reply }

@@ -139,8 +139,10 @@ impl Cluster {
             let own = self.info_of(&subject, turn).map(Bytes::from);
             if own.is_none() {
                 list.missing += 1;
-                let message =
-                    Outgoing { reply: inbox.as_bytes(), ..Outgoing::plain(subject.as_bytes(), b"") };
+                let message = Outgoing {
+                    reply: inbox.as_bytes(),
+                    ..Outgoing::plain(subject.as_bytes(), b"")
+                };
                 turn.out.send(&system, ClientId::API, message);
             }
             list.found.insert(name.clone(), own);
@@ -209,7 +211,8 @@ impl Cluster {
             let id = *id;
             if let Some(list) = self.lists.pending.remove(&id) {
                 let what = if list.assets == "streams" { "stream" } else { "consumer" };
-                let text = format!("Did not receive all {what} info results for {:?}", list.account);
+                let text =
+                    format!("Did not receive all {what} info results for {:?}", list.account);
                 turn.out.log(Level::Warn, &text);
                 self.end_list(list, turn);
             }
@@ -218,9 +221,8 @@ impl Cluster {
 
     fn end_list(&mut self, list: Pending, turn: &mut Turn<'_>) {
         let Pending { reply, kind, assets, page, found, .. } = list;
-        let is_missing = |(name, found): (&String, &Option<Bytes>)| {
-            found.is_none().then(|| name.clone())
-        };
+        let is_missing =
+            |(name, found): (&String, &Option<Bytes>)| found.is_none().then(|| name.clone());
         let missing: Vec<String> = found.iter().filter_map(is_missing).collect();
         let empty: List<Nothing> = List::empty(assets);
         let json = Response { kind, error: None, body: List { page, missing, ..empty } }.to_json();

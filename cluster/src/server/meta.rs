@@ -416,8 +416,7 @@ impl Cluster {
         let is_copy = new.group.peers.len() > 1;
         let (config, created, now) = (new.consumer.config.clone(), new.created, turn.now);
         let name = &new.name;
-        let made =
-            turn.engine.host_consumer(stream, name, config, created, is_copy, now, turn.out);
+        let made = turn.engine.host_consumer(stream, name, config, created, is_copy, now, turn.out);
         match made {
             Ok((id, is_new)) if is_copy => self.follow_consumer_group(id, new, is_new, turn),
             Ok((id, is_new)) => {

@@ -7,11 +7,11 @@
 use super::{Cluster, Turn, relay};
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::group::Group;
+use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
 use crate::meta::placement::{Choice, Wanted};
 use crate::raft::types::PeerId;
 use bytes::Bytes;
-use crate::meta::nodes::peer_id;
 use jetstream::api::requests::{
     CreateConsumerRequest, PageRequest, PauseRequest, StreamConfigRequest,
 };
@@ -413,8 +413,7 @@ impl Cluster {
                 turn.engine.read_request(request.subject, body, shape, turn.out)?
             }
         };
-        let collides =
-            |own: &String| subjects_collide(own.as_bytes(), asked.subject.as_bytes());
+        let collides = |own: &String| subjects_collide(own.as_bytes(), asked.subject.as_bytes());
         let wanted = |config: &&StreamConfig| {
             asked.subject.is_empty() || config.subjects.iter().any(collides)
         };
@@ -448,9 +447,7 @@ impl Cluster {
                 return self.answer(call, request, names, ConsumerNames::default(), turn);
             }
             StreamCall::ConsumerList => return self.list_consumers(stream, request, turn),
-            _ => {
-                Err(ErrorKind::StreamGeneral.with(NOT_THERE))
-            }
+            _ => Err(ErrorKind::StreamGeneral.with(NOT_THERE)),
         };
         if let Err(error) = outcome {
             self.refuse(call, request, error, turn);

@@ -223,7 +223,8 @@ impl Cluster {
                 Err(error) => self.fail_copy(id, error, turn),
             },
             News::Leads(term) => {
-                (copy.leads, copy.leader, copy.leads_since) = (Some(term), Some(self.own), turn.now);
+                (copy.leads, copy.leader, copy.leads_since) =
+                    (Some(term), Some(self.own), turn.now);
                 let (sync, asked) = (copy.sync.clone(), copy.asked.take());
                 turn.engine.lead_stream(stream, true, turn.now, turn.out);
                 let client = jetstream::server::ClientId(id);
@@ -348,7 +349,8 @@ impl Cluster {
         let (stream, leads) = (copy.stream, copy.leads.is_some());
         let PurgeRequest { sequence, filter, keep } = purge.request.unwrap_or_default();
         // What came since it was asked for stays.
-        let below = if sequence == 0 && keep == 0 { purge.last.saturating_add(1) } else { sequence };
+        let below =
+            if sequence == 0 && keep == 0 { purge.last.saturating_add(1) } else { sequence };
         let filter =
             if filter.is_empty() { SubjectFilter::All } else { SubjectFilter::any([&*filter]) };
         let request = store::PurgeRequest { filter, below: StreamSequence::new(below), keep };

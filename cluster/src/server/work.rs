@@ -69,7 +69,12 @@ fn open(options: LogOptions, now: Timestamp) -> StoreResult<Opened> {
     if start == Index(0) {
         return Ok((log, recovered, None));
     }
-    log.read(LogRead { peer: PeerId([0; 8]), from: Index(0), through: start, max_bytes: usize::MAX });
+    log.read(LogRead {
+        peer: PeerId([0; 8]),
+        from: Index(0),
+        through: start,
+        max_bytes: usize::MAX,
+    });
     let events = log.begin(now).map(|mut job| {
         job.run();
         log.finish(job)

@@ -575,9 +575,7 @@ impl Consumer {
     /// Tells a stream that keeps only what is needed that messages are acknowledged.
     fn release(&mut self, first: StreamSequence, last: StreamSequence) {
         // Where several servers have the state, what they agree on says it.
-        if self.retention != RetentionPolicy::Limits
-            && !last.is_zero()
-            && self.agreement.is_none()
+        if self.retention != RetentionPolicy::Limits && !last.is_zero() && self.agreement.is_none()
         {
             self.effect(ConsumerEffect::Acked { first, last });
         }

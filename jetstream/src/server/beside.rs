@@ -714,7 +714,9 @@ impl JetStream {
                     });
                 self.stream_id(account, name?)
             }
-            Target::SnapshotAck(_) | Target::Restore(_) | Target::Group(_) | Target::Cluster => None,
+            Target::SnapshotAck(_) | Target::Restore(_) | Target::Group(_) | Target::Cluster => {
+                None
+            }
         };
         id.filter(|id| self.streams.get(id).is_some_and(|entry| entry.meanwhile.is_some()))
     }

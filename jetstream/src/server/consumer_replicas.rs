@@ -75,8 +75,7 @@ impl JetStream {
         let (stream, name) = (entry.stream, entry.consumer.name().to_owned());
         let (config, created) = (entry.consumer.config().clone(), entry.consumer.created());
         let mut store = ConsumerStore::in_memory(&name, config)?;
-        let mut found =
-            self.new_consumer(stream, &name, created, now).ok_or(StoreError::Closed)?;
+        let mut found = self.new_consumer(stream, &name, created, now).ok_or(StoreError::Closed)?;
         (found.recovering, found.asleep) = (state.is_some(), !leads);
         if let Some(state) = state.clone().filter(|_| leads) {
             store.force_update(state, now)?;

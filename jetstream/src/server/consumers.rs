@@ -85,8 +85,7 @@ impl Found {
         let mut turn = Turn { store: messages, interest, visible, now };
         // Who listens is told by the watch.
         let active = false;
-        let new =
-            NewConsumer { name, created, store, context, seed, active, recovering, asleep };
+        let new = NewConsumer { name, created, store, context, seed, active, recovering, asleep };
         Consumer::new(&mut turn, new)
     }
 }

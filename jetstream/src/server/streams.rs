@@ -213,10 +213,9 @@ impl JetStream {
             self.check_limits_in(scope, account, &requested, added, true)?;
             requested.num_replicas = replicas;
         }
-        let mut config =
-            self.with_context_in(scope, account, &requested, pedantic, |context| {
-                validate(&requested, context)
-            })?;
+        let mut config = self.with_context_in(scope, account, &requested, pedantic, |context| {
+            validate(&requested, context)
+        })?;
         if matches!(scope, Scope::Server) {
             check_replicas(&config)?;
             if self.is_offline(account, &config.name) || self.is_being_placed(account, &config.name)
@@ -579,8 +578,7 @@ impl JetStream {
         }
         let added = config.max_bytes.max(0).saturating_sub(old.max_bytes.max(0)).max(0);
         self.check_limits_in(scope, account, &config, added, false)?;
-        let limits =
-            |config: &ConsumerConfig| (config.inactive_threshold, config.max_ack_pending);
+        let limits = |config: &ConsumerConfig| (config.inactive_threshold, config.max_ack_pending);
         let consumers: Vec<_> = match scope {
             Scope::Cluster(catalogue) => {
                 let consumers = catalogue.consumers(account, &config.name);

@@ -207,7 +207,12 @@ impl Stream {
         Published::NoInterest(sequence)
     }
 
-    pub(super) fn remember(&mut self, message_id: &[u8], sequence: StreamSequence, stored: Timestamp) {
+    pub(super) fn remember(
+        &mut self,
+        message_id: &[u8],
+        sequence: StreamSequence,
+        stored: Timestamp,
+    ) {
         if self.last_message_id != message_id {
             self.last_message_id.clear();
             self.last_message_id.extend_from_slice(message_id);

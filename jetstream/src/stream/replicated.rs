@@ -332,7 +332,7 @@ impl Stream {
             return false;
         }
         let fields = PublishHeaders::parse(&message.header);
-                let asks_for_last = given(fields.expected_last_subject_sequence).is_some();
+        let asks_for_last = given(fields.expected_last_subject_sequence).is_some();
         let subject = given(fields.expected_subject).unwrap_or(&message.subject);
         (asks_for_last && (self.transform.is_some() || is_under_way(subject)))
             || given(fields.message_id).is_some_and(|id| replica.ids.contains(id))
@@ -412,14 +412,11 @@ impl Stream {
         if let Err(error) = self.check_last_message_id(&fields) {
             return self.refuse_agreed(&proposal, error);
         }
-        let republish =
-            if leads { self.republish_destination(&proposal.subject) } else { None };
+        let republish = if leads { self.republish_destination(&proposal.subject) } else { None };
         // It was read before it was proposed.
-        let (ttl, header) =
-            self.time_to_live(&fields, &proposal.header).unwrap_or((
-                crate::types::MessageTtl::Unset,
-                proposal.header.clone(),
-            ));
+        let (ttl, header) = self
+            .time_to_live(&fields, &proposal.header)
+            .unwrap_or((crate::types::MessageTtl::Unset, proposal.header.clone()));
         let message = NewMessage {
             subject: &proposal.subject,
             header: &header,

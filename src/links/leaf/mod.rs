@@ -11,15 +11,16 @@ mod messages;
 
 use super::cluster::{TRACES_SINCE, mode, thresholds};
 use super::common::{
-    AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state, login_time, millis,
+    AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state, login_time,
+    millis,
 };
 use super::leafnodes::{DialedLeaf, Leafnodes};
 use super::link::{Link, Screen, Shown};
 use super::remote::RemoteInterest;
 use super::route::{shown_subject, tail_of};
 use super::telling::Telling;
-use super::traced::may_be_traced;
 use super::tls::LinkTls;
+use super::traced::may_be_traced;
 use crate::account::{Account, Mapped, Mappings, TrafficBatch};
 use crate::auth::login::{Login, Occasion, Step};
 use crate::auth::password::{self, Check};

@@ -146,13 +146,21 @@ fn a_server_that_was_away_for_long_gets_what_it_lacks() {
         }
         let away = (leader(&mut net) + 1) % 3;
         let client = (away + 1) % 3;
-        if is_cut_off { net.cut_off(away, true) } else { net.kill(away, false) }
+        if is_cut_off {
+            net.cut_off(away, true)
+        } else {
+            net.kill(away, false)
+        }
         net.run_for(Duration::from_secs(15));
         for n in 0..50 {
             net.ask(client, &format!("s.{}", n % 2), &"x".repeat(2_000)).expect("an answer");
         }
         net.run_for(Duration::from_secs(130));
-        if is_cut_off { net.cut_off(away, false) } else { net.start(away) }
+        if is_cut_off {
+            net.cut_off(away, false)
+        } else {
+            net.start(away)
+        }
         net.run_for(Duration::from_secs(30));
         net.ask(away, "s.late", "x").expect("an acknowledgement");
         net.run_for(Duration::from_secs(3));

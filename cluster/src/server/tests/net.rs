@@ -158,9 +158,9 @@ impl Outside for Port<'_> {
 
     fn unsubscribe_all(&mut self, target: Target) {
         let server = self.server;
-        self.router.subscriptions.retain(|s| {
-            s.server != server || !matches!(s.to, To::Engine(_, own) if own == target)
-        });
+        self.router
+            .subscriptions
+            .retain(|s| s.server != server || !matches!(s.to, To::Engine(_, own) if own == target));
     }
 
     fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: u64) -> bool {
@@ -268,9 +268,7 @@ impl Net {
     /// Ends a server without a word. What it had not synced is there, unless the power went.
     pub fn kill(&mut self, server: usize, power: bool) {
         self.members[server] = None;
-        self.router.subscriptions.retain(|s| {
-            s.server != server || matches!(s.to, To::Client(_))
-        });
+        self.router.subscriptions.retain(|s| s.server != server || matches!(s.to, To::Client(_)));
         self.router.watched.retain(|(other, _), _| *other != server);
         if power {
             self.disks[server].power_loss();
@@ -331,7 +329,11 @@ impl Net {
                 for (server, to) in self.router.receivers(&sent) {
                     match to {
                         To::Client(id) => {
-                            self.router.arrived.entry(id).or_default().push_back(sent.message.clone());
+                            self.router
+                                .arrived
+                                .entry(id)
+                                .or_default()
+                                .push_back(sent.message.clone());
                         }
                         To::Engine(_, target) => {
                             let Some(member) = &mut self.members[server] else { continue };
@@ -340,7 +342,14 @@ impl Net {
                             let sender: &dyn Requester =
                                 if is_client { &Client } else { &NoRequester };
                             let message = sent.message.clone();
-                            member.received(target, &sent.account, message, sender, self.now, &mut port);
+                            member.received(
+                                target,
+                                &sent.account,
+                                message,
+                                sender,
+                                self.now,
+                                &mut port,
+                            );
                         }
                     }
                 }
@@ -401,7 +410,8 @@ impl Net {
         let end = self.now.saturating_add(time);
         self.settle();
         while self.now < end {
-            let deadlines = self.members.iter().flatten().filter_map(|member| member.next_deadline());
+            let deadlines =
+                self.members.iter().flatten().filter_map(|member| member.next_deadline());
             let next = deadlines.min().unwrap_or(end).min(end);
             let least = self.now.saturating_add(Duration::from_micros(100));
             self.now = next.max(least);

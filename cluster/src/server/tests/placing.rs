@@ -59,7 +59,11 @@ fn consumers_are_where_their_stream_is() {
 fn streams_are_there_again_after_a_crash_of_everything() {
     let mut net = Net::new(3);
     for n in 0..6 {
-        net.api(n % 3, &format!("STREAM.CREATE.S{n}"), &format!(r#"{{"name":"S{n}","subjects":["s{n}"]}}"#));
+        net.api(
+            n % 3,
+            &format!("STREAM.CREATE.S{n}"),
+            &format!(r#"{{"name":"S{n}","subjects":["s{n}"]}}"#),
+        );
         net.ask(0, &format!("s{n}"), "kept").expect("an acknowledgement");
     }
     let hosts = |net: &mut Net| {
