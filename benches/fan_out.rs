@@ -9,13 +9,13 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use eventloop::{
     Egress, Limits, Mailbox, Reactor, Slots, Staged, Stager, TcpStream, Token, WriteMode,
 };
-use nats_server::client::ClientShared;
-use nats_server::config::options::Options;
-use nats_server::delivery::{Fanout, Message, Origin};
-use nats_server::logging::{ConnectionKind, ConnectionLabel, Logger};
+use nats_server::base::config::options::Options;
+use nats_server::base::logging::{ConnectionKind, ConnectionLabel, Logger};
+use nats_server::connections::client::ClientShared;
+use nats_server::connections::worker::Worker;
+use nats_server::core::delivery::{Fanout, Message, Origin};
+use nats_server::core::subscription::{Destination, Subscription};
 use nats_server::server::Server;
-use nats_server::subscription::{Destination, Subscription};
-use nats_server::worker::Worker;
 use std::net::{SocketAddr, TcpListener, TcpStream as StdStream};
 use std::sync::Arc;
 

@@ -5,11 +5,11 @@
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use eventloop::Stager;
-use nats_server::config::options::Options;
-use nats_server::delivery::{Fanout, Kind, Message, Origin};
-use nats_server::identity::node_hash;
-use nats_server::internal::{Client, Inbox};
-use nats_server::logging::Logger;
+use nats_server::base::config::options::Options;
+use nats_server::base::identity::node_hash;
+use nats_server::base::logging::Logger;
+use nats_server::core::delivery::{Fanout, Kind, Message, Origin};
+use nats_server::core::internal::{Client, Inbox};
 use nats_server::server::Server;
 use std::collections::VecDeque;
 use std::hint::black_box;

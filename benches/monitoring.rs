@@ -15,10 +15,10 @@ use criterion::measurement::WallTime;
 use criterion::{
     BenchmarkGroup, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main,
 };
-use nats_server::client::ClientShared;
-use nats_server::config::options::Options;
-use nats_server::config::options::listen::Port;
-use nats_server::logging::{ConnectionKind, ConnectionLabel, Logger};
+use nats_server::base::config::options::Options;
+use nats_server::base::config::options::listen::Port;
+use nats_server::base::logging::{ConnectionKind, ConnectionLabel, Logger};
+use nats_server::connections::client::ClientShared;
 use nats_server::server::Server;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -3,8 +3,8 @@
 #![allow(missing_docs)] // The functions that criterion's macros make have none.
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use nats_server::account::responses::reply_subject;
-use nats_server::{identity, nkey};
+use nats_server::base::{identity, nkey};
+use nats_server::core::account::responses::reply_subject;
 use nkeys::KeyPair;
 use std::hint::black_box;
 

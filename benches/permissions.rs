@@ -4,10 +4,10 @@
 #![allow(missing_docs)] // The functions that criterion's macros make have none.
 
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
-use nats_server::auth::permissions::Permissions;
-use nats_server::auth::screen::Screen;
-use nats_server::auth::verdicts::Verdicts;
-use nats_server::config::options::auth::{Permissions as Configured, SubjectPermission};
+use nats_server::base::config::options::auth::{Permissions as Configured, SubjectPermission};
+use nats_server::core::auth::permissions::Permissions;
+use nats_server::core::auth::screen::Screen;
+use nats_server::core::auth::verdicts::Verdicts;
 use std::hint::black_box;
 use std::sync::Arc;
 

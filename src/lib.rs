@@ -1,36 +1,10 @@
 //! nats-server: configuration, accounts, connection kinds, delivery and monitoring.
+//!
+//! The modules are layers, from the bottom up: [`base`], [`core`], [`connections`], [`services`] and
+//! [`server`].
 
-pub mod account;
-pub mod advertise;
-pub mod auth;
-pub mod callout;
-pub mod client;
-pub mod closed;
-pub mod config;
-pub mod delivery;
-pub mod http_client;
-pub mod identity;
-pub mod info;
-pub mod internal;
-pub mod jetstream;
-pub mod json;
-pub mod jwt;
-pub mod latency;
-pub mod links;
-pub mod logging;
-pub mod message_trace;
-pub mod monitor;
-pub mod mqtt;
-pub mod nkey;
-pub mod ocsp;
-pub mod operator;
-pub mod process;
-pub mod profile;
-pub mod reload;
+pub mod base;
+pub mod connections;
+pub mod core;
 pub mod server;
-pub mod startup;
-pub mod subscription;
-pub mod system;
-pub mod tls;
-pub mod websocket;
-pub mod worker;
+pub mod services;

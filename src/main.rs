@@ -2,12 +2,12 @@
 
 #![forbid(unsafe_code)]
 
-use nats_server::config::cli::{self, Action, Exit};
-use nats_server::config::environment::ProcessEnvironment;
-use nats_server::jwt::VerifiedClaims;
-use nats_server::process::signal_command::{self, SystemProcesses};
+use nats_server::base::config::cli::{self, Action, Exit};
+use nats_server::base::config::environment::ProcessEnvironment;
+use nats_server::base::jwt::VerifiedClaims;
+use nats_server::base::process::signal_command::{self, SystemProcesses};
 use nats_server::server::Launch;
-use nats_server::startup;
+use nats_server::server::startup;
 use std::io::Write;
 use std::process::ExitCode;
 

@@ -2,14 +2,14 @@
 
 mod support;
 
-use nats_server::account::Account;
-use nats_server::config::Options;
-use nats_server::config::claims::UnverifiedClaims;
-use nats_server::config::environment::Environment;
-use nats_server::config::validate::validate;
-use nats_server::delivery::Kind;
-use nats_server::internal::{self, Client, INBOX_HOLD_BYTES, Inbox, Mail, Outgoing, Wake};
-use nats_server::logging::Logger;
+use nats_server::base::config::Options;
+use nats_server::base::config::claims::UnverifiedClaims;
+use nats_server::base::config::environment::Environment;
+use nats_server::base::config::validate::validate;
+use nats_server::base::logging::Logger;
+use nats_server::core::account::Account;
+use nats_server::core::delivery::Kind;
+use nats_server::core::internal::{self, Client, INBOX_HOLD_BYTES, Inbox, Mail, Outgoing, Wake};
 use nats_server::server::Server;
 use std::io;
 use std::sync::Arc;

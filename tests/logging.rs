@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nats_server::logging::rate_limit::TICK;
-use nats_server::logging::{
+use nats_server::base::logging::rate_limit::TICK;
+use nats_server::base::logging::{
     AfterFatal, ConnectIdentity, ConnectionKind, ConnectionLabel, Level, LogOptions, Logger,
 };
 

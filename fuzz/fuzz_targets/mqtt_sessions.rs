@@ -5,10 +5,10 @@
 
 use libfuzzer_sys::arbitrary::{Arbitrary, Result, Unstructured};
 use libfuzzer_sys::fuzz_target;
-use nats_server::mqtt::deliveries::{Deliveries, Offer, Source};
-use nats_server::mqtt::names::IdHash;
-use nats_server::mqtt::record::{ConsumerSettings, StoredOptions};
-use nats_server::mqtt::sessions::{
+use nats_server::connections::mqtt::deliveries::{Deliveries, Offer, Source};
+use nats_server::connections::mqtt::names::IdHash;
+use nats_server::connections::mqtt::record::{ConsumerSettings, StoredOptions};
+use nats_server::connections::mqtt::sessions::{
     Connect, Effect, Leave, Order, Outcome, Sessions, Settings, Subscribe, Wanted, Work,
 };
 use parser::mqtt::PacketId;

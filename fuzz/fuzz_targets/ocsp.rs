@@ -3,9 +3,9 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nats_server::ocsp::certificate::Certificate;
-use nats_server::ocsp::request::request;
-use nats_server::ocsp::response::{Response, Status};
+use nats_server::base::ocsp::certificate::Certificate;
+use nats_server::base::ocsp::request::request;
+use nats_server::base::ocsp::response::{Response, Status};
 use std::sync::LazyLock;
 
 static ISSUER: LazyLock<Certificate> = LazyLock::new(|| {

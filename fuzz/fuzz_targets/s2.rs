@@ -6,7 +6,7 @@
 use cluster::links::compression::Mode;
 use eventloop::{Chunk, Layer, Staged};
 use libfuzzer_sys::fuzz_target;
-use nats_server::links::s2::{Compression, Level};
+use nats_server::connections::links::s2::{Compression, Level};
 
 fn unpack<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<u8>, String> {
     let mut layer = Compression::new(Level::new(Mode::Fast), Vec::new());

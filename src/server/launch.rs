@@ -1,9 +1,9 @@
 //! How the process was started: what a reload needs to know again, and the ports file.
 
 use super::Server;
-use crate::process::errno::PathError;
-use crate::process::host;
-use crate::process::ports_file::{self, Ports};
+use crate::base::process::errno::PathError;
+use crate::base::process::host;
+use crate::base::process::ports_file::{self, Ports};
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Opening listeners.
 
-use crate::advertise::join_host_port;
-use crate::config::options::listen::Port;
-use crate::process::errno::error_text;
+use crate::base::advertise::join_host_port;
+use crate::base::config::options::listen::Port;
+use crate::base::process::errno::error_text;
 use socket2::{Domain, Protocol, Socket, Type};
 use std::fmt;
 use std::io;

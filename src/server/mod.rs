@@ -4,8 +4,10 @@
 
 mod launch;
 mod listen;
+pub mod reload;
 mod replace;
 mod settings;
+pub mod startup;
 mod stats;
 
 pub use launch::Launch;
@@ -14,43 +16,43 @@ pub use replace::{Reloaded, Replacement};
 pub use settings::Settings;
 pub use stats::{KindCounters, Stats};
 
-use crate::account::{Account, Accounts};
-use crate::advertise::{HostPortError, parse_host_port};
-use crate::auth::Authenticator;
-use crate::auth::pool::HashPool;
-use crate::callout;
-use crate::client::{ClientShared, ClosedClient, ClosedClients};
-use crate::closed::ClosedState;
-use crate::config::options::Options;
-use crate::config::options::auth::ConnectionType;
-use crate::config::options::tls::TlsOptions;
-use crate::delivery::Kind;
-use crate::identity::{NONCE_SEED_BYTES, SEED_BYTES, ServerIdentity, nonce};
-use crate::info::{API_LEVEL, GIT_COMMIT, Info, PROTO, RUNTIME, VERSION};
-use crate::internal::{Inbox, Mail};
-use crate::jetstream::Handle;
-use crate::links::tls::LinkTls;
-use crate::links::{Cluster, Gateways, Leafnodes, Links};
-use crate::logging::Logger;
-use crate::monitor::Monitor;
-use crate::monitor::histogram::{Histogram, Snapshot};
-use crate::monitor::history;
-use crate::monitor::metrics::FIRST_NANOS;
-use crate::monitor::service::{self as monitoring, MonitorError};
-use crate::monitor::varz::totals;
-use crate::mqtt;
-use crate::ocsp::Ocsp;
-use crate::operator::Operators;
-use crate::operator::desk::{self, Applier, Order};
-use crate::operator::resolver::Resolver;
-use crate::process::{banner, limits};
-use crate::profile;
-use crate::reload::certificates::CertificateFiles;
-use crate::subscription::Subscription;
-use crate::system::System;
-use crate::tls::{RateLimit, ServerTls};
-use crate::websocket;
-use crate::worker::{Message, Worker};
+use crate::base::advertise::{HostPortError, parse_host_port};
+use crate::base::closed::ClosedState;
+use crate::base::config::options::Options;
+use crate::base::config::options::auth::ConnectionType;
+use crate::base::config::options::tls::TlsOptions;
+use crate::base::identity::{NONCE_SEED_BYTES, SEED_BYTES, ServerIdentity, nonce};
+use crate::base::info::{API_LEVEL, GIT_COMMIT, Info, PROTO, RUNTIME, VERSION};
+use crate::base::logging::Logger;
+use crate::base::ocsp::Ocsp;
+use crate::base::process::{banner, limits};
+use crate::base::tls::{RateLimit, ServerTls};
+use crate::connections::client::{ClientShared, ClosedClient, ClosedClients};
+use crate::connections::links::tls::LinkTls;
+use crate::connections::links::{Cluster, Gateways, Leafnodes, Links};
+use crate::connections::mqtt;
+use crate::connections::websocket;
+use crate::connections::worker::{Message, Worker};
+use crate::core::account::{Account, Accounts};
+use crate::core::auth::Authenticator;
+use crate::core::auth::pool::HashPool;
+use crate::core::delivery::Kind;
+use crate::core::internal::{Inbox, Mail};
+use crate::core::subscription::Subscription;
+use crate::server::reload::certificates::CertificateFiles;
+use crate::services::callout;
+use crate::services::jetstream::Handle;
+use crate::services::monitor::Monitor;
+use crate::services::monitor::histogram::{Histogram, Snapshot};
+use crate::services::monitor::history;
+use crate::services::monitor::metrics::FIRST_NANOS;
+use crate::services::monitor::service::{self as monitoring, MonitorError};
+use crate::services::monitor::varz::totals;
+use crate::services::operator::Operators;
+use crate::services::operator::desk::{self, Applier, Order};
+use crate::services::operator::resolver::Resolver;
+use crate::services::profile;
+use crate::services::system::System;
 use ahash::RandomState;
 use eventloop::{ListenerId, Reactor, Sender, Slots, TcpListener};
 use parking_lot::{Condvar, Mutex, RwLock};
@@ -436,9 +438,12 @@ impl Server {
         if options.jetstream.enabled
             && accounts.any(|account| account.name == system && account.jetstream.is_some())
         {
-            return Err(StartError::Accounts(crate::jetstream::NOT_FOR_SYSTEM.to_owned()));
+            return Err(StartError::Accounts(
+                crate::services::jetstream::NOT_FOR_SYSTEM.to_owned(),
+            ));
         }
-        let started = crate::jetstream::start(self).map_err(|e| StartError::JetStream(e.0))?;
+        let started =
+            crate::services::jetstream::start(self).map_err(|e| StartError::JetStream(e.0))?;
         let Some(handle) = started else { return Ok(()) };
         let domain = handle.settings().domain.clone();
         *self.jetstream.write() = Some(handle);
@@ -576,13 +581,13 @@ impl Server {
         let tls = tls.transpose().map_err(StartError::Tls)?.map(Arc::new);
         let text = &cluster.advertise;
         if !text.is_empty()
-            && let Err(e) = crate::advertise::parse_host_port(text, address.port())
+            && let Err(e) = crate::base::advertise::parse_host_port(text, address.port())
         {
             let text =
                 format!("Error setting route INFO with Cluster.Advertise value of {text}, err={e}");
             return Err(StartError::Routes(text));
         }
-        let settings = crate::links::cluster::settings(self, options, address);
+        let settings = crate::connections::links::cluster::settings(self, options, address);
         let seed = self.random_below(u64::MAX);
         let _ = self.cluster.set(Arc::new(Cluster::new(settings, tls, address, seed)));
         Ok(Some(TcpListener::from_std(listener)))
@@ -779,7 +784,7 @@ impl Server {
         let operators = self.authenticator().operators().cloned();
         let operators = operators.unwrap_or_else(Operators::default);
         let _ = self.desk.set(desk::start(self, operators, resolver, self.bootstraps)?);
-        crate::jetstream::fetch_stored_accounts(self);
+        crate::services::jetstream::fetch_stored_accounts(self);
         Ok(())
     }
 
@@ -1100,7 +1105,7 @@ impl Server {
         }
         edit(&mut info);
         // Serialising a plain structure into memory cannot fail.
-        let json = crate::json::to_vec(&info).unwrap_or_default();
+        let json = crate::base::json::to_vec(&info).unwrap_or_default();
         parser::encode::info_line(out, &json);
     }
 

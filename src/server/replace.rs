@@ -1,12 +1,12 @@
 //! What a reload replaces in the server, and how the connections come to know (spec 02 §11.6).
 
 use super::{Info, Server, Settings};
-use crate::account::{Account, Pairs};
-use crate::advertise::parse_host_port;
-use crate::auth::Authenticator;
-use crate::config::options::Options;
-use crate::tls::ServerTls;
-use crate::worker::Message;
+use crate::base::advertise::parse_host_port;
+use crate::base::config::options::Options;
+use crate::base::tls::ServerTls;
+use crate::connections::worker::Message;
+use crate::core::account::{Account, Pairs};
+use crate::core::auth::Authenticator;
 use parking_lot::MutexGuard;
 use parser::quote::quoted;
 use std::sync::Arc;

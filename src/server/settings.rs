@@ -1,8 +1,8 @@
 //! What the connections need of the options, in the form in which they use it.
 
-use crate::config::options::Options;
-use crate::config::options::auth::ConnectionType;
-use crate::config::options::listen::WriteTimeout;
+use crate::base::config::options::Options;
+use crate::base::config::options::auth::ConnectionType;
+use crate::base::config::options::listen::WriteTimeout;
 use std::time::Duration;
 
 /// The options as the connections use them; replaced as a whole by a reload.

@@ -1,7 +1,7 @@
 //! The server's counters.
 
-use crate::account::Traffic;
-use crate::delivery::Kind;
+use crate::core::account::Traffic;
+use crate::core::delivery::Kind;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 /// A counter for each kind of connection.

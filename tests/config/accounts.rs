@@ -1,8 +1,8 @@
 //! Users, permissions, accounts and what accounts share.
 
 use crate::support::{check_problems, load, problems};
-use nats_server::config::options::account::{ResponseType, ServiceLatency};
-use nats_server::config::options::auth::{ConnectionType, ResponsePermission};
+use nats_server::base::config::options::account::{ResponseType, ServiceLatency};
+use nats_server::base::config::options::auth::{ConnectionType, ResponsePermission};
 use std::time::Duration;
 
 const USER_KEY: &str = "UBRYMDSRTC6AVJL6USKKS3FIOE466GMEU67PZDGOWYSYHWA7GSKO42VW";
@@ -24,7 +24,7 @@ fn users_and_their_permissions_are_read() {
     );
     let [alice, bob, susan] = options.users.as_slice() else { panic!() };
     let permissions = alice.permissions.as_ref().unwrap();
-    let allow = |p: &Option<nats_server::config::options::auth::SubjectPermission>| {
+    let allow = |p: &Option<nats_server::base::config::options::auth::SubjectPermission>| {
         p.as_ref().and_then(|p| p.allow.clone()).unwrap_or_default()
     };
     assert_eq!(allow(&permissions.publish), ["req.foo"]);
@@ -45,9 +45,9 @@ fn default_permissions_apply_to_users_without_their_own() {
            default_permissions = {{ publish: default }}
          }}"
     ));
-    let publish = |p: &Option<std::sync::Arc<nats_server::config::options::auth::Permissions>>| {
-        p.as_ref().unwrap().publish.as_ref().unwrap().allow.clone().unwrap()
-    };
+    let publish = |p: &Option<
+        std::sync::Arc<nats_server::base::config::options::auth::Permissions>,
+    >| { p.as_ref().unwrap().publish.as_ref().unwrap().allow.clone().unwrap() };
     assert_eq!(publish(&options.users[0].permissions), ["default"]);
     assert_eq!(publish(&options.users[1].permissions), ["own"]);
     assert_eq!(publish(&options.nkeys[0].permissions), ["default"]);
@@ -272,7 +272,7 @@ fn long_authorization_timeouts_get_a_warning() {
     );
     assert_eq!(leafnode("0.091"), Duration::from_millis(91));
     // Long ones are taken all the same.
-    let mut options = nats_server::config::Options::default();
+    let mut options = nats_server::base::config::Options::default();
     let text = "authorization { timeout: '10m5s' }\nleafnodes { authorization { timeout: 1m } }";
     options.load_text(&crate::support::Machine::new(), text).unwrap();
     assert_eq!(options.auth_timeout, Duration::from_secs(605));

@@ -1,9 +1,9 @@
 //! Options of the top level: values, defaults and errors.
 
 use crate::support::{Machine, check_problems, load, problems};
-use nats_server::config::Options;
-use nats_server::config::options::Switch;
-use nats_server::config::options::listen::{Port, WriteTimeout};
+use nats_server::base::config::Options;
+use nats_server::base::config::options::Switch;
+use nats_server::base::config::options::listen::{Port, WriteTimeout};
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -2,12 +2,12 @@
 
 use crate::support::{Machine, check_invalid, validated};
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::config::Options;
-use nats_server::config::claims::UnverifiedClaims;
-use nats_server::config::options::compression::CompressionMode;
-use nats_server::config::options::operator::{AccountResolver, Operator, OperatorClaims};
-use nats_server::config::options::proxies::ProxiesOptions;
-use nats_server::config::validate::{
+use nats_server::base::config::Options;
+use nats_server::base::config::claims::UnverifiedClaims;
+use nats_server::base::config::options::compression::CompressionMode;
+use nats_server::base::config::options::operator::{AccountResolver, Operator, OperatorClaims};
+use nats_server::base::config::options::proxies::ProxiesOptions;
+use nats_server::base::config::validate::{
     add_internal_user, check_system_account, name_leafnode_cluster, needs_internal_user, validate,
 };
 

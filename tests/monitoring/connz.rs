@@ -1,8 +1,8 @@
 //! `/connz`.
 
 use crate::{Monitored, numbers, start, start_bare, start_with, strings, wait_until};
-use nats_server::closed::ClosedState;
-use nats_server::monitor::connz::{ConnzOptions, State, connz};
+use nats_server::base::closed::ClosedState;
+use nats_server::services::monitor::connz::{ConnzOptions, State, connz};
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

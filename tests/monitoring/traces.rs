@@ -3,7 +3,7 @@
 
 use crate::support::Wire;
 use crate::{Monitored, start};
-use nats_server::subscription::Subscription;
+use nats_server::core::subscription::Subscription;
 use serde_json::Value;
 use std::sync::Arc;
 

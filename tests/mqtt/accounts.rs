@@ -4,8 +4,10 @@ use super::realm::{Realm, Tenant, now};
 use super::start;
 use super::support::{Server, wait_until};
 use super::wire::{Device, Hello};
-use nats_server::jwt::account::JetStreamLimits;
-use nats_server::jwt::{AuthorizationResponse, Base, UserClaims, decode_authorization_request};
+use nats_server::base::jwt::account::JetStreamLimits;
+use nats_server::base::jwt::{
+    AuthorizationResponse, Base, UserClaims, decode_authorization_request,
+};
 use nkeys::KeyPair;
 
 fn connect(server: &Server, id: &str, user: &str) -> Device {
@@ -64,7 +66,7 @@ fn subjects_of_the_server_itself_are_closed_to_devices() {
     observer.send("SUB $MQTT.msgs.> 1\r\n");
     observer.sync();
     let mut attacker = connect(&server, "attacker", "some");
-    let hash = nats_server::mqtt::names::IdHash::of("victim");
+    let hash = nats_server::connections::mqtt::names::IdHash::of("victim");
     let topic = format!("$MQTT/JSA/other/SP/{hash}/x");
     let notice = r#"{"stream":"$MQTT_sess","seq":999}"#;
     attacker.publish(&topic, 0, false, notice);

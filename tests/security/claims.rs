@@ -2,9 +2,9 @@
 
 use crate::realm::{Credentials, Realm, Tenant, now};
 use crate::support::{Server, Wire, wait_until};
-use nats_server::jwt::account::WeightedMapping;
-use nats_server::jwt::shares::{Export, Import};
-use nats_server::jwt::{ActivationClaims, Share, UserClaims};
+use nats_server::base::jwt::account::WeightedMapping;
+use nats_server::base::jwt::shares::{Export, Import};
+use nats_server::base::jwt::{ActivationClaims, Share, UserClaims};
 use nkeys::KeyPair;
 
 fn import(of: &Tenant, subject: &str, share: Share) -> Import {
@@ -394,12 +394,13 @@ fn claims_in_messages_with_headers_are_taken() {
         answer["data"]["message"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned()
     };
     assert_eq!(ask("$SYS.REQ.CLAIMS.UPDATE", &realm.token(&a)), "jwt updated");
-    let base = nats_server::jwt::Base {
+    let base = nats_server::base::jwt::Base {
         subject: realm.operator.public_key(),
-        ..nats_server::jwt::Base::default()
+        ..nats_server::base::jwt::Base::default()
     };
     let body = serde_json::json!({"accounts": [a.id()]});
-    let token = nats_server::jwt::encode(&base, &body, &realm.operator, now()).expect("claims");
+    let token =
+        nats_server::base::jwt::encode(&base, &body, &realm.operator, now()).expect("claims");
     assert_eq!(ask("$SYS.REQ.CLAIMS.DELETE", &token), "deleted 1 accounts");
 }
 

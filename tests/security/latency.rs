@@ -3,8 +3,8 @@
 use crate::accepted;
 use crate::realm::{Realm, Tenant};
 use crate::support::{Server, Wire, wait_until};
-use nats_server::jwt::Share;
-use nats_server::jwt::shares::{Export, Import, Latency};
+use nats_server::base::jwt::Share;
+use nats_server::base::jwt::shares::{Export, Import, Latency};
 use serde_json::{Value, json};
 
 /// An account with a measured service, one that imports it, and somebody who hears the results.

@@ -4,10 +4,10 @@ use crate::login;
 use crate::realm::{Credentials, Realm, Tenant, now, reaches};
 use crate::support::{Server, Wire, wait_until};
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::jwt::account::{Scope, Trace};
-use nats_server::jwt::shares::{Export, Import};
-use nats_server::jwt::user::{Responses, TimeRange};
-use nats_server::jwt::{ActivationClaims, Share, UserClaims, UserPermissions};
+use nats_server::base::jwt::account::{Scope, Trace};
+use nats_server::base::jwt::shares::{Export, Import};
+use nats_server::base::jwt::user::{Responses, TimeRange};
+use nats_server::base::jwt::{ActivationClaims, Share, UserClaims, UserPermissions};
 use nkeys::KeyPair;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -646,9 +646,9 @@ fn a_directory_takes_keeps_and_gives_claims() {
     // Deleting needs the operator's word.
     let mut delete = |key: &KeyPair, accounts: &[String]| {
         let me = key.public_key();
-        let claims = nats_server::jwt::Base { subject: me, ..Default::default() };
+        let claims = nats_server::base::jwt::Base { subject: me, ..Default::default() };
         let body = serde_json::json!({"accounts": accounts});
-        let token = nats_server::jwt::encode(&claims, &body, key, now()).expect("claims");
+        let token = nats_server::base::jwt::encode(&claims, &body, key, now()).expect("claims");
         let answer = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &token);
         let text = answer["data"]["message"].as_str().or(answer["error"]["description"].as_str());
         text.expect("text").to_owned()

@@ -3,7 +3,7 @@
 use crate::connect_line;
 use crate::support::{Server, Wire};
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::jwt::{AccountClaims, OperatorClaims, UserClaims};
+use nats_server::base::jwt::{AccountClaims, OperatorClaims, UserClaims};
 use nkeys::KeyPair;
 use std::time::{SystemTime, UNIX_EPOCH};
 

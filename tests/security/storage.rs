@@ -2,9 +2,9 @@
 
 use crate::realm::{Realm, Tenant, now};
 use crate::support::{Server, Wire, wait_until};
-use nats_server::jwt::Share;
-use nats_server::jwt::account::JetStreamLimits;
-use nats_server::jwt::shares::{Export, Import};
+use nats_server::base::jwt::Share;
+use nats_server::base::jwt::account::JetStreamLimits;
+use nats_server::base::jwt::shares::{Export, Import};
 use serde_json::{Value, json};
 
 const UNLIMITED: JetStreamLimits = JetStreamLimits {
@@ -412,9 +412,9 @@ fn with_directory(realm: &Realm, store: &std::path::Path, room: &str) -> Server 
 /// Asks a server to delete an account.
 fn delete(realm: &Realm, admin: &mut crate::realm::Admin, tenant: &Tenant) {
     let key = &realm.operator;
-    let claims = nats_server::jwt::Base { subject: key.public_key(), ..Default::default() };
+    let claims = nats_server::base::jwt::Base { subject: key.public_key(), ..Default::default() };
     let body = json!({"accounts": [tenant.id()]});
-    let deletion = nats_server::jwt::encode(&claims, &body, key, now()).expect("claims");
+    let deletion = nats_server::base::jwt::encode(&claims, &body, key, now()).expect("claims");
     let answer = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &deletion);
     assert_eq!(answer["data"]["message"], "deleted 1 accounts", "{answer}");
 }

@@ -3,9 +3,9 @@
 use crate::Asker;
 use crate::realm::{Credentials, Realm, Tenant, now};
 use crate::support::{Server, Wire, connect_line, wait_until};
-use nats_server::jwt::account::Trace;
-use nats_server::jwt::shares::{Export, Import};
-use nats_server::jwt::{Share, UserClaims};
+use nats_server::base::jwt::account::Trace;
+use nats_server::base::jwt::shares::{Export, Import};
+use nats_server::base::jwt::{Share, UserClaims};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 

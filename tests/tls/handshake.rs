@@ -6,8 +6,8 @@ use crate::wire::{Secure, Setup};
 use eventloop::rustls::crypto::SupportedKxGroup;
 use eventloop::rustls::crypto::aws_lc_rs::{cipher_suite, kx_group};
 use eventloop::rustls::version::{TLS12, TLS13};
-use nats_server::tls::p521::Secp521r1;
-use nats_server::tls::secp384_mlkem::Secp384r1MlKem1024;
+use nats_server::base::tls::p521::Secp521r1;
+use nats_server::base::tls::secp384_mlkem::Secp384r1MlKem1024;
 
 fn start(authority: &Authority, tls: &str) -> Server {
     let files = authority.server_config();

@@ -3,11 +3,11 @@
 use crate::certificates::{Authority, Pair};
 use crate::support::{Server, wait_until};
 use crate::wire::{Secure, Setup};
-use nats_server::config::options::Options;
-use nats_server::config::options::listen::Port;
-use nats_server::config::options::tls::{CertificatePair, TlsOptions};
-use nats_server::logging::{LogOptions, Logger};
-use nats_server::tls::ServerTls;
+use nats_server::base::config::options::Options;
+use nats_server::base::config::options::listen::Port;
+use nats_server::base::config::options::tls::{CertificatePair, TlsOptions};
+use nats_server::base::logging::{LogOptions, Logger};
+use nats_server::base::tls::ServerTls;
 use std::io::Write;
 use std::sync::Arc;
 

@@ -5,8 +5,8 @@ use crate::support::{Server, connect_line};
 use crate::wire::Client;
 use crate::{PLAIN, start};
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::jwt::account::Scope;
-use nats_server::jwt::{UserClaims, UserPermissions, decode_authorization_request};
+use nats_server::base::jwt::account::Scope;
+use nats_server::base::jwt::{UserClaims, UserPermissions, decode_authorization_request};
 use nkeys::KeyPair;
 
 /// Whether a client with these headers and members of CONNECT is let in.

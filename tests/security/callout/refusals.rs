@@ -4,9 +4,9 @@ use super::{AUTH, Asked, Service, now, refused_by};
 use crate::realm::{Realm, Tenant};
 use crate::support::{Server, Wire};
 use crate::{accepted, login};
-use nats_server::jwt::account::Scope;
-use nats_server::jwt::user::TimeRange;
-use nats_server::jwt::{AuthorizationResponse, UserClaims, UserPermissions};
+use nats_server::base::jwt::account::Scope;
+use nats_server::base::jwt::user::TimeRange;
+use nats_server::base::jwt::{AuthorizationResponse, UserClaims, UserPermissions};
 use nkeys::{KeyPair, XKey};
 
 /// A user as the service of a configured server makes it: of the account APP.

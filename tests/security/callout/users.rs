@@ -5,9 +5,9 @@ use crate::realm::{Credentials, Realm, Tenant};
 use crate::support::{Server, Wire};
 use crate::{accepted, login};
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::jwt::account::Scope;
-use nats_server::jwt::user::Responses;
-use nats_server::jwt::{AuthorizationResponse, UserClaims, UserPermissions};
+use nats_server::base::jwt::account::Scope;
+use nats_server::base::jwt::user::Responses;
+use nats_server::base::jwt::{AuthorizationResponse, UserClaims, UserPermissions};
 use nkeys::{KeyPair, XKey};
 use std::collections::BTreeMap;
 

@@ -2,9 +2,9 @@
 
 use crate::realm::{Credentials, Realm, Tenant, now};
 use crate::support::Server;
-use nats_server::jwt::account::Scope;
-use nats_server::jwt::user::TimeRange;
-use nats_server::jwt::{UserClaims, UserPermissions};
+use nats_server::base::jwt::account::Scope;
+use nats_server::base::jwt::user::TimeRange;
+use nats_server::base::jwt::{UserClaims, UserPermissions};
 use nkeys::KeyPair;
 use std::collections::BTreeMap;
 

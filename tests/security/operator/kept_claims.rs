@@ -2,7 +2,7 @@
 
 use super::{Realm, Tenant, full, now};
 use crate::support::Server;
-use nats_server::jwt::Base;
+use nats_server::base::jwt::Base;
 use nkeys::KeyPair;
 
 fn start(realm: &Realm) -> Server {
@@ -22,7 +22,7 @@ fn claims_about_a_path_write_no_file() {
         for key in [&realm.operator, &KeyPair::new_operator()] {
             let base = Base { subject: subject.to_owned(), ..Base::default() };
             let body = serde_json::json!({ "type": "account", "version": 2 });
-            let token = nats_server::jwt::encode(&base, &body, key, now()).expect("claims");
+            let token = nats_server::base::jwt::encode(&base, &body, key, now()).expect("claims");
             let answer = admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", &token);
             assert_eq!(answer["error"]["code"], 500, "{answer}");
         }
@@ -66,7 +66,7 @@ fn a_deleted_account_comes_back_with_the_same_claims() {
         let mut user = a.user().accepted(&server);
         let base = Base { subject: realm.operator.public_key(), ..Base::default() };
         let body = serde_json::json!({ "accounts": [a.id()] });
-        let delete = nats_server::jwt::encode(&base, &body, &realm.operator, now());
+        let delete = nats_server::base::jwt::encode(&base, &body, &realm.operator, now());
         let answer = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &delete.expect("claims"));
         assert_eq!(answer["data"]["message"], "deleted 1 accounts", "{answer}");
         user.expect_error("Account Authentication Expired");

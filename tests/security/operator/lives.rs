@@ -5,9 +5,9 @@ use super::{Credentials, Realm, Tenant, now};
 use crate::support::{Server, Wire, wait_until};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use nats_server::jwt::shares::{Export, Import};
-use nats_server::jwt::user::TimeRange;
-use nats_server::jwt::{ActivationClaims, Share, UserClaims};
+use nats_server::base::jwt::shares::{Export, Import};
+use nats_server::base::jwt::user::TimeRange;
+use nats_server::base::jwt::{ActivationClaims, Share, UserClaims};
 use std::time::{Duration, Instant};
 
 fn service(subject: &str) -> Export {
@@ -428,7 +428,7 @@ fn requests_about_oneself_are_answered_after_claims_change() {
     asks();
     let mut admin = realm.admin(&server);
     for tenant in [&mut a, &mut system] {
-        let to = nats_server::jwt::account::WeightedMapping {
+        let to = nats_server::base::jwt::account::WeightedMapping {
             subject: "foo.baz".to_owned(),
             weight: 100,
             ..Default::default()

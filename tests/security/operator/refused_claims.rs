@@ -4,7 +4,7 @@
 use crate::realm::{Admin, Realm, Tenant, now};
 use crate::support::Server;
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::jwt::{ActivationClaims, Share};
+use nats_server::base::jwt::{ActivationClaims, Share};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 

@@ -6,8 +6,8 @@ use crate::support::{Server, wait_until};
 use eventloop::rustls::crypto::aws_lc_rs;
 use eventloop::rustls::server::WebPkiClientVerifier;
 use eventloop::rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
-use nats_server::jwt::Share;
-use nats_server::jwt::shares::{Export, Import};
+use nats_server::base::jwt::Share;
+use nats_server::base::jwt::shares::{Export, Import};
 use nkeys::KeyPair;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -378,9 +378,10 @@ fn accounts_are_deleted_from_directories_of_both_kinds() {
         let mut wire = a.user().accepted(&server);
         let mut admin = realm.admin(&server);
         let mut delete = |key: &KeyPair, accounts: &[String]| {
-            let base = nats_server::jwt::Base { subject: key.public_key(), ..Default::default() };
+            let base =
+                nats_server::base::jwt::Base { subject: key.public_key(), ..Default::default() };
             let body = serde_json::json!({ "accounts": accounts });
-            let token = nats_server::jwt::encode(&base, &body, key, now()).expect("claims");
+            let token = nats_server::base::jwt::encode(&base, &body, key, now()).expect("claims");
             let answer = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &token);
             let list = admin.ask_json("$SYS.REQ.CLAIMS.LIST", "")["data"].to_string();
             assert!(list.contains(&realm.system.id()), "{list}");
@@ -404,9 +405,10 @@ fn nothing_is_deleted_from_a_directory_that_does_not_allow_it() {
     let config = format!("{}{}", full(&realm, ""), realm.preload(&[&realm.system, &a]));
     let server = Server::start(&config);
     let base =
-        nats_server::jwt::Base { subject: realm.operator.public_key(), ..Default::default() };
+        nats_server::base::jwt::Base { subject: realm.operator.public_key(), ..Default::default() };
     let body = serde_json::json!({ "accounts": [a.id()] });
-    let token = nats_server::jwt::encode(&base, &body, &realm.operator, now()).expect("claims");
+    let token =
+        nats_server::base::jwt::encode(&base, &body, &realm.operator, now()).expect("claims");
     let mut admin = realm.admin(&server);
     let answer = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &token);
     let text = answer["error"]["description"].as_str().expect("an error");

@@ -2,8 +2,8 @@
 
 use super::{Realm, Tenant, now};
 use crate::support::Server;
-use nats_server::jwt::account::Scope;
-use nats_server::jwt::{UserClaims, UserPermissions};
+use nats_server::base::jwt::account::Scope;
+use nats_server::base::jwt::{UserClaims, UserPermissions};
 use nkeys::KeyPair;
 
 /// The start with this configuration fails, and says so.

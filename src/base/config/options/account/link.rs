@@ -1,0 +1,388 @@
+//! Connecting imports with exports (spec 02 §5.8, "Linking"; spec 03 §14).
+//!
+//! The accounts of a running server do this again with their own data structures. The
+//! configuration does it to refuse what could not work: imports of nothing, imports that are not
+//! authorized, cycles.
+
+use super::cycle::{self, Numbered};
+use super::subject_index::SubjectIndex;
+use super::{AccountOptions, ServiceExport, ServiceImport, StreamImport};
+use crate::base::config::options::Options;
+use crate::base::config::text::quote;
+use ::sublist::subject::{
+    is_subset_match, is_valid_publish_subject, is_valid_subject, subject_has_wildcard,
+    subjects_collide,
+};
+use ::sublist::transform::{
+    SubjectTransform, TransformError, transform_tokenize, transform_untokenize,
+};
+use std::collections::HashMap;
+
+const INVALID_SUBJECT: &str = "sublist: invalid subject";
+
+/// An import that was found to be in order.
+struct Linked {
+    /// The exporting account.
+    account: usize,
+    /// For a service the subject here; for a stream the subject there.
+    from: String,
+    /// For a service the subject there; for a stream the subject here.
+    to: String,
+}
+
+impl Linked {
+    /// The exporter, if the import has to do with a subject, and the subject that goes on to it:
+    /// `narrowed` if that is a part of it.
+    fn behind(
+        &self,
+        subject: &[u8],
+        to: &str,
+        narrowed: &str,
+    ) -> Option<(Numbered<usize>, Vec<u8>)> {
+        let narrowed = narrowed.as_bytes();
+        subjects_collide(subject, to.as_bytes()).then(|| {
+            let next = if is_subset_match(narrowed, subject) { narrowed } else { subject };
+            ((self.account, self.account), next.to_vec())
+        })
+    }
+}
+
+/// The imports of an account that were found to be in order.
+#[derive(Default)]
+struct Links {
+    links: Vec<Linked>,
+    /// Their places by the subjects that lead there.
+    by_subject: SubjectIndex,
+    /// The same by the exporting account and the subject that must not be there twice.
+    known: HashMap<(usize, String), usize>,
+}
+
+impl Links {
+    fn find(&self, exporter: usize, from: &str) -> Option<&Linked> {
+        self.links.get(*self.known.get(&(exporter, from.to_owned()))?)
+    }
+
+    fn push(&mut self, link: Linked) {
+        self.known.entry((link.account, link.from.clone())).or_insert(self.links.len());
+        self.by_subject.push(link.to.as_bytes());
+        self.links.push(link);
+    }
+
+    fn colliding(&self, subject: &[u8]) -> impl Iterator<Item = &Linked> {
+        let places = self.by_subject.colliding(subject).into_iter();
+        places.filter_map(|place| self.links.get(place))
+    }
+}
+
+/// What an account exports, by subject.
+struct Exports {
+    streams: SubjectIndex,
+    services: SubjectIndex,
+}
+
+impl Exports {
+    fn of(account: &AccountOptions) -> Exports {
+        Exports {
+            streams: account.stream_exports.iter().map(|export| &export.subject).collect(),
+            services: account.service_exports.iter().map(|export| &export.subject).collect(),
+        }
+    }
+}
+
+struct Linker<'o> {
+    accounts: &'o [AccountOptions],
+    /// Of several accounts of one name the last is meant.
+    by_name: HashMap<&'o str, usize>,
+    exports: Vec<Exports>,
+    streams: Vec<Links>,
+    services: Vec<Links>,
+}
+
+/// Checks exports and imports of the accounts from `first` on. Returns the errors.
+pub(super) fn check(options: &Options, first: usize) -> Vec<String> {
+    let accounts = options.accounts.as_slice();
+    let by_name = accounts.iter().enumerate().map(|(i, a)| (a.name.as_str(), i)).collect();
+    let empty = || accounts.iter().map(|_| Links::default()).collect();
+    let exports = accounts.iter().map(Exports::of).collect();
+    let mut linker = Linker { accounts, by_name, exports, streams: empty(), services: empty() };
+    let mut errors = Vec::new();
+    let own = || accounts.iter().enumerate().skip(first);
+    for (_, account) in own() {
+        for export in &account.stream_exports {
+            linker.check_accounts(&mut errors, "stream", export.accounts.as_deref());
+            let (subject, position) = (&export.subject, export.account_token_position);
+            if let Err(error) = check_token_position(subject, position) {
+                errors.push(format!("Error adding stream export {}: {error}", quote(subject)));
+            }
+        }
+    }
+    for (_, account) in own() {
+        for export in &account.service_exports {
+            linker.check_accounts(&mut errors, "service", export.accounts.as_deref());
+            errors.extend(check_service_export(options, account, export).err());
+        }
+    }
+    for (index, account) in own() {
+        for import in &account.stream_imports {
+            let subject = quote(&import.subject);
+            match linker.stream_import(index, import) {
+                Ok(()) => {}
+                Err(None) => {
+                    let name = quote(&import.account);
+                    errors.push(format!("{name} account not defined for stream import"));
+                }
+                Err(Some(error)) => {
+                    errors.push(format!("Error adding stream import {subject}: {error}"));
+                }
+            }
+        }
+    }
+    for (index, account) in own() {
+        for import in &account.service_imports {
+            let subject = quote(&import.subject);
+            match linker.service_import(index, import) {
+                Ok(()) => {}
+                Err(None) => {
+                    let name = quote(&import.account);
+                    errors.push(format!("{name} account not defined for service import"));
+                }
+                Err(Some(error)) => {
+                    errors.push(format!("Error adding service import {subject}: {error}"));
+                }
+            }
+        }
+    }
+    errors
+}
+
+/// The token an account name is expected at must be a wildcard.
+fn check_token_position(subject: &str, position: u64) -> Result<(), &'static str> {
+    if position == 0 {
+        return Ok(());
+    }
+    let index = usize::try_from(position - 1).unwrap_or(usize::MAX);
+    match subject.split('.').nth(index) {
+        Some("*") => Ok(()),
+        _ => Err(INVALID_SUBJECT),
+    }
+}
+
+/// Whether a message can go from one subject to the other and back, as imports need. The wildcards
+/// of `to` stand for those of `from` in order where it does not number them itself.
+fn check_reversible(from: &str, to: &str) -> Result<(), TransformError> {
+    let numbered = transform_tokenize(to.as_bytes());
+    SubjectTransform::new_strict(from.as_bytes(), &numbered).map(|_| ())
+}
+
+/// The subject with wildcards in the place of references to wildcards.
+fn with_wildcards(subject: &str) -> String {
+    let (subject, _) = transform_untokenize(subject.as_bytes());
+    String::from_utf8_lossy(&subject).into_owned()
+}
+
+fn check_service_export(
+    options: &Options,
+    account: &AccountOptions,
+    export: &ServiceExport,
+) -> Result<(), String> {
+    let subject = quote(&export.subject);
+    check_token_position(&export.subject, export.account_token_position)
+        .map_err(|error| format!("Error adding service export {subject}: {error}"))?;
+    let Some(latency) = &export.latency else { return Ok(()) };
+    if options.no_system_account {
+        return Err(format!(
+            "Error adding service latency sampling for {subject}: system account not setup"
+        ));
+    }
+    let results = latency.subject.as_str();
+    let exported = |results: &str| {
+        let known = account.service_exports.iter();
+        let mut known = known.take_while(|other| !std::ptr::eq(*other, export)).chain([export]);
+        known.any(|other| {
+            other.subject == results
+                || is_subset_match(results.as_bytes(), other.subject.as_bytes())
+        })
+    };
+    // Measurements must not be requests of the service that is measured.
+    let error = if !is_valid_publish_subject(results.as_bytes()) || exported(results) {
+        "invalid publish subject"
+    } else if export.response_type != super::ResponseType::Singleton {
+        "bad service response type"
+    } else {
+        return Ok(());
+    };
+    let results = quote(results);
+    Err(format!(
+        "Error adding service latency sampling for {subject} on subject {results}: {error}"
+    ))
+}
+
+impl Linker<'_> {
+    fn check_accounts(&self, errors: &mut Vec<String>, kind: &str, names: Option<&[String]>) {
+        for name in names.unwrap_or_default() {
+            if !self.by_name.contains_key(name.as_str()) {
+                errors.push(format!("{} account not defined for {kind} export", quote(name)));
+            }
+        }
+    }
+
+    fn name(&self, account: usize) -> &str {
+        self.accounts.get(account).map_or("", |account| account.name.as_str())
+    }
+
+    fn may_import(
+        &self,
+        importer: usize,
+        subject: &str,
+        exact: bool,
+        accounts: Option<&[String]>,
+        position: u64,
+    ) -> bool {
+        let name = self.name(importer);
+        let known = accounts.map(|names| {
+            names.iter().filter(|name| self.by_name.contains_key(name.as_str())).collect::<Vec<_>>()
+        });
+        if position > 0 {
+            // An exact match names no account in that place.
+            let index = usize::try_from(position - 1).unwrap_or(usize::MAX);
+            return !exact && subject.split('.').nth(index) == Some(name);
+        }
+        known.is_none_or(|names| names.is_empty() || names.iter().any(|known| *known == name))
+    }
+
+    fn may_import_stream(&self, importer: usize, exporter: usize, subject: &str) -> bool {
+        let Some(account) = self.accounts.get(exporter) else { return false };
+        if !is_valid_subject(subject.as_bytes()) {
+            return false;
+        }
+        let Some(index) = self.exports.get(exporter).map(|exports| &exports.streams) else {
+            return false;
+        };
+        let exact = index.exact(subject.as_bytes());
+        let place = exact.or_else(|| index.covering(subject.as_bytes()));
+        place.and_then(|place| account.stream_exports.get(place)).is_some_and(|export| {
+            let names = export.accounts.as_deref();
+            let position = export.account_token_position;
+            self.may_import(importer, subject, exact.is_some(), names, position)
+        })
+    }
+
+    fn may_import_service(&self, importer: usize, exporter: usize, subject: &str) -> bool {
+        let Some(account) = self.accounts.get(exporter) else { return false };
+        let Some(index) = self.exports.get(exporter).map(|exports| &exports.services) else {
+            return false;
+        };
+        let exact = index.exact(subject.as_bytes());
+        let place = exact.or_else(|| index.covering(subject.as_bytes()));
+        place.and_then(|place| account.service_exports.get(place)).is_some_and(|export| {
+            let names = export.accounts.as_deref();
+            let position = export.account_token_position;
+            self.may_import(importer, subject, exact.is_some(), names, position)
+        })
+    }
+
+    /// `Err(None)` means that there is no such account.
+    fn stream_import(
+        &mut self,
+        importer: usize,
+        import: &StreamImport,
+    ) -> Result<(), Option<String>> {
+        let exporter = *self.by_name.get(import.account.as_str()).ok_or(None)?;
+        let from = import.subject.as_str();
+        if !self.may_import_stream(importer, exporter, from) {
+            return Err(Some("stream import not authorized".to_owned()));
+        }
+        let to = if import.prefix.is_empty() {
+            if import.to.is_empty() { from.to_owned() } else { import.to.clone() }
+        } else {
+            if subject_has_wildcard(import.prefix.as_bytes()) || import.prefix.is_empty() {
+                let text = "stream import prefix can not contain wildcard tokens";
+                return Err(Some(text.to_owned()));
+            }
+            format!("{}.{from}", import.prefix.strip_suffix('.').unwrap_or(&import.prefix))
+        };
+        for subject in [to.as_str(), from] {
+            let behind = |account: &usize, to: &[u8]| self.streams_behind(*account, to);
+            cycle::check(importer, (exporter, exporter), subject.as_bytes(), behind)
+                .map_err(Some)?;
+        }
+        let mut here = to.clone();
+        if subject_has_wildcard(from.as_bytes()) && to != from {
+            check_reversible(from, &to).map_err(|error| {
+                let (from, to) = (quote(from), quote(&to));
+                Some(format!(
+                    "failed to create mapping transform for stream import subject from {from} to \
+                     {to}: {error}"
+                ))
+            })?;
+            here = with_wildcards(&to);
+        }
+        let Some(linked) = self.streams.get_mut(importer) else { return Ok(()) };
+        if linked.find(exporter, from).is_some() {
+            return Err(Some("stream import already exists".to_owned()));
+        }
+        linked.push(Linked { account: exporter, from: from.to_owned(), to: here });
+        Ok(())
+    }
+
+    /// The imports of streams that bring the subject to an account.
+    fn streams_behind(&self, account: usize, to: &[u8]) -> Vec<(Numbered<usize>, Vec<u8>)> {
+        let exports = self.exports.get(account);
+        if exports.is_none_or(|exports| exports.streams.covering(to).is_none()) {
+            return Vec::new();
+        }
+        let linked = self.streams.get(account).into_iter().flat_map(|links| links.colliding(to));
+        linked.filter_map(|linked| linked.behind(to, &linked.to, &linked.to)).collect()
+    }
+
+    /// `Err(None)` means that there is no such account.
+    fn service_import(
+        &mut self,
+        importer: usize,
+        import: &ServiceImport,
+    ) -> Result<(), Option<String>> {
+        let exporter = *self.by_name.get(import.account.as_str()).ok_or(None)?;
+        let (mut from, mut to) = (import.to.clone(), import.subject.clone());
+        if !is_valid_subject(from.as_bytes()) || !is_valid_subject(to.as_bytes()) {
+            return Err(Some(INVALID_SUBJECT.to_owned()));
+        }
+        if !self.may_import_service(importer, exporter, &to) {
+            return Err(Some("service import not authorized".to_owned()));
+        }
+        let searched =
+            if subject_has_wildcard(to.as_bytes()) { with_wildcards(&from) } else { from.clone() };
+        let behind = |account: &usize, from: &[u8]| self.services_behind(*account, from);
+        cycle::check(importer, (exporter, exporter), searched.as_bytes(), behind).map_err(Some)?;
+        let name = self.name(exporter).to_owned();
+        let linked = self.services.get(importer);
+        if let Some(duplicate) = linked.and_then(|linked| linked.find(exporter, &from)) {
+            let (from, to) = (quote(&from), quote(&duplicate.to));
+            return Err(Some(format!(
+                "duplicate service import subject {from}, previously used in import for account \
+                 {}, subject {to}",
+                quote(&name)
+            )));
+        }
+        if subject_has_wildcard(to.as_bytes()) && to != from {
+            to = with_wildcards(&to);
+            check_reversible(&to, &from).map_err(|error| {
+                let (from, to) = (quote(&from), quote(&to));
+                Some(format!(
+                    "failed to create mapping transform for service import subject from {from} to \
+                     {to}: {error}"
+                ))
+            })?;
+            from = with_wildcards(&from);
+        }
+        if let Some(linked) = self.services.get_mut(importer) {
+            linked.push(Linked { account: exporter, from, to });
+        }
+        Ok(())
+    }
+
+    /// The imports of services that take the subject on from an account.
+    fn services_behind(&self, account: usize, from: &[u8]) -> Vec<(Numbered<usize>, Vec<u8>)> {
+        let linked = self.services.get(account).into_iter().flat_map(|l| l.colliding(from));
+        linked.filter_map(|linked| linked.behind(from, &linked.to, &linked.from)).collect()
+    }
+}

@@ -1,0 +1,15 @@
+//! What needs no running server: configuration, keys and tokens, TLS, the log, the process.
+
+pub mod advertise;
+pub mod closed;
+pub mod config;
+pub mod http_client;
+pub mod identity;
+pub mod info;
+pub mod json;
+pub mod jwt;
+pub mod logging;
+pub mod nkey;
+pub mod ocsp;
+pub mod process;
+pub mod tls;

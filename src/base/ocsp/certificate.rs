@@ -1,0 +1,152 @@
+//! What checking a certificate's status needs to know of it.
+
+use super::signature::{self, PublicKey, SignatureKind};
+use crate::base::tls::dn;
+use data_encoding::BASE64;
+use sha2::{Digest, Sha256};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::der_parser::asn1_rs::Any;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
+use x509_parser::prelude::FromDer;
+
+/// The access method that names a responder.
+const RESPONDER: &str = "1.3.6.1.5.5.7.48.1";
+/// The extension that lists the TLS extensions a certificate is to be used with.
+const TLS_FEATURE: &str = "1.3.6.1.5.5.7.1.24";
+/// The TLS extension that asks for a status.
+const STATUS_REQUEST: u8 = 5;
+
+/// A certificate, taken apart.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Certificate {
+    /// All of it.
+    pub der: Vec<u8>,
+    /// The subject's name in DER.
+    pub subject: Vec<u8>,
+    /// The issuer's name in DER.
+    pub issuer: Vec<u8>,
+    /// The serial number as it is encoded.
+    pub serial: Vec<u8>,
+    /// The subject's key.
+    pub key: PublicKey,
+    /// The addresses of responders that know the status, whatever their scheme.
+    pub responders: Vec<String>,
+    /// It may sign certificates.
+    pub is_ca: bool,
+    /// It may sign responses for its issuer.
+    pub signs_responses: bool,
+    /// It is to be used with a staple.
+    pub must_staple: bool,
+    /// The subject's name as text, see [`dn::regrouped`].
+    pub subject_text: String,
+    /// The issuer's name as text.
+    pub issuer_text: String,
+    /// When it begins and ends, in seconds since the epoch.
+    pub validity: (i64, i64),
+    signed: Vec<u8>,
+    signature: Vec<u8>,
+    signature_kind: SignatureKind,
+}
+
+impl Certificate {
+    /// Takes a certificate apart; `None` if it is malformed.
+    #[must_use]
+    pub fn parse(der: &[u8]) -> Option<Certificate> {
+        let (_, parsed) = X509Certificate::from_der(der).ok()?;
+        let mut responders = Vec::new();
+        let mut must_staple = false;
+        for extension in parsed.extensions() {
+            if let ParsedExtension::AuthorityInfoAccess(access) = extension.parsed_extension() {
+                for description in &access.accessdescs {
+                    if let GeneralName::URI(uri) = &description.access_location
+                        && description.access_method.to_id_string() == RESPONDER
+                    {
+                        responders.push((*uri).to_owned());
+                    }
+                }
+            }
+            if extension.oid.to_id_string() == TLS_FEATURE {
+                must_staple = lists_status_request(extension.value);
+            }
+        }
+        let constraints = parsed.basic_constraints().ok().flatten();
+        let usage = parsed.extended_key_usage().ok().flatten();
+        let validity = parsed.validity();
+        Some(Certificate {
+            der: der.to_vec(),
+            subject: parsed.subject().as_raw().to_vec(),
+            issuer: parsed.issuer().as_raw().to_vec(),
+            serial: parsed.raw_serial().to_vec(),
+            key: PublicKey::of(parsed.public_key()),
+            responders,
+            is_ca: constraints.is_some_and(|constraints| constraints.value.ca),
+            signs_responses: usage.is_some_and(|usage| usage.value.ocsp_signing),
+            must_staple,
+            subject_text: dn::regrouped(parsed.subject()),
+            issuer_text: dn::regrouped(parsed.issuer()),
+            validity: (validity.not_before.timestamp(), validity.not_after.timestamp()),
+            signed: parsed.tbs_certificate.as_ref().to_vec(),
+            signature: parsed.signature_value.data.to_vec(),
+            signature_kind: SignatureKind::of(&parsed.signature_algorithm),
+        })
+    }
+
+    /// SHA-256 of the certificate in base64: what the cache knows it by.
+    #[must_use]
+    pub fn fingerprint(&self) -> String {
+        BASE64.encode(&Sha256::digest(&self.der))
+    }
+
+    /// Whether `issuer` has signed it.
+    ///
+    /// # Errors
+    /// Why it has not.
+    pub fn check_signed_by(&self, issuer: &Certificate) -> Result<(), &'static str> {
+        signature::check(self.signature_kind, &issuer.key, &self.signed, &self.signature)
+    }
+
+    /// Whether it is valid at that time, in seconds since the epoch.
+    #[must_use]
+    pub fn is_in_time(&self, now: i64) -> bool {
+        (self.validity.0..=self.validity.1).contains(&now)
+    }
+}
+
+/// Whether the value of the extension, a sequence of integers, has the one that counts.
+fn lists_status_request(value: &[u8]) -> bool {
+    let Ok((rest, sequence)) = Any::from_der(value) else { return false };
+    let mut features = sequence.data;
+    let mut found = false;
+    while !features.is_empty() {
+        let Ok((after, feature)) = Any::from_der(features) else { return false };
+        found |= feature.data == [STATUS_REQUEST];
+        features = after;
+    }
+    rest.is_empty() && found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_feature_of_the_status_counts_among_others_and_only_when_well_formed() {
+        for (value, want) in [
+            (&[0x30, 3, 2, 1, 5][..], true),
+            (&[0x30, 6, 2, 1, 17, 2, 1, 5], true),
+            (&[0x30, 3, 2, 1, 17], false),
+            (&[0x30, 3, 2, 1, 5, 0], false),
+            (&[0x30, 4, 2, 1, 5], false),
+            (&[0x30, 4, 2, 1, 5, 2], false),
+            (&[], false),
+        ] {
+            assert_eq!(lists_status_request(value), want, "{value:?}");
+        }
+    }
+
+    #[test]
+    fn what_is_no_certificate_is_none() {
+        assert_eq!(Certificate::parse(b""), None);
+        assert_eq!(Certificate::parse(&[0x30, 3, 2, 1, 5]), None);
+    }
+}

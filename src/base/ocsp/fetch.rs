@@ -1,0 +1,188 @@
+//! Asking responders over HTTP, from threads that may wait.
+
+use super::patience::Patience;
+use crate::base::config::url::Url;
+use crate::base::http_client::{self, Answer, Request};
+use crate::base::tls::certificates;
+use data_encoding::BASE64;
+use eventloop::rustls::ClientConfig;
+use eventloop::rustls::crypto::aws_lc_rs;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+/// The longest answer, head included. Responses have some hundred bytes, and a certificate or two.
+const MAX_ANSWER_BYTES: usize = 1024 * 1024;
+
+/// Whoever asks.
+#[derive(Debug, Default)]
+pub struct Fetcher {
+    /// For responders with `https`, or that lead to such; made when the first one is asked.
+    tls: OnceLock<Option<Arc<ClientConfig>>>,
+    /// For the responders of clients, which keep each other waiting.
+    patience: Patience,
+}
+
+impl Fetcher {
+    /// The response about a peer's certificate, from the first of the responders that has one.
+    /// `trying` is told of each address before it is asked.
+    ///
+    /// # Errors
+    /// Nobody has one: why the last one has not.
+    pub fn get_from_any(
+        &self,
+        responders: &[String],
+        request: &[u8],
+        timeout: Duration,
+        trying: &dyn Fn(&str),
+    ) -> Result<Vec<u8>, String> {
+        let encoded = query_escaped(request);
+        let mut last = String::new();
+        for responder in responders {
+            trying(responder);
+            let url = format!("{}/{encoded}", responder.trim_end_matches('/'));
+            match self.patience.ask(responder, timeout, || self.get(&url, timeout)) {
+                Ok(answer) if answer.status == 200 => return Ok(answer.body),
+                Ok(answer) => last = format!("bad OCSP responder http status: [{}]", answer.status),
+                Err(e) => last = e,
+            }
+        }
+        if responders.is_empty() {
+            return Err("no available OCSP servers".to_owned());
+        }
+        Err(format!("exhausted OCSP responders: {last}"))
+    }
+
+    /// The response about the server's own certificate: posted, and where that fails asked for with
+    /// the request in the address. `answered` is told of each answer.
+    ///
+    /// # Errors
+    /// Nobody has one: why the last one has not.
+    pub fn post_or_get_from_any(
+        &self,
+        responders: &[String],
+        request: &[u8],
+        timeout: Duration,
+        answered: &dyn Fn(&str, u16, &str, Duration),
+    ) -> Result<Vec<u8>, String> {
+        if responders.is_empty() {
+            return Err("no available ocsp servers".to_owned());
+        }
+        let encoded = BASE64.encode(request);
+        let mut last = String::new();
+        for responder in responders {
+            let base = responder.strip_suffix('/').unwrap_or(responder);
+            let asked = |method: &str,
+                         url: &str,
+                         length: usize,
+                         answer: Result<Answer, String>,
+                         begun: Instant| {
+                let answer = answer?;
+                answered(method, answer.status, url, begun.elapsed());
+                if answer.status > 299 {
+                    let status = answer.status;
+                    return Err(format!(
+                        "non-ok http status on {method} request (reqlen={length}): {status}"
+                    ));
+                }
+                Ok(answer.body)
+            };
+            let begun = Instant::now();
+            let posted = self.post(base, request, timeout);
+            let posted = match asked("POST", base, request.len(), posted, begun) {
+                Ok(body) => return Ok(body),
+                Err(e) => e,
+            };
+            let url = format!("{base}/{encoded}");
+            let begun = Instant::now();
+            let got = self.get(&url, timeout);
+            match asked("GET", &url, encoded.len(), got, begun) {
+                Ok(body) => return Ok(body),
+                Err(e) => last = format!("{posted}\n{e}"),
+            }
+        }
+        Err(format!("exhausted ocsp servers: {last}"))
+    }
+
+    fn get(&self, url: &str, timeout: Duration) -> Result<Answer, String> {
+        self.ask(
+            "Get",
+            &Request {
+                method: "GET",
+                url,
+                headers: "",
+                body: b"",
+                timeout,
+                max_answer_bytes: MAX_ANSWER_BYTES,
+            },
+        )
+    }
+
+    fn post(&self, url: &str, body: &[u8], timeout: Duration) -> Result<Answer, String> {
+        let headers = "Content-Type: application/ocsp-request\r\n\
+                       Accept: application/ocsp-response\r\n";
+        let max_answer_bytes = MAX_ANSWER_BYTES;
+        self.ask("Post", &Request { method: "POST", url, headers, body, timeout, max_answer_bytes })
+    }
+
+    fn ask(&self, verb: &str, request: &Request<'_>) -> Result<Answer, String> {
+        http_client::ask(request, self.tls())
+            .map_err(|e| format!("{verb} {}: {e}", parser::quote::quote(request.url.as_bytes())))
+    }
+
+    fn tls(&self) -> Option<&Arc<ClientConfig>> {
+        let made = || {
+            let roots = certificates::system_authorities().ok()?;
+            let provider = Arc::new(aws_lc_rs::default_provider());
+            let builder = ClientConfig::builder_with_provider(provider);
+            let builder = builder.with_safe_default_protocol_versions().ok()?;
+            Some(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
+        };
+        self.tls.get_or_init(made).as_ref()
+    }
+}
+
+/// The addresses of a certificate's responders that can be asked over the web.
+#[must_use]
+pub fn web_endpoints(responders: &[String]) -> Vec<String> {
+    let web = |address: &&String| {
+        let url = Url::parse_request(address);
+        url.is_ok_and(|url| matches!(url.scheme.as_str(), "http" | "https"))
+    };
+    responders.iter().filter(web).cloned().collect()
+}
+
+/// A request in an address: base64, of which the characters that mean something there are escaped.
+fn query_escaped(request: &[u8]) -> String {
+    let encoded = BASE64.encode(request);
+    encoded.replace('+', "%2B").replace('/', "%2F").replace('=', "%3D")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_in_addresses_have_no_characters_that_mean_something_there() {
+        let request: Vec<u8> = (0..=255).chain([0xfb, 0xff]).collect();
+        let escaped = query_escaped(&request);
+        assert!(!escaped.contains(['+', '/', '=']), "{escaped}");
+        let plain = escaped.replace("%2B", "+").replace("%2F", "/").replace("%3D", "=");
+        assert_eq!(BASE64.decode(plain.as_bytes()).unwrap(), request);
+    }
+
+    #[test]
+    fn only_web_addresses_are_asked() {
+        let all = ["http://a/", "ldap://b", "https://c:8080/x", "nonsense", "", "HTTP://d"];
+        let all: Vec<String> = all.iter().map(|a| (*a).to_owned()).collect();
+        assert_eq!(web_endpoints(&all), ["http://a/", "https://c:8080/x", "HTTP://d"]);
+    }
+
+    #[test]
+    fn without_responders_there_is_nothing_to_ask() {
+        let fetcher = Fetcher::default();
+        let got = fetcher.get_from_any(&[], b"", Duration::ZERO, &|_| {});
+        assert_eq!(got.unwrap_err(), "no available OCSP servers");
+        let got = fetcher.post_or_get_from_any(&[], b"", Duration::ZERO, &|_, _, _, _| {});
+        assert_eq!(got.unwrap_err(), "no available ocsp servers");
+    }
+}

@@ -1,0 +1,191 @@
+//! The status of certificates (OCSP): stapling the server's own, and asking for that of clients'
+//! (spec 03 §10 and §11).
+//!
+//! * [`certificate`], [`signature`]: what has to be known of a certificate;
+//! * [`request`], [`response`], [`fetch`]: asking a responder;
+//! * [`patience`]: how long responders are waited for;
+//! * [`staple`]: the server's own certificate, and the thread that keeps its staple fresh;
+//! * [`chains`], [`peer`]: whether a client's certificates are good;
+//! * [`cache`]: what responders said of them;
+//! * [`pool`]: the threads on which handshakes wait for all this.
+//!
+//! A reactor never waits: a handshake that may have to ask a responder is carried out by the pool
+//! ([`eventloop::Handshake`]), one step after the other.
+
+pub mod cache;
+pub mod certificate;
+pub mod chains;
+pub mod fetch;
+pub mod patience;
+pub mod peer;
+pub mod pool;
+pub mod request;
+pub mod response;
+pub mod signature;
+pub mod staple;
+
+use crate::base::config::options::Options;
+use crate::base::config::options::tls::OcspPeerOptions;
+use crate::base::logging::Logger;
+use crate::base::tls::verifier::{self, Refusal};
+use crate::services::system::System;
+use cache::Cache;
+use certificate::Certificate;
+use eventloop::Handshake;
+use fetch::Fetcher;
+use jiff::Timestamp;
+use parking_lot::RwLock;
+use peer::{Judge, REJECTED};
+use pool::Pool;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// The time for a responder where none is configured, or none at all.
+const CA_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a server has for all of this.
+pub struct Ocsp {
+    log: Arc<Logger>,
+    fetcher: Arc<Fetcher>,
+    /// What is known of clients' certificates. Keeps nothing until clients are to be checked.
+    cache: RwLock<Option<Arc<Cache>>>,
+    /// Where handshakes wait.
+    pub pool: Arc<Pool>,
+    /// Who is told of refused clients.
+    system: OnceLock<Arc<System>>,
+}
+
+impl std::fmt::Debug for Ocsp {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Ocsp({:?})", self.pool)
+    }
+}
+
+impl Ocsp {
+    /// Without anything known.
+    #[must_use]
+    pub fn new(log: Arc<Logger>) -> Arc<Ocsp> {
+        Arc::new(Ocsp {
+            log,
+            fetcher: Arc::default(),
+            cache: RwLock::new(None),
+            pool: Arc::default(),
+            system: OnceLock::new(),
+        })
+    }
+
+    /// Says whom to tell of refused clients.
+    pub fn set_system(&self, system: Arc<System>) {
+        // There is one at most.
+        let _ = self.system.set(system);
+    }
+
+    /// The cache, if there is one.
+    #[must_use]
+    pub fn cache(&self) -> Option<Arc<Cache>> {
+        self.cache.read().clone()
+    }
+
+    /// Puts the cache in force that the options ask for; the one before is saved first.
+    pub fn restart_cache(&self, options: &Options, verifies_clients: bool) {
+        let before = self.cache.write().take();
+        if let Some(before) = before {
+            before.stop();
+        }
+        if !verifies_clients {
+            return;
+        }
+        let cache = Cache::new(options.ocsp_cache.clone().unwrap_or_default(), self.log.clone());
+        // In its place before it says that it is online: who reads that asks for it at once.
+        *self.cache.write() = Some(cache.clone());
+        if let Err(e) = cache.start() {
+            self.log.errorf(format_args!("OCSP peer cache is not saved at intervals: {e}"));
+        }
+    }
+
+    /// Ends: handshakes that wait are given up, and the cache is saved.
+    pub fn stop(&self) {
+        self.pool.stop();
+        if let Some(cache) = self.cache() {
+            cache.stop();
+        }
+    }
+
+    /// Whether a client that presented these certificates is let in. May wait for responders.
+    ///
+    /// # Errors
+    /// It is not: the text.
+    pub fn check_client(
+        &self,
+        options: &OcspPeerOptions,
+        presented: &[Certificate],
+        trusted: &[Certificate],
+    ) -> Result<(), &'static str> {
+        let now = Timestamp::now();
+        let chains = chains::chains(presented, trusted, now.as_second());
+        let timeout = if options.ca_timeout.is_zero() { CA_TIMEOUT } else { options.ca_timeout };
+        let none = || {
+            let nothing = crate::base::config::options::ocsp::OcspCacheOptions {
+                local: false,
+                ..Default::default()
+            };
+            Cache::new(nothing, self.log.clone())
+        };
+        let cache = self.cache().unwrap_or_else(none);
+        let judge = Judge {
+            options,
+            cache: &cache,
+            log: &self.log,
+            ask: &|responders, request| {
+                let trying = |url: &str| {
+                    self.log.debugf(format_args!("Trying OCSP responder url [{url}]"));
+                };
+                self.fetcher.get_from_any(responders, request, timeout, &trying)
+            },
+            invalid: &|peer, link, reason| {
+                if let Some(system) = self.system.get() {
+                    system.ocsp_link_invalid(peer, link, reason);
+                }
+            },
+            now,
+        };
+        if judge.admits(&chains) {
+            return Ok(());
+        }
+        match (chains.first().and_then(|chain| chain.first()), self.system.get()) {
+            (Some(peer), Some(system)) => system.ocsp_peer_rejected("Client", peer, REJECTED),
+            (None, Some(_)) => self.log.errorf(format_args!(
+                "Peer certificate is nil, cannot send OCSP peer reject event"
+            )),
+            _ => {}
+        }
+        Err(REJECTED)
+    }
+
+    /// Has a handshake taken a step further where it may wait; `done` gets it, and what was refused.
+    ///
+    /// # Errors
+    /// When the system has no thread to give: the handshake is lost.
+    pub fn step_handshake(
+        &self,
+        mut handshake: Handshake,
+        done: impl FnOnce(Handshake, Refusal) + Send + 'static,
+    ) -> std::io::Result<()> {
+        self.pool.run(Box::new(move || {
+            handshake.step();
+            done(handshake, verifier::take_refusal());
+        }))
+    }
+
+    /// Asks responders.
+    #[must_use]
+    pub fn fetcher(&self) -> &Arc<Fetcher> {
+        &self.fetcher
+    }
+
+    /// The log.
+    #[must_use]
+    pub fn log(&self) -> &Arc<Logger> {
+        &self.log
+    }
+}

@@ -1,0 +1,306 @@
+//! Whether a client's certificates are good (`ocsp_peer`, spec 03 §11).
+//!
+//! A client is let in if one of its chains is good: it is trusted as it is, or none of its links
+//! names a responder, or all that do are good. What the responders say is fetched by [`Judge::ask`];
+//! the rest happens here, and the log tells each step.
+
+use super::cache::Cache;
+use super::certificate::Certificate;
+use super::fetch::web_endpoints;
+use super::request::request;
+use super::response::{Response, Status};
+use crate::base::config::options::tls::OcspPeerOptions;
+use crate::base::logging::Logger;
+use crate::connections::client::GoDuration;
+use jiff::{SignedDuration, Timestamp};
+use std::time::Duration;
+
+/// Why a client was refused, as it hears and as the log tells.
+pub const REJECTED: &str = "client not OCSP valid";
+
+/// Asks responders: their addresses, and the request.
+pub type Ask<'a> = dyn Fn(&[String], &[u8]) -> Result<Vec<u8>, String> + 'a;
+/// Hears of a link that is not good: the client's certificate, the link's, and the reason.
+pub type Tell<'a> = dyn Fn(&Certificate, &Certificate, &str) + 'a;
+
+/// What it takes to judge a client.
+pub struct Judge<'a> {
+    /// The rules.
+    pub options: &'a OcspPeerOptions,
+    /// What is known already.
+    pub cache: &'a Cache,
+    /// The log.
+    pub log: &'a Logger,
+    /// Asks responders.
+    pub ask: &'a Ask<'a>,
+    /// Is told of each link that is not good.
+    pub invalid: &'a Tell<'a>,
+    /// The time.
+    pub now: Timestamp,
+}
+
+impl Judge<'_> {
+    /// Whether a client with these chains is let in.
+    #[must_use]
+    pub fn admits(&self, chains: &[Vec<&Certificate>]) -> bool {
+        let log = self.log;
+        let count = chains.len();
+        log.debugf(format_args!(
+            "Peer OCSP enabled: {count} TLS client chain(s) will be evaluated"
+        ));
+        let Some(peer) = chains.first().and_then(|chain| chain.first()) else {
+            log.errorf(format_args!("Peer certificate is nil, rejecting OCSP peer"));
+            return false;
+        };
+        for (number, chain) in chains.iter().enumerate() {
+            log.debugf(format_args!("Chain [{number}]: {} total link(s)", chain.len()));
+            if chain.len() == 1 {
+                log.debugf(format_args!("Chain [{number}] is self-signed, thus peer is valid"));
+                return true;
+            }
+            // The last one is trusted, and nobody but itself could vouch for it.
+            let eligible: Vec<Link<'_>> = chain
+                .windows(2)
+                .filter_map(|pair| match pair {
+                    [certificate, issuer] => Link::of(certificate, issuer),
+                    _ => None,
+                })
+                .collect();
+            if eligible.is_empty() {
+                log.debugf(format_args!(
+                    "Chain [{number}] has no OCSP eligible links, thus peer is valid"
+                ));
+                return true;
+            }
+            let links = eligible.len();
+            log.debugf(format_args!("Chain [{number}] has {links} OCSP eligible link(s)"));
+            let bad = eligible
+                .iter()
+                .find_map(|link| self.check(link).err().map(|reason| (link.certificate, reason)));
+            match bad {
+                None => {
+                    log.debugf(format_args!(
+                        "Chain [{number}] is OCSP valid for all eligible links, thus peer is valid"
+                    ));
+                    return true;
+                }
+                Some((link, reason)) => {
+                    log.debugf(format_args!("{reason}"));
+                    (self.invalid)(peer, link, &reason);
+                }
+            }
+        }
+        log.debugf(format_args!("No OCSP valid chains, thus peer is invalid"));
+        false
+    }
+
+    /// Whether a link is good enough.
+    fn check(&self, link: &Link<'_>) -> Result<(), String> {
+        let (log, subject) = (self.log, &link.certificate.subject_text);
+        let mut revoked_before = false;
+        let response = match self.cached(link, &mut revoked_before) {
+            Some(response) => response,
+            None => match self.fetched(link, revoked_before) {
+                Ok(Some(response)) => response,
+                Ok(None) => return Ok(()),
+                Err(reason) => return self.unless_warn_only(subject, reason),
+            },
+        };
+        let refused = match response.status {
+            Status::Good => false,
+            Status::Revoked => true,
+            Status::Unknown => !self.options.unknown_is_good,
+        };
+        if refused {
+            let status = response.status.name();
+            log.warnf(format_args!("OCSP verify fail for [{subject}] with CA status [{status}]"));
+            let reason = format!("Invalid OCSP response status: {status}");
+            return self.unless_warn_only(subject, reason);
+        }
+        log.debugf(format_args!("OCSP verify pass for [{subject}]"));
+        Ok(())
+    }
+
+    fn unless_warn_only(&self, subject: &str, reason: String) -> Result<(), String> {
+        if !self.options.warn_only {
+            return Err(reason);
+        }
+        self.log.warnf(format_args!(
+            "OCSP verify fail for [{subject}] but WarnOnly is true so allowing"
+        ));
+        Ok(())
+    }
+
+    /// What the cache knows, if that still holds; `revoked` is set if it knows of a revocation,
+    /// even of one that does not hold any more.
+    fn cached(&self, link: &Link<'_>, revoked: &mut bool) -> Option<Response> {
+        let (log, subject) = (self.log, &link.certificate.subject_text);
+        let key = link.certificate.fingerprint();
+        log.debugf(format_args!("Checking OCSP peer cache for [{subject}], key [{key}]"));
+        let raw = self.cache.get(&key)?;
+        let useless = || {
+            log.debugf(format_args!(
+                "Invalid cached OCSP response for [{subject}] with fingerprint [{key}]"
+            ));
+            self.cache.forget(&key);
+        };
+        let Ok(response) = Response::parse(&raw, link.certificate, link.issuer) else {
+            useless();
+            return None;
+        };
+        if !response.is_delegated_well(link.issuer, self.now.as_second()) {
+            useless();
+            return None;
+        }
+        *revoked = response.status == Status::Revoked;
+        let status = response.status.name();
+        if is_current(&response, self.options, self.now, log) {
+            log.debugf(format_args!("Cached OCSP response is current, status [{status}]"));
+            return Some(response);
+        }
+        log.debugf(format_args!("Cached OCSP response is expired, status [{status}]"));
+        self.cache.forget(&key);
+        None
+    }
+
+    /// What the responders say; `None` where the rules allow for there being nothing.
+    fn fetched(&self, link: &Link<'_>, revoked: bool) -> Result<Option<Response>, String> {
+        let (log, subject) = (self.log, &link.certificate.subject_text);
+        let asked = request(link.certificate, link.issuer);
+        let raw = match (self.ask)(&link.responders, &asked) {
+            Ok(raw) if !raw.is_empty() => raw,
+            outcome => {
+                let error = outcome.err().unwrap_or_else(|| "empty response".to_owned());
+                log.warnf(format_args!(
+                    "Attempt to obtain OCSP response from CA responder for [{subject}] failed: \
+                     {error}"
+                ));
+                if !self.options.warn_only && self.options.allow_when_ca_unreachable {
+                    let unreachable = format!(
+                        "Failed to obtain OCSP CA response for [{subject}] but \
+                         AllowWhenCAUnreachable set;"
+                    );
+                    if !revoked {
+                        log.warnf(format_args!("{unreachable} no cached revocation so allowing"));
+                        return Ok(None);
+                    }
+                    log.warnf(format_args!("{unreachable} cached revocation exists so rejecting"));
+                }
+                return Err("Failed OCSP response fetch".to_owned());
+            }
+        };
+        let response = Response::parse(&raw, link.certificate, link.issuer).map_err(|e| {
+            log.errorf(format_args!("Could not parse OCSP CA response for [{subject}]: {e}"));
+            "Failed OCSP response parse".to_owned()
+        })?;
+        if !response.is_delegated_well(link.issuer, self.now.as_second()) {
+            let reason = format!("Invalid OCSP response delegation: {subject}");
+            log.warnf(format_args!("{reason}"));
+            return Err(reason);
+        }
+        if !is_current(&response, self.options, self.now, log) {
+            log.warnf(format_args!(
+                "New OCSP CA response obtained for [{subject}] but not current"
+            ));
+            return Err("OCSP response not in effectivity window".to_owned());
+        }
+        self.cache.put(&link.certificate.fingerprint(), &response, subject);
+        Ok(Some(response))
+    }
+}
+
+/// A certificate of a chain whose status can be asked for.
+struct Link<'a> {
+    certificate: &'a Certificate,
+    issuer: &'a Certificate,
+    responders: Vec<String>,
+}
+
+impl<'a> Link<'a> {
+    fn of(certificate: &'a Certificate, issuer: &'a Certificate) -> Option<Link<'a>> {
+        let responders = web_endpoints(&certificate.responders);
+        (!responders.is_empty()).then_some(Link { certificate, issuer, responders })
+    }
+}
+
+/// Whether a response holds at a time.
+fn is_current(
+    response: &Response,
+    options: &OcspPeerOptions,
+    now: Timestamp,
+    log: &Logger,
+) -> bool {
+    let (skew, shown) = (options.allowed_clock_skew, GoDuration(options.allowed_clock_skew));
+    if let Some(next) = response.next_update {
+        if next < earlier(now, skew) {
+            log.debugf(format_args!(
+                "OCSP response NextUpdate [{next}] is before now [{now}] with clockskew [{shown}]"
+            ));
+            return false;
+        }
+    } else {
+        let until = later(response.this_update, options.ttl_when_next_update_unset);
+        if until < earlier(now, skew) {
+            log.debugf(format_args!(
+                "OCSP response cache expiry [{until}] is before now [{now}] with clockskew [{shown}]"
+            ));
+            return false;
+        }
+    }
+    if response.this_update > later(now, skew) {
+        let begin = response.this_update;
+        log.debugf(format_args!(
+            "OCSP response ThisUpdate [{begin}] is before now [{now}] with clockskew [{shown}]"
+        ));
+        return false;
+    }
+    true
+}
+
+fn earlier(at: Timestamp, by: Duration) -> Timestamp {
+    let by = SignedDuration::try_from(by).unwrap_or(SignedDuration::MAX);
+    at.checked_sub(by).unwrap_or(Timestamp::MIN)
+}
+
+fn later(at: Timestamp, by: Duration) -> Timestamp {
+    let by = SignedDuration::try_from(by).unwrap_or(SignedDuration::MAX);
+    at.checked_add(by).unwrap_or(Timestamp::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_holds_within_its_time_give_or_take_the_skew() {
+        let log = Logger::new();
+        let at = |second| Timestamp::from_second(second).unwrap();
+        let now = at(1_700_000_000);
+        let with = |this: i64, next: Option<i64>| {
+            let (this, next) = (at(now.as_second() + this), next.map(|n| at(now.as_second() + n)));
+            Response::unsigned(Vec::new(), Status::Good, this, next)
+        };
+        let options = OcspPeerOptions::default();
+        for (this, next, want) in [
+            (0, Some(10), true),
+            (-100, Some(-30), true),
+            (-100, Some(-31), false),
+            (30, Some(100), true),
+            (31, Some(100), false),
+            (-3630, None, true),
+            (-3631, None, false),
+        ] {
+            assert_eq!(is_current(&with(this, next), &options, now, &log), want, "{this} {next:?}");
+        }
+        let brief = OcspPeerOptions {
+            allowed_clock_skew: Duration::ZERO,
+            ttl_when_next_update_unset: Duration::from_secs(5),
+            ..options
+        };
+        assert!(is_current(&with(-5, None), &brief, now, &log));
+        assert!(!is_current(&with(-6, None), &brief, now, &log));
+        assert!(!is_current(&with(1, None), &brief, now, &log));
+        let endless = OcspPeerOptions { ttl_when_next_update_unset: Duration::MAX, ..brief };
+        assert!(is_current(&with(-6, None), &endless, now, &log));
+    }
+}

@@ -1,0 +1,403 @@
+//! Reading what a responder says (RFC 6960, 4.2): one status, signed by the certificate's issuer or
+//! by somebody who has a certificate of the issuer.
+//!
+//! Where this differs from the reference: a response must be about the certificate that was asked
+//! for. The reference takes the status of any certificate of the same issuer, with which whoever
+//! sits between server and responder can pass off one status for another.
+
+use super::certificate::Certificate;
+use super::signature::{self, SignatureKind};
+use jiff::Timestamp;
+use x509_parser::der_parser::asn1_rs::{Any, Class};
+use x509_parser::prelude::FromDer;
+use x509_parser::time::ASN1Time;
+use x509_parser::x509::AlgorithmIdentifier;
+
+/// The type of response there is.
+const BASIC: [u8; 9] = [0x2b, 0x06, 0x01, 0x05, 0x05, 0x07, 0x30, 0x01, 0x01];
+/// Hashes that issuers may be known by: SHA-1, and SHA-2 in three sizes.
+const ISSUER_HASHES: [&[u8]; 4] = [
+    &[0x2b, 0x0e, 0x03, 0x02, 0x1a],
+    &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x01],
+    &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x02],
+    &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x03],
+];
+
+const BOOLEAN: u32 = 1;
+const INTEGER: u32 = 2;
+const OCTETS: u32 = 4;
+const ENUMERATED: u32 = 10;
+
+/// What a responder knows of a certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Status {
+    /// It has not been revoked.
+    Good,
+    /// It has.
+    Revoked,
+    /// The responder does not know it.
+    Unknown,
+}
+
+impl Status {
+    /// `good`, `revoked` or `unknown`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Status::Good => "good",
+            Status::Revoked => "revoked",
+            Status::Unknown => "unknown",
+        }
+    }
+
+    /// The status of that name; what is none is unknown.
+    #[must_use]
+    pub fn of(name: &str) -> Status {
+        match name {
+            "good" => Status::Good,
+            "revoked" => Status::Revoked,
+            _ => Status::Unknown,
+        }
+    }
+}
+
+/// A response whose signature was checked. Whether it holds now is for the caller to say, and
+/// whether a delegate may sign it ([`Response::is_delegated_well`]).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Response {
+    /// All of it, in DER.
+    pub raw: Vec<u8>,
+    /// The status.
+    pub status: Status,
+    /// Since when it holds.
+    pub this_update: Timestamp,
+    /// Until when it holds, if the responder says so.
+    pub next_update: Option<Timestamp>,
+    /// Who signed it, unless that is the issuer without more words.
+    signer: Option<Box<Certificate>>,
+}
+
+impl Response {
+    /// Whether whoever signed it may: the issuer, or one whom it has made a signer of responses, as
+    /// long as that certificate is valid. The reference does not look at the latter. `now` is in
+    /// seconds since the epoch.
+    #[must_use]
+    pub fn is_delegated_well(&self, issuer: &Certificate, now: i64) -> bool {
+        self.signer.as_ref().is_none_or(|signer| {
+            signer.der == issuer.der || (signer.signs_responses && signer.is_in_time(now))
+        })
+    }
+
+    /// A response nobody has signed, for tests.
+    #[cfg(test)]
+    pub fn unsigned(
+        raw: Vec<u8>,
+        status: Status,
+        this_update: Timestamp,
+        next_update: Option<Timestamp>,
+    ) -> Response {
+        Response { raw, status, this_update, next_update, signer: None }
+    }
+
+    /// Reads a response about a certificate.
+    ///
+    /// # Errors
+    /// Why it says nothing about it, in the reference's words.
+    pub fn parse(
+        raw: &[u8],
+        certificate: &Certificate,
+        issuer: &Certificate,
+    ) -> Result<Response, String> {
+        let basic = basic_response(raw)?;
+        let mut basic = Elements(basic);
+        let signed = basic.sequence()?;
+        let (_, algorithm) =
+            AlgorithmIdentifier::from_der(basic.peek()?.0).map_err(|_| broken())?;
+        basic.next()?;
+        let bits = basic.next()?;
+        // The first byte counts unused bits, of which a signature has none.
+        let signature = bits.content.split_first().map(|(_, bits)| bits).ok_or_else(broken)?;
+        let embedded = match basic.optional_context(0)? {
+            Some(certificates) => {
+                let mut certificates = Elements(Elements(certificates.content).sequence()?.content);
+                let first = if certificates.is_empty() { None } else { Some(certificates.next()?) };
+                first.map(|first| Certificate::parse(first.raw).ok_or_else(broken)).transpose()?
+            }
+            None => None,
+        };
+        let single = Single::of(signed.content)?;
+        let kind = SignatureKind::of(&algorithm);
+        let check =
+            |signer: &Certificate| signature::check(kind, &signer.key, signed.raw, signature);
+        let forged = |e: &str| format!("bad OCSP signature: {e}");
+        match &embedded {
+            Some(signer) => {
+                check(signer).map_err(|e| format!("bad signature on embedded certificate: {e}"))?;
+                signer.check_signed_by(issuer).map_err(forged)?;
+            }
+            None => check(issuer).map_err(forged)?,
+        }
+        if single.critical {
+            return Err("unsupported critical extension".to_owned());
+        }
+        if !ISSUER_HASHES.contains(&single.issuer_hash) {
+            return Err("unsupported issuer hash algorithm".to_owned());
+        }
+        if trimmed(single.serial) != trimmed(&certificate.serial) {
+            return Err("no response matching the supplied certificate".to_owned());
+        }
+        Ok(Response {
+            raw: raw.to_vec(),
+            status: single.status,
+            this_update: single.this_update,
+            next_update: single.next_update,
+            signer: embedded.map(Box::new),
+        })
+    }
+}
+
+/// An integer without zeros that do not count.
+fn trimmed(mut integer: &[u8]) -> &[u8] {
+    while let [0, rest @ ..] = integer {
+        integer = rest;
+    }
+    integer
+}
+
+/// The innermost of the envelopes, if it is a response and no refusal.
+fn basic_response(raw: &[u8]) -> Result<&[u8], String> {
+    let mut all = Elements(raw);
+    let mut outer = Elements(all.sequence()?.content);
+    if !all.is_empty() {
+        return Err("trailing data in OCSP response".to_owned());
+    }
+    let status = outer.tagged(ENUMERATED)?.content;
+    if status != [0] {
+        return Err(format!("ocsp: error from server: {}", refusal(status)));
+    }
+    let bytes = outer.optional_context(0)?.ok_or_else(broken)?;
+    let mut bytes = Elements(Elements(bytes.content).sequence()?.content);
+    if bytes.next()?.content != BASIC {
+        return Err("bad OCSP response type".to_owned());
+    }
+    let mut basic = Elements(bytes.tagged(OCTETS)?.content);
+    let inner = basic.sequence()?;
+    if !basic.is_empty() {
+        return Err("trailing data in OCSP response".to_owned());
+    }
+    Ok(inner.content)
+}
+
+fn refusal(status: &[u8]) -> String {
+    match status {
+        [1] => "malformed",
+        [2] => "internal error",
+        [3] => "try later",
+        [5] => "signature required",
+        [6] => "unauthorized",
+        [other] => return format!("unknown OCSP status: {other}"),
+        _ => "unknown OCSP status",
+    }
+    .to_owned()
+}
+
+/// What is said of one certificate.
+struct Single<'a> {
+    issuer_hash: &'a [u8],
+    serial: &'a [u8],
+    status: Status,
+    this_update: Timestamp,
+    next_update: Option<Timestamp>,
+    critical: bool,
+}
+
+impl<'a> Single<'a> {
+    /// From the content of what was signed.
+    fn of(signed: &'a [u8]) -> Result<Single<'a>, String> {
+        let mut data = Elements(signed);
+        // The version is left out as long as there is one only.
+        data.optional_context(0)?;
+        let responder = data.next()?;
+        if !matches!(responder.context(), Some(1 | 2)) {
+            return Err("invalid responder id tag".to_owned());
+        }
+        // When it was made.
+        data.next()?;
+        let mut responses = Elements(data.sequence()?.content);
+        if responses.is_empty() {
+            return Err("OCSP response contains bad number of responses".to_owned());
+        }
+        let mut single = Elements(responses.sequence()?.content);
+        if !responses.is_empty() {
+            return Err("OCSP response contains bad number of responses".to_owned());
+        }
+        let mut id = Elements(single.sequence()?.content);
+        let mut hash = Elements(id.sequence()?.content);
+        let issuer_hash = hash.next()?.content;
+        id.tagged(OCTETS)?;
+        id.tagged(OCTETS)?;
+        let serial = id.tagged(INTEGER)?.content;
+        let status = match single.next()?.context() {
+            Some(0) => Status::Good,
+            Some(1) => Status::Revoked,
+            Some(2) => Status::Unknown,
+            _ => return Err(broken()),
+        };
+        let this_update = time(single.next()?.raw)?;
+        let next_update = match single.optional_context(0)? {
+            Some(next) => Some(time(next.content)?),
+            None => None,
+        };
+        let critical = match single.optional_context(1)? {
+            Some(extensions) => has_critical(Elements(extensions.content).sequence()?.content)?,
+            None => false,
+        };
+        Ok(Single { issuer_hash, serial, status, this_update, next_update, critical })
+    }
+}
+
+fn has_critical(extensions: &[u8]) -> Result<bool, String> {
+    let mut extensions = Elements(extensions);
+    let mut critical = false;
+    while !extensions.is_empty() {
+        let mut extension = Elements(extensions.sequence()?.content);
+        extension.next()?;
+        let flag = extension.next()?;
+        critical |= flag.is(BOOLEAN) && flag.content != [0];
+    }
+    Ok(critical)
+}
+
+fn time(der: &[u8]) -> Result<Timestamp, String> {
+    let (_, time) = ASN1Time::from_der(der).map_err(|_| broken())?;
+    Timestamp::from_second(time.timestamp()).map_err(|_| broken())
+}
+
+fn broken() -> String {
+    "asn1: structure error: malformed OCSP response".to_owned()
+}
+
+/// An element: its bytes, and those inside it.
+struct Element<'a> {
+    raw: &'a [u8],
+    content: &'a [u8],
+    class: Class,
+    tag: u32,
+}
+
+impl Element<'_> {
+    fn is(&self, tag: u32) -> bool {
+        self.class == Class::Universal && self.tag == tag
+    }
+
+    /// The number of its tag, if that is particular to its place.
+    fn context(&self) -> Option<u32> {
+        (self.class == Class::ContextSpecific).then_some(self.tag)
+    }
+}
+
+/// Elements one behind the other.
+struct Elements<'a>(&'a [u8]);
+
+impl<'a> Elements<'a> {
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn peek(&self) -> Result<(&'a [u8], Element<'a>), String> {
+        let (rest, any) = Any::from_der(self.0).map_err(|_| broken())?;
+        let length = self.0.len().saturating_sub(rest.len());
+        let raw = self.0.get(..length).ok_or_else(broken)?;
+        let (class, tag) = (any.header.class(), any.header.tag().0);
+        Ok((self.0, Element { raw, content: any.data, class, tag }))
+    }
+
+    fn next(&mut self) -> Result<Element<'a>, String> {
+        let (_, element) = self.peek()?;
+        self.0 = self.0.get(element.raw.len()..).unwrap_or_default();
+        Ok(element)
+    }
+
+    fn tagged(&mut self, tag: u32) -> Result<Element<'a>, String> {
+        self.next().and_then(|element| if element.is(tag) { Ok(element) } else { Err(broken()) })
+    }
+
+    fn sequence(&mut self) -> Result<Element<'a>, String> {
+        self.tagged(16)
+    }
+
+    /// The next element, if there is one and its tag is that of an optional one.
+    fn optional_context(&mut self, number: u32) -> Result<Option<Element<'a>>, String> {
+        if self.is_empty() || self.peek()?.1.context() != Some(number) {
+            return Ok(None);
+        }
+        self.next().map(Some)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn own_certificate() -> Certificate {
+        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        Certificate::parse(made.cert.der()).unwrap()
+    }
+
+    #[test]
+    fn refusals_and_garbage_are_named() {
+        let certificate = own_certificate();
+        let error = |raw: &[u8]| Response::parse(raw, &certificate, &certificate).unwrap_err();
+        for (status, want) in [
+            (1, "malformed"),
+            (2, "internal error"),
+            (3, "try later"),
+            (5, "signature required"),
+            (6, "unauthorized"),
+            (9, "unknown OCSP status: 9"),
+        ] {
+            let want = format!("ocsp: error from server: {want}");
+            assert_eq!(error(&[0x30, 3, 0x0a, 1, status]), want);
+        }
+        assert_eq!(error(&[0x30, 3, 0x0a, 1, 1, 0]), "trailing data in OCSP response");
+        for garbage in [&b""[..], b"\x30", b"\x30\x80", b"HTTP", &[0x30, 3, 0x0a, 1, 0]] {
+            assert_eq!(error(garbage), "asn1: structure error: malformed OCSP response");
+        }
+    }
+
+    #[test]
+    fn responses_of_another_implementation_are_read() {
+        let issuer = Certificate::parse(include_bytes!("../../../fuzz/ocsp/issuer.der")).unwrap();
+        let leaf = Certificate::parse(include_bytes!("../../../fuzz/ocsp/leaf.der")).unwrap();
+        let good = include_bytes!("../../../fuzz/corpus/ocsp/good");
+        let response = Response::parse(good, &leaf, &issuer).unwrap();
+        assert_eq!(response.status, Status::Good);
+        assert_eq!(response.this_update.to_string(), "2026-01-01T00:00:00Z");
+        assert_eq!(response.next_update.unwrap().to_string(), "2026-01-08T00:00:00Z");
+        assert!(response.is_delegated_well(&issuer, i64::MAX));
+        let delegated = include_bytes!("../../../fuzz/corpus/ocsp/good_by_delegate");
+        let response = Response::parse(delegated, &leaf, &issuer).unwrap();
+        assert_eq!((response.status, response.next_update), (Status::Good, None));
+        let made = response.this_update.as_second();
+        assert!(response.is_delegated_well(&issuer, made));
+        assert!(!response.is_delegated_well(&issuer, i64::MAX), "whoever signed it has expired");
+        assert!(Response::parse(good, &leaf, &leaf).unwrap_err().starts_with("bad OCSP signature"));
+        assert_eq!(
+            Response::parse(good, &issuer, &issuer).unwrap_err(),
+            "no response matching the supplied certificate"
+        );
+        for cut in 0..good.len() {
+            assert!(Response::parse(&good[..cut], &leaf, &issuer).is_err());
+        }
+        let asked = super::super::request::request(&leaf, &issuer);
+        assert_eq!(asked, include_bytes!("../../../fuzz/ocsp/request.der"));
+    }
+
+    #[test]
+    fn status_names_are_those_of_the_cache() {
+        for status in [Status::Good, Status::Revoked, Status::Unknown] {
+            assert_eq!(Status::of(status.name()), status);
+        }
+        assert_eq!(Status::of("anything"), Status::Unknown);
+    }
+}

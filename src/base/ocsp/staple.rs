@@ -1,0 +1,484 @@
+//! The status of the server's own certificate, which it hands out with it (`ocsp`, spec 03 §10).
+//!
+//! A [`Staple`] is made when TLS is configured, and has a status from then on: from a file below the
+//! store directory, or from a responder. Its thread asks again when half of the time is over.
+//!
+//! No handshake waits for a responder. When the status does not hold any more, the certificate goes
+//! out without one, and the thread is told to ask again soon. Where this differs from the reference:
+//! there a responder that is silent for long enough stops every login.
+
+use super::cache::write_and_rename;
+use super::certificate::Certificate;
+use super::chains::chains;
+use super::fetch::Fetcher;
+use super::request::request;
+use super::response::{Response, Status};
+use crate::base::config::options::ocsp::{OcspMode, OcspOptions};
+use crate::base::logging::Logger;
+use crate::base::process::errno::error_text;
+use crate::connections::client::GoDuration;
+use crate::server::Server;
+use data_encoding::HEXLOWER;
+use eventloop::rustls::sign::CertifiedKey;
+use jiff::Timestamp;
+use parking_lot::{Condvar, Mutex};
+use sha2::{Digest, Sha256};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Time for a request.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// When a responder does not say until when a status holds.
+const WITHOUT_NEXT_UPDATE: Duration = Duration::from_secs(24 * 3600);
+/// The shortest time between two requests, however soon the status ends.
+const SHORTEST: Duration = Duration::from_millis(500);
+/// When the status does not hold any more.
+const OVERDUE: Duration = Duration::from_secs(120);
+/// The same while clients come who would need one.
+const WANTED: Duration = Duration::from_secs(2);
+/// The directory of statuses below the store directory, and what names of files being written in it
+/// begin with.
+const DIRECTORY: &str = "ocsp";
+const TEMPORARY: &str = "tmp-cert-status";
+
+/// How a certificate is stapled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Policy {
+    /// Not at all.
+    None,
+    /// Not at all, although the certificate asks for it.
+    Refused,
+    /// With whatever status there is.
+    Staple,
+    /// With a good status; the server does not run with another one.
+    StapleOrStop,
+}
+
+impl Policy {
+    /// What the options say of a certificate.
+    #[must_use]
+    pub fn of(options: Option<&OcspOptions>, must_staple: bool) -> Policy {
+        match (options.map(|o| o.mode), must_staple) {
+            (Some(OcspMode::Always), _) | (Some(OcspMode::Must), true) => Policy::StapleOrStop,
+            (Some(OcspMode::Never), true) => Policy::Refused,
+            (Some(OcspMode::Auto) | None, true) => Policy::Staple,
+            (Some(OcspMode::Auto | OcspMode::Must | OcspMode::Never) | None, false) => Policy::None,
+        }
+    }
+}
+
+/// What a staple is made of.
+pub struct Ingredients<'a> {
+    /// The kind of connections: `Client`.
+    pub kind: &'static str,
+    /// The certificate's file, as the log names it.
+    pub cert_file: &'a str,
+    /// The certificate with its key.
+    pub certified: &'a Arc<CertifiedKey>,
+    /// The authorities of the block, in PEM.
+    pub ca: Option<&'a [u8]>,
+    /// `ocsp`.
+    pub options: Option<&'a OcspOptions>,
+    /// Where statuses are stored; empty for nowhere.
+    pub store_dir: &'a str,
+    /// Asks responders.
+    pub fetcher: &'a Arc<Fetcher>,
+    /// The log.
+    pub log: &'a Arc<Logger>,
+}
+
+/// A status, and the certificate with it.
+#[derive(Clone, Debug)]
+struct Stapled {
+    response: Arc<Response>,
+    certified: Arc<CertifiedKey>,
+}
+
+/// A certificate that is stapled.
+#[derive(Debug)]
+pub struct Staple {
+    kind: &'static str,
+    cert_file: String,
+    certified: Arc<CertifiedKey>,
+    leaf: Certificate,
+    issuer: Certificate,
+    responders: Vec<String>,
+    stops_server: bool,
+    directory: Option<PathBuf>,
+    fetcher: Arc<Fetcher>,
+    log: Arc<Logger>,
+    current: Mutex<Option<Stapled>>,
+    watch: Mutex<Watch>,
+    watch_changed: Condvar,
+}
+
+/// What others want of the thread.
+#[derive(Clone, Copy, Debug, Default)]
+struct Watch {
+    ended: bool,
+    /// A client got no status.
+    wanted: bool,
+}
+
+impl Staple {
+    /// What the options make of a certificate: nothing, or a staple with a status.
+    ///
+    /// # Errors
+    /// The text for the operator: there is no status, or one that the server must not run with.
+    pub fn make(from: &Ingredients<'_>) -> Result<Option<Arc<Staple>>, String> {
+        let at = from.cert_file;
+        let parsed: Option<Vec<Certificate>> =
+            from.certified.cert.iter().map(|der| Certificate::parse(der)).collect();
+        let leaf = parsed.as_ref().and_then(|all| all.first());
+        let leaf = leaf.ok_or("error parsing certificate: x509: malformed certificate")?;
+        let policy = Policy::of(from.options, leaf.must_staple);
+        match policy {
+            Policy::None => return Ok(None),
+            Policy::Refused => {
+                from.log.warnf(format_args!(
+                    "Certificate at '{at}' has MustStaple but OCSP is disabled"
+                ));
+                return Ok(None);
+            }
+            Policy::Staple | Policy::StapleOrStop => {}
+        }
+        let directory = match from.store_dir {
+            "" => None,
+            store => Some(prepare_directory(store)?),
+        };
+        let chain = parsed.as_deref().unwrap_or_default();
+        let issuer = issuer_of(chain, from.ca)?;
+        let overriding = from.options.map_or(&[][..], |o| &o.override_urls);
+        let staple = Arc::new(Staple {
+            kind: from.kind,
+            cert_file: at.to_owned(),
+            certified: from.certified.clone(),
+            responders: if overriding.is_empty() { &leaf.responders } else { overriding }.to_vec(),
+            leaf: leaf.clone(),
+            issuer,
+            stops_server: policy == Policy::StapleOrStop,
+            directory,
+            fetcher: from.fetcher.clone(),
+            log: from.log.clone(),
+            current: Mutex::new(None),
+            watch: Mutex::default(),
+            watch_changed: Condvar::new(),
+        });
+        let status = staple
+            .status()
+            .map_err(|e| format!("bad OCSP status update for certificate at '{at}': {e}"))?
+            .response
+            .status;
+        if status != Status::Good && staple.stops_server {
+            let status = status.name();
+            return Err(format!("found existing OCSP status for certificate at '{at}': {status}"));
+        }
+        Ok(Some(staple))
+    }
+
+    /// The certificate, with its status if there is one that holds.
+    #[must_use]
+    pub fn certified(&self) -> Arc<CertifiedKey> {
+        if let Some(held) = self.held() {
+            return held.certified;
+        }
+        self.watch.lock().wanted = true;
+        self.watch_changed.notify_all();
+        self.certified.clone()
+    }
+
+    /// The status in memory, if it holds.
+    fn held(&self) -> Option<Stapled> {
+        let held = self.current.lock().clone();
+        held.filter(|held| check_time(&held.response, Timestamp::now()).is_ok())
+    }
+
+    /// The status in memory or in the file, or else the responder's, which is waited for.
+    fn status(&self) -> Result<Stapled, String> {
+        if let Some(held) = self.held() {
+            return Ok(held);
+        }
+        match self.stored() {
+            Some(response) => Ok(self.keep(response)),
+            None => self.fetch(),
+        }
+    }
+
+    fn keep(&self, response: Response) -> Stapled {
+        let mut certified = CertifiedKey::clone(&self.certified);
+        certified.ocsp = Some(response.raw.clone());
+        let (response, certified) = (Arc::new(response), Arc::new(certified));
+        let stapled = Stapled { response, certified };
+        *self.current.lock() = Some(stapled.clone());
+        stapled
+    }
+
+    /// The name of the file is that of the certificate, not of its key: another certificate has
+    /// another status.
+    fn file(&self) -> Option<PathBuf> {
+        let name = HEXLOWER.encode(&Sha256::digest(&self.leaf.der));
+        self.directory.as_ref().map(|directory| directory.join(name))
+    }
+
+    /// The status in the file, if it holds.
+    fn stored(&self) -> Option<Response> {
+        let raw = std::fs::read(self.file()?).ok()?;
+        let response = Response::parse(&raw, &self.leaf, &self.issuer).ok()?;
+        check_time(&response, Timestamp::now()).is_ok().then_some(response)
+    }
+
+    fn fetch(&self) -> Result<Stapled, String> {
+        let asked = request(&self.leaf, &self.issuer);
+        let answered = |method: &str, status: u16, url: &str, took: Duration| {
+            let took = took.as_secs_f64();
+            self.log.debugf(format_args!(
+                "Received OCSP response (method={method}, status={status}, url={url}, \
+                 duration={took:.3}s)"
+            ));
+        };
+        let raw =
+            self.fetcher.post_or_get_from_any(&self.responders, &asked, TIMEOUT, &answered)?;
+        let response = Response::parse(&raw, &self.leaf, &self.issuer)
+            .map_err(|e| format!("failed to get remote status: {e}"))?;
+        check_time(&response, Timestamp::now())?;
+        if let (Some(directory), Some(file)) = (&self.directory, self.file()) {
+            write_and_rename(directory, TEMPORARY, &file, &raw)
+                .map_err(|e| format!("failed to write ocsp status: {}", error_text(&e)))?;
+        }
+        Ok(self.keep(response))
+    }
+
+    /// When to ask again.
+    fn next_run(&self, now: Timestamp) -> Duration {
+        let next_update = self.current.lock().as_ref().map(|held| held.response.next_update);
+        match next_update.flatten() {
+            None => WITHOUT_NEXT_UPDATE,
+            Some(at) => match Duration::try_from(at.duration_since(now)) {
+                Ok(left) => (left / 2).max(SHORTEST),
+                Err(_) => OVERDUE,
+            },
+        }
+    }
+
+    // ---- the thread ----
+
+    /// Starts the thread that keeps the status fresh, until [`Staple::stop`].
+    ///
+    /// # Errors
+    /// When the system has no thread to give.
+    pub fn start(self: &Arc<Staple>, server: &Arc<Server>) -> std::io::Result<()> {
+        self.log.noticef(format_args!("OCSP Stapling enabled for {} connections", self.kind));
+        let (staple, server) = (self.clone(), server.clone());
+        let thread = std::thread::Builder::new().name("ocsp-staple".to_owned());
+        thread.spawn(move || {
+            if staple.watch() {
+                server.shutdown();
+            }
+        })?;
+        Ok(())
+    }
+
+    /// Ends the thread, without waiting for what it is at.
+    pub fn stop(&self) {
+        self.watch.lock().ended = true;
+        self.watch_changed.notify_all();
+    }
+
+    /// Keeps the status fresh; returns whether the server has to stop because of it.
+    fn watch(&self) -> bool {
+        let (kind, at) = (self.kind, &self.cert_file);
+        let mut next = Duration::ZERO;
+        match self.status().map(|stapled| stapled.response) {
+            Ok(response) if response.status == Status::Good => {
+                next = self.next_run(Timestamp::now());
+                self.log.noticef(format_args!(
+                    "Found OCSP status for {kind} certificate at '{at}': good, next update {}, \
+                     checking again in {}",
+                    shown(&response),
+                    GoDuration(next)
+                ));
+            }
+            Ok(response) if self.stops_server => {
+                let status = response.status.name();
+                self.log.errorf(format_args!(
+                    "Found OCSP status for {kind} certificate at '{at}': {status}"
+                ));
+                return true;
+            }
+            _ => {}
+        }
+        loop {
+            if self.is_ended_within(next) {
+                return false;
+            }
+            match self.fetch().map(|stapled| stapled.response) {
+                Err(e) => {
+                    next = self.next_run(Timestamp::now());
+                    self.log.errorf(format_args!(
+                        "Bad OCSP status update for certificate '{at}': {e}, trying again in {}",
+                        GoDuration(next)
+                    ));
+                }
+                Ok(response) if response.status == Status::Good => {
+                    next = self.next_run(Timestamp::now());
+                    self.log.noticef(format_args!(
+                        "Received OCSP status for {kind} certificate '{at}': good, next update {}, \
+                         checking again in {}",
+                        shown(&response),
+                        GoDuration(next)
+                    ));
+                }
+                Ok(response) => {
+                    let status = response.status.name();
+                    self.log.errorf(format_args!(
+                        "Received OCSP status for {kind} certificate '{at}': {status}"
+                    ));
+                    if self.stops_server {
+                        return !self.watch.lock().ended;
+                    }
+                    // Clients are to go on hearing of it.
+                    next = self.next_run(Timestamp::now());
+                }
+            }
+        }
+    }
+
+    /// Waits for as long, or for less if a client gets no status meanwhile. Tells whether the thread
+    /// has to end.
+    fn is_ended_within(&self, time: Duration) -> bool {
+        let begun = Instant::now();
+        let mut watch = self.watch.lock();
+        watch.wanted = false;
+        loop {
+            let time = if watch.wanted { time.min(WANTED) } else { time };
+            let left = time.saturating_sub(begun.elapsed());
+            if watch.ended || left.is_zero() {
+                return watch.ended;
+            }
+            self.watch_changed.wait_for(&mut watch, left);
+        }
+    }
+}
+
+fn shown(response: &Response) -> String {
+    response.next_update.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), |at| at.to_string())
+}
+
+/// Whether a status holds.
+fn check_time(response: &Response, now: Timestamp) -> Result<(), String> {
+    if let Some(next) = response.next_update.filter(|next| *next < now) {
+        return Err(format!("invalid ocsp NextUpdate, is past time: {next}"));
+    }
+    if response.this_update > now {
+        let begin = response.this_update;
+        return Err(format!("invalid ocsp ThisUpdate, is future time: {begin}"));
+    }
+    Ok(())
+}
+
+fn prepare_directory(store_dir: &str) -> Result<PathBuf, String> {
+    let directory = Path::new(store_dir).join(DIRECTORY);
+    match std::fs::metadata(&directory) {
+        Ok(found) if found.is_dir() => {}
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+            std::fs::create_dir_all(&directory).map_err(|e| {
+                format!("could not create OCSP storage directory - {}", error_text(&e))
+            })?;
+        }
+        _ => return Err("OCSP storage directory is not a directory".to_owned()),
+    }
+    Ok(directory)
+}
+
+/// Who has issued the first certificate: the second one, which must have, or else an authority of
+/// the block, or of the system.
+fn issuer_of(chain: &[Certificate], ca: Option<&[u8]>) -> Result<Certificate, String> {
+    const NONE: &str = "no issuers found";
+    let found = match chain {
+        [leaf, issuer, ..] => leaf.check_signed_by(issuer).is_ok().then(|| issuer.clone()),
+        _ => {
+            let trusted = crate::base::tls::certificates::trusted(ca);
+            let now = Timestamp::now().as_second();
+            let chains = chains(chain, &trusted, now);
+            chains.first().and_then(|chain| chain.get(1)).map(|issuer| Certificate::clone(issuer))
+        }
+    };
+    let issuer = found.ok_or(NONE)?;
+    if !issuer.is_ca {
+        let name = &issuer.subject_text;
+        return Err(format!("{name} invalid ca basic constraints: is not ca"));
+    }
+    Ok(issuer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
+    #[test]
+    fn the_mode_and_the_certificate_decide() {
+        let of = |mode: Option<OcspMode>, must: bool| {
+            let options = mode.map(|mode| OcspOptions { mode, override_urls: Vec::new() });
+            Policy::of(options.as_ref(), must)
+        };
+        for (mode, with, without) in [
+            (None, Policy::Staple, Policy::None),
+            (Some(OcspMode::Auto), Policy::Staple, Policy::None),
+            (Some(OcspMode::Must), Policy::StapleOrStop, Policy::None),
+            (Some(OcspMode::Always), Policy::StapleOrStop, Policy::StapleOrStop),
+            (Some(OcspMode::Never), Policy::Refused, Policy::None),
+        ] {
+            assert_eq!((of(mode, true), of(mode, false)), (with, without), "{mode:?}");
+        }
+    }
+
+    #[test]
+    fn a_status_holds_from_its_beginning_to_its_next_update() {
+        let at = |second| Timestamp::from_second(second).unwrap();
+        let with = |next| Response::unsigned(Vec::new(), Status::Good, at(100), next);
+        assert_eq!(check_time(&with(Some(at(200))), at(150)), Ok(()));
+        assert_eq!(check_time(&with(None), at(1_000_000)), Ok(()));
+        assert_eq!(
+            check_time(&with(Some(at(200))), at(201)).unwrap_err(),
+            "invalid ocsp NextUpdate, is past time: 1970-01-01T00:03:20Z"
+        );
+        assert_eq!(
+            check_time(&with(None), at(99)).unwrap_err(),
+            "invalid ocsp ThisUpdate, is future time: 1970-01-01T00:01:40Z"
+        );
+    }
+
+    #[test]
+    fn the_issuer_stands_behind_the_certificate_or_among_the_authorities() {
+        let named = |name: &str, is_ca: bool| {
+            let mut params = CertificateParams::default();
+            params.distinguished_name = rcgen::DistinguishedName::new();
+            params.distinguished_name.push(DnType::CommonName, name);
+            if is_ca {
+                params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            }
+            params
+        };
+        let key = || KeyPair::generate().unwrap();
+        let issuer = |name, is_ca| CertifiedIssuer::self_signed(named(name, is_ca), key()).unwrap();
+        let parsed = |der: &[u8]| Certificate::parse(der).unwrap();
+        let (one, two, no_ca) = (issuer("one", true), issuer("two", true), issuer("none", false));
+        let leaf = parsed(named("leaf", false).signed_by(&key(), &one).unwrap().der());
+        let (top, other) = (parsed(one.der()), parsed(two.der()));
+        let own = std::slice::from_ref(&leaf);
+        assert_eq!(issuer_of(&[leaf.clone(), top.clone()], None).as_ref(), Ok(&top));
+        assert_eq!(issuer_of(own, Some(one.pem().as_bytes())).as_ref(), Ok(&top));
+        assert_eq!(issuer_of(own, Some(two.pem().as_bytes())).unwrap_err(), "no issuers found");
+        // A wrong one behind the certificate is no reason to look elsewhere.
+        let ca = one.pem();
+        let wrong = issuer_of(&[leaf.clone(), other], Some(ca.as_bytes()));
+        assert_eq!(wrong.unwrap_err(), "no issuers found");
+        let leaf = parsed(named("leaf", false).signed_by(&key(), &no_ca).unwrap().der());
+        assert_eq!(
+            issuer_of(&[leaf, parsed(no_ca.der())], None).unwrap_err(),
+            "CN=none invalid ca basic constraints: is not ca"
+        );
+    }
+}

@@ -1,0 +1,180 @@
+//! From PEM to a certificate chain with its key (spec 02 §5.11, loading).
+//!
+//! Errors are the texts that follow `error parsing X509 certificate/key pair: `.
+
+use crate::base::ocsp::certificate::Certificate;
+use eventloop::rustls::crypto::aws_lc_rs;
+use eventloop::rustls::pki_types::pem::PemObject;
+use eventloop::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use eventloop::rustls::sign::CertifiedKey;
+use eventloop::rustls::{RootCertStore, SignatureAlgorithm};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::prelude::FromDer;
+use x509_parser::public_key::PublicKey;
+
+/// The certificates of a PEM file, in order; blocks of other types are skipped.
+pub fn chain(pem: &[u8]) -> Vec<CertificateDer<'static>> {
+    // A block that is not well formed counts as text between blocks.
+    CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect()
+}
+
+/// A chain with its key, checked to belong together.
+///
+/// # Errors
+/// The text of the reference.
+pub fn load(chain_pem: &[u8], key_pem: &[u8]) -> Result<CertifiedKey, String> {
+    let chain = chain(chain_pem);
+    let Some(leaf) = chain.first() else {
+        return Err("tls: failed to find any PEM data in certificate input".to_owned());
+    };
+    let (_, parsed) =
+        X509Certificate::from_der(leaf).map_err(|_| "x509: malformed certificate".to_owned())?;
+    if let Some(text) = short_rsa_key(&parsed) {
+        return Err(format!("tls: {text}"));
+    }
+    let algorithm = parsed.public_key().algorithm.algorithm.to_id_string();
+    let key = PrivateKeyDer::from_pem_slice(key_pem)
+        .map_err(|_| "tls: failed to parse private key".to_owned())?;
+    let key = aws_lc_rs::sign::any_supported_type(&key)
+        .map_err(|_| "tls: failed to parse private key".to_owned())?;
+    let expected = match algorithm.as_str() {
+        "1.2.840.113549.1.1.1" => SignatureAlgorithm::RSA,
+        "1.2.840.10045.2.1" => SignatureAlgorithm::ECDSA,
+        "1.3.101.112" => SignatureAlgorithm::ED25519,
+        _ => return Err("tls: unknown public key algorithm".to_owned()),
+    };
+    if key.algorithm() != expected {
+        return Err("tls: private key type does not match public key type".to_owned());
+    }
+    // A key that cannot tell its public half is taken at its word, as in the handshake.
+    if key.public_key().is_some_and(|own| own.as_ref() != parsed.public_key().raw) {
+        return Err("tls: private key does not match public key".to_owned());
+    }
+    Ok(CertifiedKey::new(chain, key))
+}
+
+/// RSA keys of fewer bits are refused.
+const MIN_RSA_BITS: usize = 2048;
+
+/// Says so if a certificate's key is an RSA key that is too short: nothing is signed with such a key,
+/// and no signature of one counts.
+#[must_use]
+pub fn short_rsa_key(certificate: &X509Certificate<'_>) -> Option<String> {
+    let Ok(PublicKey::RSA(key)) = certificate.public_key().parsed() else { return None };
+    let start = key.modulus.iter().position(|byte| *byte != 0)?;
+    let modulus = key.modulus.get(start..)?;
+    let unused = usize::try_from(modulus.first()?.leading_zeros()).ok()?;
+    let bits = (modulus.len() * 8).saturating_sub(unused);
+    (bits < MIN_RSA_BITS)
+        .then(|| format!("RSA key of {bits} bits is too short: it needs {MIN_RSA_BITS} at least"))
+}
+
+/// The authorities of a CA file. Certificates that cannot be authorities are left out.
+///
+/// # Errors
+/// When there is none: `failed to parse root ca certificate`.
+pub fn authorities(pem: &[u8]) -> Result<RootCertStore, String> {
+    let mut roots = RootCertStore::empty();
+    let (added, _ignored) = roots.add_parsable_certificates(chain(pem));
+    if added == 0 {
+        return Err("failed to parse root ca certificate".to_owned());
+    }
+    Ok(roots)
+}
+
+/// The authorities that the system trusts.
+///
+/// # Errors
+/// When none can be found: with them a certificate could never be verified.
+pub fn system_authorities() -> Result<RootCertStore, String> {
+    let found = rustls_native_certs::load_native_certs();
+    let mut roots = RootCertStore::empty();
+    let (added, _ignored) = roots.add_parsable_certificates(found.certs);
+    if added == 0 {
+        return Err("no 'ca_file' is configured and the system has no root certificates".to_owned());
+    }
+    Ok(roots)
+}
+
+/// The certificates that are trusted: those of a CA file, or else the system's.
+#[must_use]
+pub fn trusted(ca: Option<&[u8]>) -> Vec<Certificate> {
+    let found = match ca {
+        Some(pem) => chain(pem),
+        None => rustls_native_certs::load_native_certs().certs,
+    };
+    found.iter().filter_map(|der| Certificate::parse(der)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519};
+
+    fn made(algorithm: &'static rcgen::SignatureAlgorithm) -> (String, String) {
+        let key = KeyPair::generate_for(algorithm).unwrap();
+        let params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
+        (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
+    }
+
+    fn error(chain: &str, key: &str) -> String {
+        load(chain.as_bytes(), key.as_bytes()).map(|_| ()).unwrap_err()
+    }
+
+    #[test]
+    fn a_pair_is_loaded_whatever_its_algorithm() {
+        for algorithm in [&PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384, &PKCS_ED25519] {
+            let (chain, key) = made(algorithm);
+            let loaded = load(chain.as_bytes(), key.as_bytes()).unwrap();
+            assert_eq!(loaded.cert.len(), 1);
+        }
+    }
+
+    /// `openssl x509 -req` makes such certificates unless it is given extensions.
+    #[test]
+    fn a_certificate_of_version_1_will_do() {
+        let key = KeyPair::generate().unwrap();
+        let usual = rcgen::CertificateParams::default().self_signed(&key).unwrap();
+        let old = crate::base::tls::unusual::tests::first_version(usual.der(), &key);
+        let text = data_encoding::BASE64.encode(&old);
+        let pem = format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n");
+        let loaded = load(pem.as_bytes(), key.serialize_pem().as_bytes()).unwrap();
+        assert_eq!(loaded.cert.len(), 1);
+    }
+
+    /// Old devices have them, and were told that the authority is unknown.
+    #[test]
+    fn an_rsa_key_that_is_too_short_is_called_that() {
+        let (chain, key) = (include_bytes!("short_rsa.pem"), made(&PKCS_ED25519).1);
+        let error = load(chain, key.as_bytes()).map(|_| ()).unwrap_err();
+        assert_eq!(error, "tls: RSA key of 1024 bits is too short: it needs 2048 at least");
+    }
+
+    #[test]
+    fn a_pair_that_does_not_match_is_refused() {
+        let (chain, _) = made(&PKCS_ECDSA_P256_SHA256);
+        let (_, other) = made(&PKCS_ECDSA_P256_SHA256);
+        assert_eq!(error(&chain, &other), "tls: private key does not match public key");
+        let (_, other) = made(&PKCS_ED25519);
+        assert_eq!(error(&chain, &other), "tls: private key type does not match public key type");
+        assert_eq!(error(&chain, &chain), "tls: failed to parse private key");
+        let garbage = "-----BEGIN PRIVATE KEY-----\nAQID\n-----END PRIVATE KEY-----\n";
+        assert_eq!(error(&chain, garbage), "tls: failed to parse private key");
+        let garbage = "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n";
+        assert_eq!(error(garbage, &other), "x509: malformed certificate");
+    }
+
+    #[test]
+    fn authorities_need_at_least_one_certificate() {
+        let (chain, key) = made(&PKCS_ECDSA_P256_SHA256);
+        assert_eq!(authorities(chain.as_bytes()).unwrap().len(), 1);
+        for bad in
+            [key.as_str(), "", "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n"]
+        {
+            assert_eq!(
+                authorities(bad.as_bytes()).map(|_| ()).unwrap_err(),
+                "failed to parse root ca certificate"
+            );
+        }
+    }
+}

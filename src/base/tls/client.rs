@@ -1,0 +1,62 @@
+//! Connecting to servers over TLS.
+
+use super::certificates;
+use super::unverified::AnyServer;
+use crate::base::config::options::tls::TlsOptions;
+use crate::base::config::url::split_host_port;
+use eventloop::rustls::ClientConfig;
+use eventloop::rustls::client::UnbufferedClientConnection;
+use eventloop::rustls::crypto::aws_lc_rs;
+use eventloop::rustls::pki_types::ServerName;
+use eventloop::rustls::sign::SingleCertAndKey;
+use std::sync::Arc;
+
+/// What a block asks for on the side that connects; without one, servers that the system's authorities
+/// vouch for are believed.
+///
+/// # Errors
+/// Certificates cannot be used.
+pub fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, String> {
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let builder = ClientConfig::builder_with_provider(provider.clone());
+    let builder = builder.with_safe_default_protocol_versions().map_err(|e| e.to_string())?;
+    let builder = if options.is_some_and(|o| o.insecure) {
+        // The operator asks for it.
+        let anybody = Arc::new(AnyServer::new(provider));
+        builder.dangerous().with_custom_certificate_verifier(anybody)
+    } else {
+        let roots = match options.and_then(|o| o.ca.as_deref()) {
+            Some(pem) => certificates::authorities(pem)?,
+            None => certificates::system_authorities()?,
+        };
+        builder.with_root_certificates(roots)
+    };
+    // The other side may want to know who connects.
+    let own = options.and_then(|o| o.certificates.first());
+    Ok(Arc::new(match own {
+        Some(pair) => {
+            let certified = certificates::load(&pair.chain, pair.key.expose().as_bytes())?;
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
+        }
+        None => builder.with_no_client_auth(),
+    }))
+}
+
+/// A session with the server at `address`, a `host:port`. It is to be called `name` where the address has
+/// none.
+///
+/// # Errors
+/// The address is none.
+pub fn session(
+    config: &Arc<ClientConfig>,
+    address: &str,
+    name: Option<&str>,
+) -> Result<UnbufferedClientConnection, String> {
+    let (host, _) = split_host_port(address)?;
+    let host = match name {
+        Some(name) if host.parse::<std::net::IpAddr>().is_ok() => name,
+        _ => host,
+    };
+    let name = ServerName::try_from(host.to_owned()).map_err(|e| e.to_string())?;
+    UnbufferedClientConnection::new(config.clone(), name).map_err(|e| e.to_string())
+}

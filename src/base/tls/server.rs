@@ -1,0 +1,408 @@
+//! From a `tls {}` block to what a listener's handshakes need (spec 02 §5.11, spec 03 §9.1).
+//!
+//! A [`ServerTls`] does not change; a reload builds another one and swaps it, so that handshakes
+//! under way and connections end with what they began with.
+//!
+//! Where this differs from the reference: suites with CBC, RC4, 3DES or without forward secrecy are
+//! not offered, because the TLS library has none of them on purpose. Naming them in a configuration
+//! is accepted with a warning, as clients have others in common with the server.
+
+use super::certificates;
+use super::choice::Certificates;
+use super::p521::Secp521r1;
+use super::resumption::VerifiedTickets;
+use super::secp384_mlkem::Secp384r1MlKem1024;
+use super::unusual::Unusual;
+use super::verifier::{Remembering, StatusCheck};
+use crate::base::config::options::Options;
+use crate::base::config::options::tls::{Curve, OcspPeerOptions, TlsOptions, TlsVersion};
+use crate::base::ocsp::Ocsp;
+use crate::base::ocsp::staple::{Ingredients, Staple};
+use eventloop::rustls::crypto::aws_lc_rs::{self, kx_group};
+use eventloop::rustls::crypto::ring::cipher_suite;
+use eventloop::rustls::crypto::{CryptoProvider, SupportedKxGroup};
+use eventloop::rustls::server::{
+    NoServerSessionStorage, ProducesTickets, UnbufferedServerConnection, WebPkiClientVerifier,
+};
+use eventloop::rustls::version::{TLS12, TLS13};
+use eventloop::rustls::{self, ServerConfig, SupportedCipherSuite, SupportedProtocolVersion};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::prelude::FromDer;
+
+// Suites are ring's: it encrypts with the wide instructions of processors that have them without
+// AVX-512, where aws-lc takes half as long again for a message of 1 KiB. Everything else is aws-lc's.
+
+/// The suites of TLS 1.3; a configuration cannot restrict them.
+const SUITES_13: [SupportedCipherSuite; 3] = [
+    cipher_suite::TLS13_AES_128_GCM_SHA256,
+    cipher_suite::TLS13_AES_256_GCM_SHA384,
+    cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
+];
+
+/// The suites of TLS 1.2, in the server's order of preference.
+const SUITES_12: [SupportedCipherSuite; 6] = [
+    cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+    cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+    cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,
+    cipher_suite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
+    cipher_suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+    cipher_suite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
+];
+
+/// A listener's side of TLS.
+#[derive(Debug)]
+pub struct ServerTls {
+    config: Arc<ServerConfig>,
+    unverified: Arc<ServerConfig>,
+    /// Whether clients must present a certificate.
+    pub verify: bool,
+    /// Keys of which a client must have one; empty for any.
+    pub pinned: BTreeSet<String>,
+    /// The handshake comes before the first INFO.
+    pub handshake_first: bool,
+    /// How long a client may take to begin that handshake before it gets INFO; zero for ever.
+    pub fallback: Duration,
+    /// When the first certificate ends.
+    pub not_after: Option<SystemTime>,
+    /// What an operator should know of the configuration.
+    pub warnings: Vec<String>,
+    /// The certificate's status, if it is handed out with it.
+    pub staple: Option<Arc<Staple>>,
+    /// Why there is none although there should be.
+    pub staple_error: Option<String>,
+    /// The status of clients' certificates is asked for.
+    pub verifies_status: bool,
+}
+
+/// A session for a connection.
+pub struct Session {
+    /// The session.
+    pub session: UnbufferedServerConnection,
+    /// Its handshake may have to wait for a responder.
+    pub may_wait: bool,
+}
+
+impl ServerTls {
+    /// Builds what the handshakes of clients need.
+    ///
+    /// # Errors
+    /// The text for the operator.
+    pub fn new(options: &TlsOptions, all: &Options, ocsp: &Arc<Ocsp>) -> Result<ServerTls, String> {
+        let verified = verified_status(options);
+        if verified.is_some() && !options.verify {
+            return Err(
+                "OCSP peer verification for client connections requires TLS verify (mTLS) \
+                        to be enabled"
+                    .to_owned(),
+            );
+        }
+        if verified.is_some() {
+            ocsp.log().debugf(format_args!("Plugging TLS OCSP peer for [Client]"));
+        }
+        let mut warnings = Vec::new();
+        let suites = suites(options, &mut warnings);
+        let provider = Arc::new(CryptoProvider {
+            kx_groups: groups(options),
+            cipher_suites: suites.iter().chain(&SUITES_13).copied().collect(),
+            ..aws_lc_rs::default_provider()
+        });
+        let mut certificates = load(options)?;
+        let (mut staple, mut staple_error) = (None, None);
+        if let Some(certified) = certificates.first() {
+            let made = Staple::make(&Ingredients {
+                kind: "Client",
+                cert_file: &options.cert_file,
+                certified,
+                ca: options.ca.as_deref(),
+                options: all.ocsp.as_ref(),
+                store_dir: &all.store_dir,
+                fetcher: ocsp.fetcher(),
+                log: ocsp.log(),
+            });
+            match made {
+                Ok(made) => staple = made,
+                Err(e) => staple_error = Some(e),
+            }
+        }
+        certificates.set_staple(staple.clone());
+        let certificates = Arc::new(certificates);
+        let only_13 = options.min_version == TlsVersion::Tls13 || suites.is_empty();
+        let versions: &[&SupportedProtocolVersion] =
+            if only_13 { &[&TLS13] } else { &[&TLS13, &TLS12] };
+        let build = |verify: bool| -> Result<Arc<ServerConfig>, String> {
+            let failed = |e: rustls::Error| format!("tls: {e}");
+            let builder = ServerConfig::builder_with_provider(provider.clone())
+                .with_protocol_versions(versions)
+                .map_err(failed)?;
+            let mut tickets: Arc<dyn ProducesTickets> =
+                aws_lc_rs::Ticketer::new().map_err(failed)?;
+            let builder = if verify {
+                let roots = match &options.ca {
+                    Some(ca) => certificates::authorities(ca)?,
+                    None => certificates::system_authorities()?,
+                };
+                let verifier =
+                    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+                        .build()
+                        .map_err(|e| format!("tls: {e}"))?;
+                let trusted = certificates::trusted(options.ca.as_deref());
+                let status = verified.map(|options_of_peer| StatusCheck {
+                    ocsp: ocsp.clone(),
+                    options: options_of_peer.clone(),
+                    trusted: trusted.clone(),
+                });
+                let unusual = Unusual::new(trusted);
+                let verifier = Arc::new(Remembering { inner: verifier, unusual, status });
+                tickets = Arc::new(VerifiedTickets { inner: tickets, verifier: verifier.clone() });
+                builder.with_client_cert_verifier(verifier)
+            } else {
+                builder.with_no_client_auth()
+            };
+            let mut config = builder.with_cert_resolver(certificates.clone());
+            // Sessions are resumed with tickets alone, so that nothing is kept per client.
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.ticketer = tickets;
+            config.send_tls13_tickets = 1;
+            if verify && verified.is_some() {
+                // Whoever resumes a session presents no certificate that could be asked about.
+                config.ticketer = no_tickets();
+                config.send_tls13_tickets = 0;
+            }
+            config.ignore_client_order = true;
+            Ok(Arc::new(config))
+        };
+        let config = build(options.verify)?;
+        let unverified = if options.verify { build(false)? } else { config.clone() };
+        Ok(ServerTls {
+            config,
+            unverified,
+            verify: options.verify,
+            pinned: options.pinned_certs.clone(),
+            handshake_first: options.handshake_first,
+            fallback: options.handshake_first_fallback,
+            not_after: certificates.first().and_then(|c| c.cert.first()).and_then(|c| end(c)),
+            warnings,
+            staple,
+            staple_error,
+            verifies_status: verified.is_some(),
+        })
+    }
+
+    /// A session for a connection that was accepted.
+    ///
+    /// # Errors
+    /// The library's, as text.
+    pub fn session(&self) -> Result<Session, String> {
+        session(&self.config, self.verifies_status)
+    }
+
+    /// The same for monitoring, which does not ask for a client's certificate unless the status of
+    /// those is to be checked.
+    ///
+    /// # Errors
+    /// See [`ServerTls::session`].
+    pub fn session_for_monitoring(&self) -> Result<Session, String> {
+        if self.verifies_status {
+            return self.session();
+        }
+        session(&self.unverified, false)
+    }
+}
+
+fn session(config: &Arc<ServerConfig>, may_wait: bool) -> Result<Session, String> {
+    let session = UnbufferedServerConnection::new(config.clone());
+    Ok(Session { session: session.map_err(|e| format!("tls: {e}"))?, may_wait })
+}
+
+/// The rules for clients' certificates whose status is asked for, if it is.
+fn verified_status(options: &TlsOptions) -> Option<&OcspPeerOptions> {
+    options.ocsp_peer.as_ref().filter(|peer| peer.verify)
+}
+
+/// No session can be resumed.
+fn no_tickets() -> Arc<dyn ProducesTickets> {
+    #[derive(Debug)]
+    struct NoTickets;
+    impl ProducesTickets for NoTickets {
+        fn enabled(&self) -> bool {
+            false
+        }
+
+        fn lifetime(&self) -> u32 {
+            0
+        }
+
+        fn encrypt(&self, _plain: &[u8]) -> Option<Vec<u8>> {
+            None
+        }
+
+        fn decrypt(&self, _cipher: &[u8]) -> Option<Vec<u8>> {
+            None
+        }
+    }
+    Arc::new(NoTickets)
+}
+
+/// The certificates of a block.
+fn load(options: &TlsOptions) -> Result<Certificates, String> {
+    let count = options.certificates.len();
+    let mut loaded = Vec::with_capacity(count);
+    for (index, pair) in options.certificates.iter().enumerate() {
+        let certified = certificates::load(&pair.chain, pair.key.expose().as_bytes());
+        loaded.push(Arc::new(certified.map_err(|e| {
+            let number = if options.cert_file.is_empty() {
+                format!(" {}/{count}", index + 1)
+            } else {
+                String::new()
+            };
+            format!("error parsing X509 certificate/key pair{number}: {e}")
+        })?));
+    }
+    Ok(Certificates::new(loaded))
+}
+
+/// The suites of TLS 1.2 that the configuration names.
+fn suites(options: &TlsOptions, warnings: &mut Vec<String>) -> Vec<SupportedCipherSuite> {
+    if options.cipher_suites.is_empty() {
+        return SUITES_12.to_vec();
+    }
+    let known = |id: u16| {
+        let with_id = |suite: &&SupportedCipherSuite| u16::from(suite.suite()) == id;
+        SUITES_12.iter().chain(&SUITES_13).any(|suite| with_id(&suite))
+    };
+    // The default names suites as well that are not offered; it is nobody's wish.
+    if options.cipher_suites != crate::base::config::options::tls::CipherSuite::defaults() {
+        for suite in options.cipher_suites.iter().filter(|suite| !known(suite.id)) {
+            let name = suite.name;
+            warnings.push(format!("TLS cipher suite {name} is not supported and not offered"));
+        }
+    }
+    let wanted = |suite: &SupportedCipherSuite| {
+        options.cipher_suites.iter().any(|wanted| wanted.id == u16::from(suite.suite()))
+    };
+    SUITES_12.into_iter().filter(wanted).collect()
+}
+
+/// The key exchange groups that the configuration names, in its order.
+fn groups(options: &TlsOptions) -> Vec<&'static dyn SupportedKxGroup> {
+    let configured = match options.curve_preferences.as_slice() {
+        [] => &Curve::ALL[..],
+        configured => configured,
+    };
+    let group = |curve: &Curve| -> &'static dyn SupportedKxGroup {
+        match curve {
+            Curve::X25519MlKem768 => kx_group::X25519MLKEM768,
+            Curve::P384MlKem1024 => &Secp384r1MlKem1024,
+            Curve::P256MlKem768 => kx_group::SECP256R1MLKEM768,
+            Curve::X25519 => kx_group::X25519,
+            Curve::P256 => kx_group::SECP256R1,
+            Curve::P384 => kx_group::SECP384R1,
+            Curve::P521 => &Secp521r1,
+        }
+    };
+    configured.iter().map(group).collect()
+}
+
+/// When a certificate ends.
+fn end(certificate: &[u8]) -> Option<SystemTime> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    let seconds = u64::try_from(parsed.validity().not_after.timestamp()).ok()?;
+    UNIX_EPOCH.checked_add(Duration::from_secs(seconds))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::config::options::tls::{CertificatePair, CipherSuite};
+    use eventloop::rustls::NamedGroup;
+
+    fn pair() -> CertificatePair {
+        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        CertificatePair {
+            chain: made.cert.pem().into_bytes(),
+            key: made.signing_key.serialize_pem().into(),
+            ..CertificatePair::default()
+        }
+    }
+
+    fn options() -> TlsOptions {
+        TlsOptions { certificates: vec![pair()], ..TlsOptions::default() }
+    }
+
+    fn suite(name: &str) -> CipherSuite {
+        CipherSuite::ALL.into_iter().find(|suite| suite.name == name).unwrap()
+    }
+
+    fn made(options: &TlsOptions) -> Result<ServerTls, String> {
+        let ocsp = Ocsp::new(Arc::new(crate::base::logging::Logger::new()));
+        ServerTls::new(options, &Options::default(), &ocsp)
+    }
+
+    fn error(options: &TlsOptions) -> String {
+        made(options).map(|_| ()).unwrap_err()
+    }
+
+    #[test]
+    fn defaults_offer_everything_without_a_warning() {
+        let mut o = options();
+        o.cipher_suites = CipherSuite::defaults();
+        o.curve_preferences = Curve::ALL.to_vec();
+        let tls = made(&o).unwrap();
+        assert_eq!(tls.warnings, Vec::<String>::new());
+        assert_eq!(tls.config.crypto_provider().cipher_suites.len(), 9);
+        assert_eq!(tls.config.crypto_provider().kx_groups.len(), 7);
+        assert!(tls.not_after.is_some() && !tls.verify);
+    }
+
+    #[test]
+    fn suites_that_are_not_offered_are_warned_of() {
+        let mut o = options();
+        o.cipher_suites = vec![
+            suite("TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA"),
+            suite("TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"),
+        ];
+        o.curve_preferences = vec![Curve::P521, Curve::P256];
+        let tls = made(&o).unwrap();
+        assert_eq!(
+            tls.warnings,
+            [
+                "TLS cipher suite TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA is not supported and not offered"
+            ]
+        );
+        let provider = tls.config.crypto_provider();
+        assert_eq!(provider.cipher_suites.len(), 4);
+        let groups: Vec<_> = provider.kx_groups.iter().map(|group| group.name()).collect();
+        assert_eq!(groups, [NamedGroup::secp521r1, NamedGroup::secp256r1]);
+    }
+
+    #[test]
+    fn pairs_that_do_not_match_are_named_by_their_number() {
+        let mut o = options();
+        let mut wrong = pair();
+        wrong.key = pair().key;
+        o.certificates.push(wrong.clone());
+        assert_eq!(
+            error(&o),
+            "error parsing X509 certificate/key pair 2/2: tls: private key does not match public key"
+        );
+        o.certificates = vec![wrong];
+        o.cert_file = "server.pem".to_owned();
+        assert_eq!(
+            error(&o),
+            "error parsing X509 certificate/key pair: tls: private key does not match public key"
+        );
+    }
+
+    #[test]
+    fn authorities_that_are_none_are_refused() {
+        let mut o = options();
+        o.verify = true;
+        o.ca = Some(b"nothing".to_vec());
+        assert_eq!(error(&o), "failed to parse root ca certificate");
+        o.ca = Some(pair().chain);
+        assert!(made(&o).unwrap().verify);
+    }
+}

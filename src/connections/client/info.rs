@@ -1,0 +1,134 @@
+//! What is told of a client connection: in events, to services of other accounts, in measurements
+//! of their latency (spec 04 §5.1). Field order is that of the JSON.
+
+use super::ClientShared;
+use crate::core::account::Account;
+use crate::services::monitor::format::{Time, is_default, nanos};
+use crate::services::monitor::token::ShownToken;
+use serde::Serialize;
+use std::time::{Duration, SystemTime};
+
+/// A client connection, as others are told of it. What is not known or not told is left out.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct ClientInfo {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    start: Option<Time>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    host: String,
+    #[serde(skip_serializing_if = "is_default")]
+    id: u64,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    acc: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    svc: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    user: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    name: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    lang: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    ver: String,
+    #[serde(skip_serializing_if = "is_default")]
+    rtt: i64,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    server: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    cluster: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stop: Option<Time>,
+    #[serde(flatten)]
+    token: ShownToken,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    kind: &'static str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    client_type: &'static str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    client_id: String,
+    /// The requestor's own reply subject, where a service has to know it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub reply: String,
+}
+
+impl ClientInfo {
+    /// What others than the system account are told: account and round-trip time, and all the rest
+    /// if it is shared.
+    pub fn shown(client: &ClientShared, share: bool) -> ClientInfo {
+        let mut info = if share { ClientInfo::described(client) } else { ClientInfo::default() };
+        info.rtt = nanos(client.rtt());
+        client.with_details(|d| {
+            info.acc.clone_from(&d.account);
+            if share {
+                info.token.name_tag.clone_from(&d.user_name);
+            }
+        });
+        if share {
+            info.add_server(client);
+        }
+        info
+    }
+
+    /// What is told of a part of this server: the account it acts in.
+    pub fn in_account(name: &str) -> ClientInfo {
+        ClientInfo { acc: name.to_owned(), ..ClientInfo::default() }
+    }
+
+    /// What events tell of a client that is in that account.
+    pub fn of_member(client: &ClientShared, account: &Account) -> ClientInfo {
+        let mut info = ClientInfo { acc: account.name.clone(), ..ClientInfo::described(client) };
+        info.token.name_tag = account.name_tag();
+        info
+    }
+
+    fn described(client: &ClientShared) -> ClientInfo {
+        let mut info = ClientInfo {
+            start: Some(Time::local(client.start)),
+            host: client.peer().ip().to_canonical().to_string(),
+            id: client.cid,
+            kind: client.kind_name(),
+            client_type: client.client_type(),
+            ..ClientInfo::default()
+        };
+        client.with_details(|d| {
+            info.user.clone_from(&d.user);
+            info.name.clone_from(&d.name);
+            info.lang.clone_from(&d.lang);
+            info.ver.clone_from(&d.version);
+            info.client_id.clone_from(&d.mqtt_client);
+            info.token.jwt.clone_from(&d.jwt);
+            info.token.issuer_key.clone_from(&d.issuer_key);
+            info.token.tags.clone_from(&d.tags);
+        });
+        info
+    }
+
+    /// The same of a connection that ended at that time.
+    #[must_use]
+    pub fn ended(mut self, at: SystemTime, rtt: Duration) -> ClientInfo {
+        self.stop = Some(Time::local(at));
+        self.rtt = nanos(rtt);
+        self
+    }
+
+    /// Adds the server that the client is connected to.
+    pub fn add_server(&mut self, client: &ClientShared) {
+        let info = client.server.info();
+        self.server.clone_from(&info.server_name);
+        self.cluster.clone_from(&info.cluster);
+    }
+
+    /// The request goes on by way of a service of that account.
+    pub fn set_service(&mut self, account: &str) {
+        account.clone_into(&mut self.svc);
+    }
+
+    /// Its account.
+    pub fn account(&self) -> &str {
+        &self.acc
+    }
+
+    /// The round-trip time, zero if it is not known.
+    pub fn rtt(&self) -> Duration {
+        Duration::from_nanos(u64::try_from(self.rtt).unwrap_or_default())
+    }
+}

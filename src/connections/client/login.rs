@@ -1,0 +1,320 @@
+//! CONNECT: what the client says of itself, and what follows from who it is let in as (spec 01 §4,
+//! spec 03 §3). Who that is decides its [`Login`](crate::core::auth::login::Login).
+
+use super::{Client, FIRST_PING_MS, TIMER_SUBSCRIPTIONS, effective_limit};
+use crate::base::closed::ClosedState;
+use crate::base::logging::ConnectIdentity;
+use crate::base::logging::label::user_label;
+use crate::core::account::Account;
+use crate::core::auth::login::{Occasion, Step};
+use crate::core::auth::{Denial, User};
+use crate::services::callout::Outcome;
+use crate::services::operator::desk::TOO_MANY_CONNECTIONS;
+use crate::services::operator::user::Fetched;
+use eventloop::Io;
+use parser::encode;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Time between telling a client that its account allows it no subscription and closing it.
+pub(super) const SUBSCRIPTIONS_CLOSE_MS: u64 = 20;
+
+impl Client {
+    pub(super) fn connect(&mut self, io: &mut Io<'_>, json: &[u8]) {
+        let first = !self.login.has_begun();
+        let server = self.shared.server.clone();
+        let settings = server.settings();
+        self.shared.set_rtt(self.accepted.elapsed());
+        // Between 100 and 120 percent, so that connections made at once are not pinged at once.
+        let base = settings.ping_interval_of(self.shared.kind).min(FIRST_PING_MS);
+        self.arm_ping(io, base + server.random_below(base / 5 + 1));
+        if let Err(e) = self.login.options.update(json) {
+            self.shared.error(format_args!("{e}"));
+            return self.close(io, ClosedState::ProtocolViolation);
+        }
+        self.login.presents_anew();
+        if let Some(cookies) = &self.cookies {
+            cookies.fill_in(&mut self.login.options);
+        }
+        // Without operators nobody vouches for a JWT, and it is as if there were none (spec 03).
+        if server.authenticator().operators().is_none() {
+            self.login.options.jwt.clear();
+        }
+        if !first {
+            self.drop_subscriptions();
+            // Requests that it received as somebody else are not its to answer.
+            self.shared.set_permissions(None);
+            // As at accept, a full account is no error here.
+            let _ = self.enter_account(server.global_account().clone());
+        }
+        self.update_details();
+        let occasion = if first { Occasion::FirstConnect } else { Occasion::LaterConnect };
+        let step = self.login.begin(&self.shared, occasion);
+        self.go_on(io, step);
+    }
+
+    /// A command came where a CONNECT is expected: goes on if there is a user for connections
+    /// without credentials, and ends the connection otherwise (spec 01 §2.9).
+    pub(super) fn login_without_connect(&mut self, io: &mut Io<'_>) {
+        let authenticator = self.shared.server.authenticator();
+        if self.login.has_begun() || !authenticator.may_skip_connect(self.shared.kind) {
+            return self.auth_violation(io, &Denial::plain());
+        }
+        let step = self.login.begin(&self.shared, Occasion::OtherCommand);
+        self.go_on(io, step);
+    }
+
+    /// Does what the login says; nothing is read while it waits for somebody.
+    pub(super) fn go_on(&mut self, io: &mut Io<'_>, step: Step) {
+        match step {
+            Step::Waits => io.pause(),
+            Step::Granted(occasion, user) => self.logged_in(io, user.as_ref(), occasion),
+            Step::Refused(denial, hears) => {
+                self.update_details();
+                if let Some(system) = self.shared.server.system() {
+                    let account = hears.as_ref().unwrap_or(&self.account);
+                    system.refused_in_account(&self.shared, account, denial.reason.text());
+                }
+                self.auth_violation(io, &denial);
+            }
+            Step::RefusedByService(denial, account) => {
+                let account = account.unwrap_or_else(|| self.account.clone());
+                self.refuse(io, &denial, &account);
+            }
+        }
+    }
+
+    /// The account of the login that was waited for is there, or the reason why it is not.
+    pub fn account_fetched(&mut self, io: &mut Io<'_>, fetched: Fetched) {
+        if let Some(step) = self.login.account_fetched(&self.shared, fetched) {
+            io.resume();
+            self.go_on(io, step);
+        }
+    }
+
+    /// The password of the login that was waited for has been checked.
+    pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
+        if let Some(step) = self.login.password_checked(&self.shared, matches) {
+            io.resume();
+            self.go_on(io, step);
+        }
+    }
+
+    /// The authorization service has answered, or not in time.
+    pub fn callout_answered(&mut self, io: &mut Io<'_>, outcome: Outcome) {
+        if let Some(step) = self.login.callout_answered(&self.shared, outcome) {
+            io.resume();
+            self.go_on(io, step);
+        }
+    }
+
+    /// The client has hung up while its login is being decided; `left` is the beginning of what it
+    /// sent behind its CONNECT, and `gone` says that it does not read any more either.
+    pub fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8], gone: bool) {
+        if !self.login.waits() || self.reason.is_some() {
+            return;
+        }
+        // Commands that it sent and did not wait for count.
+        let expects_nothing = left.is_empty() || left == encode::PING;
+        if expects_nothing && gone {
+            return self.close(io, ClosedState::ClientClosed);
+        }
+        if self.login.is_hashing() {
+            self.shared.server.hash_pool.defer(&self.shared);
+        }
+        if expects_nothing && !gone {
+            // A socket that is closed as a whole answers this with a reset, one that was only shut
+            // down for writing does not.
+            io.reply().extend_from_slice(encode::PING);
+        }
+    }
+
+    fn logged_in(&mut self, io: &mut Io<'_>, user: Option<&Arc<User>>, occasion: Occasion) {
+        self.arm_expiry(io);
+        let user = user.map(|user| &**user);
+        if occasion == Occasion::Reload {
+            return self.stays(io, user);
+        }
+        if let Some(user) = user
+            && self.enter_account(user.account.clone()).is_err()
+        {
+            // It is known by what it sent, and by the account that has no room for it.
+            self.login.forget_user();
+            self.shared.update_details(|d| {
+                d.user_name.clear();
+                d.tags.clear();
+                d.issuer_key.clear();
+            });
+            self.update_details();
+            let reason = ClosedState::MaxAccountConnectionsExceeded;
+            return self.expel(io, reason, TOO_MANY_CONNECTIONS);
+        }
+        self.set_permissions(user.and_then(|user| user.permissions.as_ref()));
+        self.limits.auth_pending = false;
+        self.update_details();
+        self.tell_connected();
+        if !self.shared.speaks_nats() {
+            self.describe(false);
+        } else if occasion != Occasion::OtherCommand {
+            self.finish_connect(io, occasion == Occasion::FirstConnect);
+        }
+        // The log names the connection by now.
+        if user.is_some() && self.max_subscriptions == 0 {
+            self.too_many_subscriptions(io);
+            io.arm(TIMER_SUBSCRIPTIONS, SUBSCRIPTIONS_CLOSE_MS);
+        }
+    }
+
+    /// Registers the connection with an account, and no longer with the one before. A connection
+    /// that is refused is registered with none, but counts as one of the new account from then on.
+    fn enter_account(
+        &mut self,
+        account: Arc<Account>,
+    ) -> Result<(), crate::core::account::TooManyConnections> {
+        self.account.remove_client(self.shared.cid);
+        self.memo = None;
+        self.mappings = account.mappings();
+        self.account = account;
+        self.apply_limits();
+        self.account.add_client(self.shared.cid)?;
+        if let Some(system) = self.shared.server.system() {
+            system.connections_changed(&self.account);
+        }
+        Ok(())
+    }
+
+    /// Makes the limits of account and server those of the connection.
+    pub(super) fn apply_limits(&mut self) {
+        let settings = self.shared.server.settings();
+        let mut limits = self.account.limits();
+        if let Some(token) = self.login.user().and_then(|user| user.token.as_ref()) {
+            // Those of a scope are not for users that an authorization service has let in.
+            let own = !self.login.options.jwt.is_empty();
+            let trust = self.account.trust().filter(|_| own);
+            let current = trust.and_then(|trust| {
+                let scope = trust.signer(&token.issuer).flatten();
+                scope.map(|scope| (scope.template.max_payload, scope.template.max_subscriptions))
+            });
+            let (payload, subscriptions) =
+                current.unwrap_or((token.max_payload, token.max_subscriptions));
+            limits.max_payload = effective_limit(payload, limits.max_payload);
+            limits.max_subscriptions = effective_limit(subscriptions, limits.max_subscriptions);
+        }
+        self.limits.max_payload = effective_limit(settings.max_payload, limits.max_payload);
+        self.max_subscriptions =
+            effective_limit(settings.max_subscriptions, limits.max_subscriptions);
+        for (what, effective, own) in [
+            ("Payload", self.limits.max_payload, limits.max_payload),
+            ("Subscriptions", self.max_subscriptions, limits.max_subscriptions),
+        ] {
+            if own >= 0 && effective < own {
+                self.shared.debug(format_args!(
+                    "Max {what} set to {effective} from server overrides account or user config"
+                ));
+            }
+        }
+    }
+
+    /// Those who listen hear that it was let in.
+    pub(super) fn tell_connected(&self) {
+        if let Some(system) = self.shared.server.system() {
+            system.connected(&self.shared, &self.account);
+        }
+    }
+
+    fn finish_connect(&mut self, io: &mut Io<'_>, first: bool) {
+        if !self.login.options.account.is_empty() || self.login.options.new_account {
+            return self.auth_violation(io, &Denial::plain());
+        }
+        let trace = self.shared.server.log.trace_enabled();
+        self.limits.announce = self.login.options.pedantic || trace;
+        let headers = self.shared.server.settings().headers && self.login.options.headers;
+        self.limits.headers = headers;
+        self.shared.set_takes_headers(headers);
+        self.describe(first);
+        if !(0..=1).contains(&self.login.options.protocol) {
+            self.send_error(io, "invalid client protocol");
+            self.close(io, ClosedState::BadClientProtocolVersion);
+            return self.shared.error(format_args!("invalid client protocol"));
+        }
+        if self.login.options.no_responders && !headers {
+            self.send_error(io, "no responders requires headers support");
+            self.close(io, ClosedState::NoRespondersRequiresHeaders);
+            return self.shared.error(format_args!("no responders requires headers support"));
+        }
+        if self.login.options.verbose {
+            self.send_ok(io);
+        }
+    }
+
+    /// The label that log lines carry. What the first CONNECT tells stays in it.
+    fn describe(&self, first: bool) {
+        let o = &self.login.options;
+        let user = user_label(&o.nkey, &o.user, self.login.token_user(), !o.auth_token.is_empty());
+        self.shared.update_label(|label| {
+            label.set_account_and_user(Some(&self.account.trace_label()), user.as_deref());
+            if first {
+                label.append_connect(ConnectIdentity {
+                    version: &o.version,
+                    lang: &o.lang,
+                    name: &o.name,
+                });
+            }
+        });
+    }
+
+    /// What monitoring shows, also of a connection whose authentication fails.
+    pub(super) fn update_details(&self) {
+        let o = &self.login.options;
+        self.shared.update_details(|d| {
+            d.name.clone_from(&o.name);
+            d.lang.clone_from(&o.lang);
+            d.version.clone_from(&o.version);
+            d.protocol = o.protocol;
+            d.jwt = o.shown_jwt().to_owned();
+            d.user = if !o.nkey.is_empty() {
+                o.nkey.clone()
+            } else if !o.user.is_empty() {
+                o.user.clone()
+            } else if !o.jwt.is_empty() {
+                self.login.token_user().to_owned()
+            } else if !o.auth_token.is_empty() {
+                "[REDACTED]".to_owned()
+            } else {
+                String::new()
+            };
+            d.account.clone_from(&self.account.name);
+        });
+    }
+
+    pub(super) fn auth_violation(&mut self, io: &mut Io<'_>, denial: &Denial) {
+        let account = self.account.clone();
+        self.refuse(io, denial, &account);
+    }
+
+    /// Ends a connection that is not let in; `account` is the one it tried to get into, as far as that
+    /// is known.
+    #[cold]
+    fn refuse(&mut self, io: &mut Io<'_>, denial: &Denial, account: &Arc<Account>) {
+        // The server may have filled in as whom it came.
+        self.update_details();
+        self.shared.update_details(|details| details.account.clone_from(&account.name));
+        if let Some(text) = &denial.debug {
+            self.shared.debug(format_args!("{text}"));
+        }
+        if let Some(text) = &denial.error {
+            self.shared.error(format_args!("{text}"));
+        }
+        if denial.unpinned {
+            self.shared.server.stats.pinned_account_fails.fetch_add(1, Ordering::Relaxed);
+        }
+        let who = self.login.who();
+        self.shared.error(format_args!("authentication error{who}"));
+        self.send_error(io, "Authorization Violation");
+        let server = &self.shared.server;
+        if let Some(system) = server.system() {
+            system.refused(server, &self.shared, account, denial.reason);
+        }
+        self.close(io, denial.reason);
+    }
+}

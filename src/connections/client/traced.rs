@@ -1,0 +1,183 @@
+//! Publishing a message that asks to be traced (spec 04 §10).
+
+use super::{Client, ClientShared, Refused};
+use crate::core::account::TrafficBatch;
+use crate::core::delivery::{Fanout, Kind, Origin, OwnedMessage};
+use crate::core::message_trace::trigger::may_ask;
+use crate::core::message_trace::{Begun, DESTINATION, DISABLED, Ingress, Trace, Tracer};
+use eventloop::{Input, Io};
+use parser::client::{ParseError, Pub};
+use parser::headers;
+use parser::quote::quote;
+
+/// A client, as a trace begins with it. `error` writes to its log.
+fn ingress_of<'a>(
+    client: &ClientShared,
+    error: &'a dyn Fn(std::fmt::Arguments<'_>),
+) -> Ingress<'a> {
+    Ingress {
+        kind: Kind::Client,
+        cid: client.cid,
+        name: client.with_details(|d| d.name.clone()),
+        system: client.server.system_account_name(),
+        error,
+    }
+}
+
+impl Client {
+    /// Publishes a message with headers that may ask for a trace. `original` is its subject before
+    /// the account's mappings.
+    #[expect(clippy::too_many_arguments)] // Those of `publish`, and the subject.
+    #[cold]
+    pub(super) fn publish_traced(
+        &mut self,
+        original: &[u8],
+        fanout: &mut Fanout,
+        own: &mut TrafficBatch,
+        io: &mut Io<'_>,
+        input: &mut Input<'_>,
+        p: &Pub<'_>,
+        trace: bool,
+    ) {
+        let server = self.shared.server.clone();
+        if server.system().is_none() {
+            // There is nobody to send a trace.
+            return self.publish_untraced(fanout, own, io, input, p, trace);
+        }
+        let random = server.random_below(100);
+        let begun = {
+            let (shared, account) = (self.shared.clone(), self.account.clone());
+            let may_publish = |to: &str| self.may_publish_trace(to.as_bytes());
+            let header = p.header();
+            let size = p.payload.len();
+            Tracer::begin(
+                ingress_of(&shared, &|text| shared.error(text)),
+                &account,
+                header,
+                original,
+                size,
+                may_publish,
+                random,
+            )
+        };
+        let mut tracer = match begun {
+            Begun::Untraced => return self.publish_untraced(fanout, own, io, input, p, trace),
+            Begun::Disabled => {
+                if self.admit(own, io, p, trace).is_ok() {
+                    let destination = DESTINATION.as_bytes();
+                    let header = headers::set(p.header(), destination, DISABLED.as_bytes());
+                    self.deliver_owned(fanout, io, p, &OwnedMessage::new(&header, p.body()));
+                }
+                return;
+            }
+            Begun::Dropped => {
+                own.in_messages += 1;
+                own.in_bytes += p.payload.len() as i64;
+                return;
+            }
+            Begun::Forbidden(destination) => {
+                own.in_messages += 1;
+                own.in_bytes += p.payload.len() as i64;
+                return self.publish_violation(io, destination.as_bytes());
+            }
+            Begun::Traced(tracer) => tracer,
+        };
+        if original != p.subject {
+            tracer.mapped(p.subject);
+        }
+        match self.admit(own, io, p, trace) {
+            Ok(()) => {
+                fanout.tracer = Some(tracer);
+                self.deliver_owned(fanout, io, p, &OwnedMessage::new(p.header(), p.body()));
+                let Some(back) = fanout.tracer.take() else { return };
+                tracer = back;
+            }
+            Err(Refused::Subject) => {
+                let subject = quote(p.subject);
+                tracer.refused(&format!("Permissions Violation for Publish to {subject}"));
+            }
+            Err(Refused::Reply) => {
+                let reply = quote(p.reply);
+                tracer.refused(&format!("Permissions Violation for Publish with Reply of {reply}"));
+            }
+        }
+        if let Some(tracer) = tracer.delivered() {
+            self.send_trace(fanout, io, *tracer);
+        }
+    }
+
+    /// Tells of a message that is larger than the limit, as far as its headers are there.
+    #[cold]
+    pub(super) fn trace_oversized(
+        &mut self,
+        fanout: &mut Fanout,
+        io: &mut Io<'_>,
+        bytes: &[u8],
+        error: &ParseError,
+    ) {
+        let ParseError::MaxPayload { arg, size, header_len, payload_start, .. } = error else {
+            return;
+        };
+        let server = self.shared.server.clone();
+        let rest = bytes.get(*payload_start..).unwrap_or_default();
+        let header = rest.get(..*header_len as usize).unwrap_or(rest);
+        if server.system().is_none() || !may_ask(header) {
+            return;
+        }
+        let subject = arg.split(u8::is_ascii_whitespace).find(|word| !word.is_empty());
+        let subject = subject.unwrap_or_default();
+        let (shared, account) = (self.shared.clone(), self.account.clone());
+        let may_publish = |to: &str| self.may_publish_trace(to.as_bytes());
+        let (size, random) = (*size as usize, server.random_below(100));
+        let error = |text: std::fmt::Arguments<'_>| shared.error(text);
+        let from = ingress_of(&shared, &error);
+        match Tracer::begin(from, &account, header, subject, size, may_publish, random) {
+            Begun::Traced(mut tracer) => {
+                tracer.refused("maximum payload exceeded");
+                self.send_trace(fanout, io, *tracer);
+            }
+            Begun::Forbidden(destination) => self.publish_violation(io, destination.as_bytes()),
+            Begun::Untraced | Begun::Disabled | Begun::Dropped => {}
+        }
+    }
+
+    fn deliver_owned(
+        &mut self,
+        fanout: &mut Fanout,
+        io: &mut Io<'_>,
+        p: &Pub<'_>,
+        owned: &OwnedMessage,
+    ) {
+        let message = owned.message(p.subject, p.reply);
+        let origin = Origin {
+            client: Some(&self.shared),
+            ..Origin::client(self.shared.cid, self.login.options.echo)
+        };
+        let mut share = || owned.payload();
+        let delivered = fanout.deliver(io.stager, &self.account, &origin, &message, &mut share);
+        if !delivered.any && !p.reply.is_empty() && self.login.options.no_responders {
+            self.no_responders(io, p);
+        }
+    }
+
+    /// Whether the user may publish a trace to that subject.
+    fn may_publish_trace(&mut self, to: &[u8]) -> bool {
+        if to.starts_with(b"_GR_.") || to.starts_with(b"$GR.") {
+            return false;
+        }
+        let server = &self.shared.server;
+        if to.starts_with(b"$NRG.") && !server.is_system_account(&self.account) {
+            return false;
+        }
+        self.permissions.as_mut().is_none_or(|check| check.allows(&self.shared, to))
+    }
+
+    /// Publishes a trace, as the account's own client.
+    fn send_trace(&self, fanout: &mut Fanout, io: &mut Io<'_>, tracer: Tracer) {
+        let Some(trace) = tracer.finish(&self.shared.server) else { return };
+        let owned = OwnedMessage::new(&trace.header, &trace.body);
+        let message = owned.message(trace.destination.as_bytes(), b"");
+        let mut share = || owned.payload();
+        fanout.deliver(io.stager, &trace.account, &Trace::origin(), &message, &mut share);
+    }
+}

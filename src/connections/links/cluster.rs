@@ -1,0 +1,455 @@
+//! The routes of this server as a whole: the engine behind a lock, and a thread that keeps its time.
+//!
+//! Connections call [`Cluster::with`] when they shake hands or end, never for a message. What the engine
+//! wants of other connections is their reactors' to do ([`Message::FollowOrders`]).
+
+use super::dialing::{DIAL_TIMEOUT, dial};
+use super::gateways::Gateways;
+use super::tls::LinkTls;
+use crate::base::advertise::{CountedUrls, connect_urls};
+use crate::base::config::options::Options;
+use crate::base::config::options::auth::SubjectPermission;
+use crate::base::config::options::compression::{CompressionMode, CompressionOptions};
+use crate::base::config::url::Url;
+use crate::base::info::{RUNTIME, VERSION};
+use crate::base::process::host::interface_addresses;
+use crate::connections::worker::Message;
+use crate::server::Server;
+use cluster::links::compression::{DEFAULT_THRESHOLDS, Mode};
+use cluster::links::routes::{Dial, Effect, Order, Peer, Routes, Settings};
+use cluster::links::{ConnectionId, Endpoint};
+use eventloop::{TcpStream, Token};
+use parking_lot::{Condvar, Mutex, RwLock};
+use parser::json_input::SubjectLists;
+use parser::link::Info;
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+/// What a server tells its peers that it understands: accounts and message traces.
+pub const LINK_PROTOCOL: i64 = 3;
+
+/// The protocol since which servers tell what becomes of traced messages.
+pub const TRACES_SINCE: i64 = 3;
+
+struct Engine {
+    routes: Routes,
+    /// Which reactor has a connection, and under which name.
+    places: HashMap<ConnectionId, (usize, Token)>,
+    /// The thread that keeps the time sleeps until then.
+    wakes_at: Option<Duration>,
+    stopped: bool,
+}
+
+/// See the module.
+pub struct Cluster {
+    engine: Mutex<Engine>,
+    changed: Condvar,
+    started: Instant,
+    /// Where this server listens for routes.
+    address: SocketAddr,
+    /// Routes that are in use.
+    connected: AtomicUsize,
+    /// Where clients can connect to the other servers.
+    peer_urls: Mutex<CountedUrls>,
+    settings: RwLock<Arc<Settings>>,
+    tls: RwLock<Option<Arc<LinkTls>>>,
+}
+
+/// A route that was dialed, on its way to a reactor.
+pub struct Dialed {
+    /// What the engine asked for.
+    pub dial: Dial,
+    /// The name that was dialed.
+    pub name: String,
+}
+
+/// The mode of compression of a block, `unset` if it says nothing.
+pub fn mode(options: &CompressionOptions, unset: Mode) -> Mode {
+    match options.mode {
+        CompressionMode::Unset | CompressionMode::Named(_) => unset,
+        CompressionMode::NotSupported => Mode::NotSupported,
+        CompressionMode::Off => Mode::Off,
+        CompressionMode::Accept => Mode::Accept,
+        CompressionMode::S2Auto => Mode::Auto,
+        CompressionMode::S2Uncompressed => Mode::Uncompressed,
+        CompressionMode::S2Fast => Mode::Fast,
+        CompressionMode::S2Better => Mode::Better,
+        CompressionMode::S2Best => Mode::Best,
+    }
+}
+
+/// The round-trip times for `s2_auto` of a block.
+pub fn thresholds(options: &CompressionOptions) -> Vec<Duration> {
+    let nanos = options.rtt_thresholds.iter().map(|t| u64::try_from(t.as_nanos()).unwrap_or(0));
+    let configured: Vec<Duration> = nanos.map(Duration::from_nanos).collect();
+    if configured.is_empty() { DEFAULT_THRESHOLDS.to_vec() } else { configured }
+}
+
+fn endpoint(url: &Url) -> Endpoint {
+    let user = url.user.as_ref().map(|user| {
+        let password = user.password.as_ref().map_or("", |password| password.expose());
+        (user.name.clone(), password.to_owned())
+    });
+    Endpoint { address: url.host.clone(), user }
+}
+
+fn lists(permission: Option<&SubjectPermission>) -> Option<SubjectLists> {
+    permission.map(|permission| SubjectLists {
+        allow: permission.allow.clone().unwrap_or_default(),
+        deny: permission.deny.clone(),
+    })
+}
+
+/// Where clients can connect to this server.
+fn own_connect_urls(server: &Server, options: &Options) -> Vec<String> {
+    let port = server.address().map_or(0, |address| address.port());
+    let interfaces = interface_addresses();
+    // What is advertised was checked at start.
+    connect_urls(&options.client_advertise, &options.host, port, &interfaces)
+        .map(|found| found.urls)
+        .unwrap_or_default()
+}
+
+/// What the options say of routes.
+pub fn settings(server: &Server, options: &Options, address: SocketAddr) -> Settings {
+    let own = server.info();
+    let cluster = &options.cluster;
+    let (mut host, mut port, mut ip) =
+        (cluster.host.clone(), i64::from(address.port()), String::new());
+    if !cluster.advertise.is_empty()
+        && let Ok(advertised) =
+            crate::base::advertise::parse_host_port(&cluster.advertise, address.port())
+    {
+        (host, port) = advertised;
+        ip = format!("nats-route://{}/", crate::base::advertise::join_host_port(&host, port));
+    }
+    let permissions = cluster.permissions.as_ref();
+    let tls = cluster.tls.is_some();
+    // Whoever is told where clients can connect tells them.
+    let connect_urls =
+        if cluster.no_advertise { Vec::new() } else { own_connect_urls(server, options) };
+    let info = Info {
+        server_id: own.server_id.clone(),
+        server_name: own.server_name.clone(),
+        version: VERSION.to_owned(),
+        proto: LINK_PROTOCOL,
+        go: RUNTIME.to_owned(),
+        host,
+        port,
+        headers: own.headers,
+        auth_required: !cluster.username.is_empty(),
+        tls_required: tls,
+        tls_verify: tls,
+        max_payload: options.max_payload,
+        jetstream: own.jetstream,
+        ip,
+        cluster: own.cluster.clone(),
+        cluster_dynamic: options.cluster.name.is_empty(),
+        domain: own.domain.clone(),
+        leafnode_urls: server
+            .leafnodes()
+            .and_then(|leafnodes| leafnodes.acceptor.as_ref())
+            .filter(|_| !options.leafnode.no_advertise)
+            .map(|acceptor| vec![acceptor.url()])
+            .unwrap_or_default(),
+        connect_urls,
+        ws_connect_urls: server
+            .websocket()
+            .filter(|_| !cluster.no_advertise)
+            .map(|port| port.connect_urls().to_vec())
+            .unwrap_or_default(),
+        gateway_url: server.gateways().map(|gateways| gateways.url()).unwrap_or_default(),
+        import: lists(permissions.and_then(|p| p.import.as_ref())),
+        export: lists(permissions.and_then(|p| p.export.as_ref())),
+        lnoc: true,
+        lnocu: true,
+        route_pool_size: cluster.pool_size.max(0),
+        ..Info::default()
+    };
+    let mut pinned_accounts = cluster.pinned_accounts.clone();
+    let system = server.system_account_name();
+    if cluster.pool_size > 0 && !system.is_empty() && !pinned_accounts.contains(&system) {
+        pinned_accounts.push(system);
+    }
+    let user = (!cluster.username.is_empty())
+        .then(|| (cluster.username.clone(), cluster.password.expose().to_owned()));
+    Settings {
+        info,
+        pool_size: cluster.pool_size,
+        pinned_accounts,
+        routes: options.routes.iter().map(endpoint).collect(),
+        user,
+        connect_retries: u32::try_from(cluster.connect_retries).unwrap_or(0),
+        connect_backoff: cluster.connect_backoff,
+        compression: mode(&cluster.compression, Mode::Accept),
+        thresholds: thresholds(&cluster.compression),
+    }
+}
+
+impl Cluster {
+    /// Routes of a server that listens for them there.
+    pub fn new(
+        settings: Settings,
+        tls: Option<Arc<LinkTls>>,
+        address: SocketAddr,
+        seed: u64,
+    ) -> Cluster {
+        let engine = Engine {
+            routes: Routes::new(settings.clone(), seed),
+            places: HashMap::new(),
+            wakes_at: None,
+            stopped: false,
+        };
+        Cluster {
+            engine: Mutex::new(engine),
+            changed: Condvar::new(),
+            started: Instant::now(),
+            address,
+            connected: AtomicUsize::new(0),
+            peer_urls: Mutex::default(),
+            settings: RwLock::new(Arc::new(settings)),
+            tls: RwLock::new(tls),
+        }
+    }
+
+    /// Where this server listens for routes.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Routes that are in use.
+    pub fn connected(&self) -> usize {
+        self.connected.load(Ordering::Relaxed)
+    }
+
+    /// Calls the engine, and has done what it wants done.
+    pub fn with<R>(
+        &self,
+        server: &Arc<Server>,
+        call: impl FnOnce(&mut Routes, Duration) -> R,
+    ) -> R {
+        let now = self.started.elapsed();
+        let (result, effects, woken) = {
+            let mut engine = self.engine.lock();
+            let result = call(&mut engine.routes, now);
+            let effects = engine.routes.take_effects();
+            self.connected.store(engine.routes.connection_count(), Ordering::Relaxed);
+            let deadline = engine.routes.deadline();
+            if deadline.is_some_and(|at| engine.wakes_at.is_none_or(|wakes| at < wakes)) {
+                self.changed.notify_one();
+            }
+            let place = |effect: &Effect| match effect {
+                Effect::Wake(id) => engine.places.get(id).copied(),
+                _ => None,
+            };
+            let woken: Vec<(usize, Token)> = effects.iter().filter_map(place).collect();
+            (result, effects, woken)
+        };
+        for (reactor, token) in woken {
+            if let Some(reactor) = server.reactor(reactor) {
+                reactor.send(Message::FollowOrders(token));
+            }
+        }
+        for effect in effects {
+            match effect {
+                Effect::Wake(_) => {}
+                Effect::Dial(dial, endpoint) => dial_in_thread(server, dial, endpoint),
+                Effect::Joined(peer) => {
+                    self.tell_clients(server, &peer, CountedUrls::add);
+                    if let Some(gateways) = server.gateways() {
+                        self.tell_of_gateways(server, gateways);
+                        server.tell_reactors(|| Message::InfoChanged);
+                    }
+                }
+                Effect::Left(peer) | Effect::Leaving(peer) => {
+                    self.tell_clients(server, &peer, CountedUrls::remove);
+                    if server.gateways().is_some() {
+                        server.tell_reactors(|| Message::InfoChanged);
+                    }
+                }
+                Effect::Named(name) => {
+                    server.log.noticef(format_args!("Cluster name updated to {name}"));
+                    server.change_info(|info| info.cluster = name);
+                }
+                Effect::Gateway(info) => match server.gateways() {
+                    Some(gateways) => {
+                        gateways.told_of(&info, false);
+                    }
+                    None => server.log.errorf(format_args!(
+                        "Received information about gateway {:?} from a route, but gateway is not \
+                         configured",
+                        info.gateway
+                    )),
+                },
+            }
+        }
+        result
+    }
+
+    /// Tells the other servers of the cluster which gateways there are.
+    pub fn tell_of_gateways(&self, server: &Arc<Server>, gateways: &Gateways) {
+        let mut lines = Vec::new();
+        for info in gateways.gossip(server) {
+            parser::link::encode::info_line(&mut lines, &info.encode());
+        }
+        if !lines.is_empty() {
+            self.with(server, |routes, _| routes.tell_all(&lines));
+        }
+    }
+
+    /// A server has come or gone: clients are told where else they can connect.
+    fn tell_clients(
+        &self,
+        server: &Arc<Server>,
+        peer: &Peer,
+        change: impl Fn(&mut CountedUrls, &str) -> bool,
+    ) {
+        if server.options().cluster.no_advertise {
+            return;
+        }
+        let urls = {
+            let mut urls = self.peer_urls.lock();
+            let mut changed = false;
+            for url in &peer.connect_urls {
+                changed |= change(&mut urls, url);
+            }
+            changed |= !peer.ws_connect_urls.is_empty();
+            changed.then(|| urls.iter().map(str::to_owned).collect::<Vec<_>>())
+        };
+        if let Some(urls) = urls {
+            let own = own_connect_urls(server, &server.options());
+            server.change_info(|info| info.connect_urls = own.into_iter().chain(urls).collect());
+            server.tell_reactors(|| Message::InfoChanged);
+        }
+    }
+
+    /// A connection is in the hands of that reactor.
+    pub fn place(&self, id: ConnectionId, reactor: usize, token: Token) {
+        self.engine.lock().places.insert(id, (reactor, token));
+    }
+
+    /// A connection has ended.
+    pub fn closed(&self, server: &Arc<Server>, id: ConnectionId) {
+        self.engine.lock().places.remove(&id);
+        self.with(server, |routes, now| routes.closed(id, now));
+    }
+
+    /// The settings of routes in force.
+    pub fn settings(&self) -> Arc<Settings> {
+        self.settings.read().clone()
+    }
+
+    /// TLS for handshakes to come, if routes use it.
+    pub fn tls(&self) -> Option<Arc<LinkTls>> {
+        self.tls.read().clone()
+    }
+
+    /// Other options hold from now on.
+    pub fn reconfigure(&self, server: &Arc<Server>, options: &Options, tls: Option<Arc<LinkTls>>) {
+        let settings = settings(server, options, self.address);
+        *self.tls.write() = tls;
+        *self.settings.write() = Arc::new(settings.clone());
+        self.with(server, |routes, now| routes.reconfigure(settings, now));
+    }
+
+    /// What a connection is to do.
+    pub fn take_orders(&self, id: ConnectionId) -> Vec<Order> {
+        self.engine.lock().routes.take_orders(id)
+    }
+
+    /// Whether this server connects to the one behind a connection, and whether the configuration says so.
+    pub fn is_solicited(&self, id: u64) -> (bool, bool) {
+        self.engine.lock().routes.is_solicited(ConnectionId(id))
+    }
+
+    /// Tells the others that this server is about to go.
+    pub fn lame_duck(&self, server: &Arc<Server>) {
+        self.with(server, |routes, _| routes.lame_duck());
+    }
+
+    /// The servers of the cluster that there are connections to.
+    pub fn peers(&self) -> Vec<Peer> {
+        self.engine.lock().routes.peers().cloned().collect()
+    }
+
+    /// Calls the engine when it is time, until [`Cluster::stop`].
+    pub fn keep_time(&self, server: &Arc<Server>) {
+        loop {
+            self.with(server, |routes, now| routes.tick(now));
+            let mut engine = self.engine.lock();
+            if engine.stopped {
+                return;
+            }
+            engine.wakes_at = engine.routes.deadline();
+            match engine.wakes_at {
+                None => self.changed.wait(&mut engine),
+                Some(at) => {
+                    let until = self.started + at + Duration::from_millis(1);
+                    let _timed_out = self.changed.wait_until(&mut engine, until);
+                }
+            }
+            engine.wakes_at = Some(Duration::ZERO);
+        }
+    }
+
+    /// Connects to nobody any more.
+    pub fn stop(&self) {
+        let mut engine = self.engine.lock();
+        engine.routes.stop();
+        engine.stopped = true;
+        drop(engine);
+        self.changed.notify_all();
+    }
+}
+
+/// Connects to another server beside everything else.
+fn dial_in_thread(server: &Arc<Server>, dialed: Dial, endpoint: Endpoint) {
+    let (own, again) = (server.clone(), dialed.clone());
+    let thread = std::thread::Builder::new().name("dial".to_owned());
+    let started: io::Result<_> = thread.spawn(move || dial_route(&own, dialed, &endpoint));
+    if let Err(e) = started
+        && let Some(cluster) = server.cluster()
+    {
+        server.log.errorf(format_args!("No thread to connect to a route: {e}"));
+        cluster.with(server, |routes, now| routes.dial_failed(&again, now));
+    }
+}
+
+fn dial_route(server: &Arc<Server>, wanted: Dial, endpoint: &Endpoint) {
+    let Some(cluster) = server.cluster() else { return };
+    let name = &endpoint.address;
+    server.log.debugf(format_args!("Trying to connect to route on {name}"));
+    let port = cluster.address.port();
+    let own = interface_addresses();
+    let is_own =
+        |address: &SocketAddr| address.port() == port && own.contains(&address.ip().to_canonical());
+    match dial(name, server.random_below(u64::MAX), DIAL_TIMEOUT, is_own) {
+        Ok((stream, address)) => {
+            let dialed = Box::new(Dialed { dial: wanted, name: name.clone() });
+            let index = server.choose_reactor();
+            match server.reactor(index) {
+                Some(reactor) if !server.is_shutting_down() => {
+                    let stream = TcpStream::from_std(stream);
+                    reactor.send(Message::AdoptRoute(dialed, stream, address));
+                }
+                _ => server.release_reactor(index),
+            }
+        }
+        Err(error) => {
+            let attempt = wanted.attempt;
+            let text =
+                format_args!("Error trying to connect to route (attempt {attempt}): {error}");
+            let every = u32::try_from(server.options().connect_error_reports).unwrap_or(1).max(1);
+            if attempt == 1 || attempt.is_multiple_of(every) {
+                server.log.errorf(text);
+            } else {
+                server.log.debugf(text);
+            }
+            cluster.with(server, |routes, now| routes.dial_failed(&wanted, now));
+        }
+    }
+}

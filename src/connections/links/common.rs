@@ -1,0 +1,485 @@
+//! What connections to other servers have in common, whatever they are for: a name in the log, TLS, pings,
+//! compression and an end.
+
+use super::link::Link;
+use super::s2::{self, Compression};
+use super::tls::LinkTls;
+use crate::base::closed::ClosedState;
+use crate::base::config::options::listen::WriteTimeout;
+use crate::base::config::secret::Secret;
+use crate::base::logging::{About, ConnectionKind, ConnectionLabel, Level};
+use crate::base::process::errno::error_text;
+use crate::base::tls::TlsState;
+use crate::base::tls::failure::Failure;
+use crate::connections::worker::Message;
+use crate::core::account::{Account, TrafficBatch};
+use crate::core::auth::password::{self, Check};
+use crate::core::delivery::Kind;
+use crate::server::Server;
+use cluster::links::Reason;
+use cluster::links::compression::{AutoLevel, Mode};
+use cluster::links::heartbeat::{Beat, Heartbeat};
+use eventloop::rustls::CommonState;
+use eventloop::{Cause, DeadlineAction, Io, Recovery};
+use parking_lot::Mutex;
+use parser::encode;
+use parser::link::ParseError;
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// A ping may be due.
+pub const TIMER_PING: u8 = 1;
+/// The handshake should have ended.
+pub const TIMER_HANDSHAKE: u8 = 2;
+/// The peer can be told more.
+pub const TIMER_TELL: u8 = 3;
+
+/// Time for the handshake as a whole, where no longer one is configured.
+pub const HANDSHAKE: Duration = Duration::from_secs(10);
+
+/// What a read has brought for one account: counters are not touched for each message.
+#[derive(Default)]
+pub struct AccountTraffic(Option<(Arc<Account>, TrafficBatch)>);
+
+impl AccountTraffic {
+    /// Counts a message of so many bytes.
+    #[inline]
+    pub fn add(&mut self, account: &Arc<Account>, kind: Kind, bytes: usize) {
+        if !self.0.as_ref().is_some_and(|(last, _)| Arc::ptr_eq(last, account)) {
+            self.settle(kind);
+            self.0 = Some((account.clone(), TrafficBatch::default()));
+        }
+        if let Some((_, batch)) = &mut self.0 {
+            batch.in_messages += 1;
+            batch.in_bytes += bytes as i64;
+        }
+    }
+
+    /// The read is over, or the next messages are for another account.
+    pub fn settle(&mut self, kind: Kind) {
+        if let Some((account, batch)) = self.0.take() {
+            account.traffic.add(&batch);
+            account.link_traffic.of(kind).add(&batch);
+        }
+    }
+}
+
+/// How long a login may take where that time is configured; the defaults of the reference are too short for a
+/// server to which everybody comes back at once.
+pub fn login_time(configured: Duration) -> Duration {
+    const DEFAULTS: [Duration; 3] =
+        [Duration::ZERO, Duration::from_secs(2), Duration::from_secs(3)];
+    if DEFAULTS.contains(&configured) { HANDSHAKE } else { configured }
+}
+
+/// See the module.
+pub struct Common {
+    /// The server.
+    pub server: Arc<Server>,
+    /// The reactor that has the connection.
+    pub reactor: usize,
+    /// The connection's id.
+    pub id: u64,
+    /// The other end of the socket.
+    pub peer: SocketAddr,
+    kind: Kind,
+    label: ConnectionLabel,
+    heart: Heartbeat,
+    auto: Option<AutoLevel>,
+    is_websocket: bool,
+    /// The level of compression, if there is any.
+    pub level: Option<s2::Level>,
+    /// Output was waiting when the last PING was sent, which makes its answer late.
+    pinged_busy: bool,
+    /// TLS, from when the handshake has begun.
+    tls: Option<Arc<LinkTls>>,
+    /// What came of it.
+    pub secured: Option<TlsState>,
+    /// The connection as others see it, once it is in use.
+    pub link: Option<Arc<Link>>,
+    /// Set when it is being closed.
+    pub reason: Option<ClosedState>,
+}
+
+/// What a state is called for a reason of an engine.
+pub fn closed_state(reason: Reason) -> ClosedState {
+    match reason {
+        Reason::DuplicateRoute => ClosedState::DuplicateRoute,
+        Reason::WrongPort => ClosedState::WrongPort,
+        Reason::WrongGateway => ClosedState::WrongGateway,
+        Reason::ClusterNameConflict => ClosedState::ClusterNameConflict,
+        Reason::ProtocolViolation => ClosedState::ProtocolViolation,
+        Reason::AuthenticationViolation => ClosedState::AuthenticationViolation,
+        Reason::DuplicateServerName => ClosedState::DuplicateServerName,
+        Reason::RouteRemoved => ClosedState::RouteRemoved,
+        Reason::ClusterNamesIdentical => ClosedState::ClusterNamesIdentical,
+        Reason::MinimumVersionRequired => ClosedState::MinimumVersionRequired,
+    }
+}
+
+/// Milliseconds, as timers have them.
+pub fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 4)
+}
+
+impl Common {
+    /// A connection that was accepted or dialed. A PING is sent every `interval`, and `max` may be without
+    /// an answer.
+    pub fn new(
+        server: Arc<Server>,
+        reactor: usize,
+        peer: SocketAddr,
+        kind: Kind,
+        (interval, max): (Duration, i64),
+        io: &Io<'_>,
+    ) -> Common {
+        let id = server.next_cid();
+        let named = match kind {
+            Kind::Gateway => ConnectionKind::Gateway,
+            Kind::Leaf => ConnectionKind::Leaf,
+            _ => ConnectionKind::Router,
+        };
+        let share = server.random_below(1000) as f64 / 1000.0;
+        let (max, now) = (u32::try_from(max).unwrap_or(0), Duration::from_millis(io.now));
+        Common {
+            server,
+            reactor,
+            id,
+            peer,
+            kind,
+            label: ConnectionLabel::new(named, peer, None, id),
+            heart: Heartbeat::new(interval, max, share, now),
+            auto: None,
+            is_websocket: false,
+            level: None,
+            pinged_busy: false,
+            tls: None,
+            secured: None,
+            link: None,
+            reason: None,
+        }
+    }
+
+    /// Frames of WebSocket are exchanged.
+    pub fn is_over_websocket(&mut self) {
+        self.is_websocket = true;
+        self.label = ConnectionLabel::new(ConnectionKind::LeafWebSocket, self.peer, None, self.id);
+    }
+
+    /// The kind of connection.
+    pub fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// The kind of connection as some lines of the log have it.
+    fn kind_name(&self) -> &'static str {
+        match self.kind {
+            Kind::Gateway => "gateway",
+            Kind::Leaf => "leafnode",
+            _ => "route",
+        }
+    }
+
+    /// The same as others have it.
+    fn title(&self) -> &'static str {
+        match self.kind {
+            Kind::Gateway => "Gateway",
+            Kind::Leaf => "Leafnode",
+            _ => "Router",
+        }
+    }
+
+    /// Writes a line about the connection to the log.
+    pub fn log(&self, level: Level, message: fmt::Arguments<'_>) {
+        let about = About { ..self.label.about() };
+        if level != Level::Debug || self.server.log.debug_enabled() {
+            self.server.log.about(level, &about, format_args!("{} - {message}", self.label));
+        }
+    }
+
+    // ---- TLS ----
+
+    /// Begins the handshake: as the side that has connected to a server of that name, or was connected to.
+    pub fn start_tls(&mut self, io: &mut Io<'_>, tls: Arc<LinkTls>, dialed: Option<&str>) {
+        let (side, begun) = match dialed {
+            Some(name) => ("client", tls.connect(io, name)),
+            None => ("server", tls.accept(io)),
+        };
+        let kind = self.kind_name();
+        self.log(Level::Debug, format_args!("Starting TLS {kind} {side} handshake"));
+        self.tls = Some(tls);
+        if let Err(error) = begun {
+            self.tls_failed(io, &error);
+        }
+    }
+
+    fn say_tls_failed(&self, error: &str) {
+        let kind = self.kind_name();
+        self.log(Level::Error, format_args!("TLS {kind} handshake error: {error}"));
+    }
+
+    fn tls_failed(&mut self, io: &mut Io<'_>, error: &str) {
+        self.say_tls_failed(error);
+        self.close(io, ClosedState::TlsHandshakeError);
+    }
+
+    /// The handshake has ended well. `false` if the peer is none that may be there.
+    pub fn tls_ended(&mut self, io: &mut Io<'_>, session: &CommonState) -> bool {
+        let Some(tls) = &self.tls else { return false };
+        match tls.secured(session) {
+            Ok(state) => {
+                self.log(Level::Debug, format_args!("TLS handshake complete"));
+                self.secured = Some(state);
+                true
+            }
+            Err(error) => {
+                self.tls_failed(io, &error);
+                false
+            }
+        }
+    }
+
+    /// Closes a connection whose handshake takes too long; `awaits_connect` says that the peer should have
+    /// said who it is.
+    pub fn handshake_overdue(&mut self, io: &mut Io<'_>, awaits_connect: bool) {
+        if self.link.is_some() {
+            return;
+        }
+        if self.tls.is_some() && self.secured.is_none() {
+            return self.tls_failed(io, &Failure::timeout().text);
+        }
+        let (text, reason) = if awaits_connect {
+            ("Authentication Timeout", ClosedState::AuthenticationTimeout)
+        } else {
+            ("Stale Connection", ClosedState::StaleConnection)
+        };
+        encode::error_line(io.reply(), text.as_bytes());
+        self.close(io, reason);
+    }
+
+    // ---- compression ----
+
+    /// What is sent and received from now on is compressed. With `thresholds`, the level follows the time
+    /// that answers take.
+    pub fn compress(&mut self, io: &mut Io<'_>, mode: Mode, thresholds: Option<Vec<Duration>>) {
+        let round_trip = self.heart.round_trip().unwrap_or_default();
+        let mode = match &thresholds {
+            Some(thresholds) => cluster::links::compression::level(round_trip, thresholds),
+            None => mode,
+        };
+        self.auto = thresholds.map(|thresholds| AutoLevel::new(thresholds, round_trip));
+        let level = s2::Level::new(mode);
+        if self.is_websocket {
+            // Frames are compressed, not what is in them.
+            let has_spoken = !io.reply().is_empty();
+            io.add_layer_below(Box::new(Compression::below(level.clone(), has_spoken)));
+        } else {
+            // What was said so far may still wait for TLS.
+            let first = std::mem::take(io.reply());
+            io.add_layer(Box::new(Compression::new(level.clone(), first)));
+        }
+        self.level = Some(level);
+    }
+
+    // ---- pings ----
+
+    /// Pings the peer from now on.
+    pub fn start_pings(&self, io: &mut Io<'_>) {
+        let now = Duration::from_millis(io.now);
+        io.arm(TIMER_PING, millis(self.heart.next().saturating_sub(now)).max(1));
+    }
+
+    /// Sends a PING.
+    pub fn ping(&mut self, io: &mut Io<'_>) {
+        self.heart.pinged(Duration::from_millis(io.now));
+        self.pinged_busy = io.egress().pending_bytes() > 0;
+        io.reply().extend_from_slice(encode::PING);
+    }
+
+    /// The time of a ping has come.
+    pub fn beat(&mut self, io: &mut Io<'_>) {
+        let title = self.title();
+        match self.heart.due(Duration::from_millis(io.now)) {
+            Beat::Wait => {}
+            Beat::Ping => {
+                self.log(Level::Debug, format_args!("{title} Ping Timer"));
+                self.pinged_busy = io.egress().pending_bytes() > 0;
+                io.reply().extend_from_slice(encode::PING);
+            }
+            Beat::Stale => {
+                self.server.stats.stale_connections.count(self.kind);
+                self.log(Level::Debug, format_args!("Stale Client Connection - Closing"));
+                encode::error_line(io.reply(), b"Stale Connection");
+                return self.close(io, ClosedState::StaleConnection);
+            }
+        }
+        self.start_pings(io);
+    }
+
+    /// A PONG came.
+    pub fn pong(&mut self, io: &Io<'_>) {
+        self.heart.pong(Duration::from_millis(io.now));
+        let Some(time) = self.heart.round_trip() else { return };
+        if let Some(link) = &self.link {
+            link.shown.set_round_trip(time);
+        }
+        if let (Some(auto), Some(level)) = (&mut self.auto, &self.level)
+            && let Some(mode) = auto.measured(time, !self.pinged_busy)
+        {
+            level.set(mode);
+        }
+    }
+
+    // ---- passwords ----
+
+    /// Whether a peer's password is the configured one. `None` if that takes a while: the connection is not
+    /// read until [`Message::PasswordChecked`] comes.
+    pub fn check_password(&self, io: &mut Io<'_>, own: &Secret, presented: &str) -> Option<bool> {
+        /// Anybody can ask for a hash, which takes a tenth of a second: one at a time is made.
+        static HASHING: Mutex<()> = Mutex::new(());
+        let hashed = match password::check(own, presented) {
+            Check::Done(matches) => return Some(matches),
+            Check::Slow(hashed) => hashed,
+        };
+        let (server, reactor, token) = (self.server.clone(), self.reactor, io.egress().token());
+        let egress = io.egress().clone();
+        let thread = std::thread::Builder::new().name("peer-password".to_owned());
+        let started = thread.spawn(move || {
+            let _one = HASHING.lock();
+            // Whoever has gone meanwhile costs nothing.
+            if !egress.is_closed()
+                && let Some(reactor) = server.reactor(reactor)
+            {
+                reactor.send(Message::PasswordChecked(token, hashed.verify()));
+            }
+        });
+        if started.is_err() {
+            return Some(false);
+        }
+        io.pause();
+        None
+    }
+
+    // ---- what comes ----
+
+    /// Something came.
+    pub fn heard(&mut self) {
+        self.heart.heard();
+    }
+
+    /// Counts what one read has brought. The peer has told of so many subscriptions.
+    pub fn count(&self, received: &TrafficBatch, subscriptions: usize) {
+        self.server.stats.link_traffic.add(received);
+        if let Some(link) = &self.link {
+            let shown = &link.shown;
+            shown.active();
+            shown.subscriptions.store(subscriptions, Ordering::Relaxed);
+            shown.received[0].fetch_add(received.in_messages, Ordering::Relaxed);
+            shown.received[1].fetch_add(received.in_bytes, Ordering::Relaxed);
+        }
+    }
+
+    /// What came is no command.
+    pub fn parse_failed(&mut self, io: &mut Io<'_>, error: &ParseError) {
+        if let Some(text) = error.wire_error() {
+            encode::error_line(io.reply(), text.as_bytes());
+        }
+        self.log(Level::Error, format_args!("{error}"));
+        let reason = match error {
+            ParseError::ConnectRequired => ClosedState::AuthenticationViolation,
+            ParseError::MaxControlLine => ClosedState::MaxControlLineExceeded,
+            ParseError::MaxPayload { .. } => ClosedState::MaxPayloadExceeded,
+            _ => ClosedState::ProtocolViolation,
+        };
+        self.close(io, reason);
+    }
+
+    /// What came makes no sense.
+    pub fn bad_json(&mut self, io: &mut Io<'_>, error: &dyn fmt::Display) {
+        self.log(Level::Error, format_args!("{error}"));
+        self.close(io, ClosedState::ProtocolViolation);
+    }
+
+    // ---- the end ----
+
+    /// Tells peer and log what is wrong, and closes.
+    pub fn refuse(&mut self, io: &mut Io<'_>, text: &str, reason: ClosedState) {
+        self.log(Level::Error, format_args!("{text}"));
+        encode::error_line(io.reply(), text.as_bytes());
+        self.close(io, reason);
+    }
+
+    /// Closes the connection; the first reason counts.
+    pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
+        let reason = *self.reason.get_or_insert(reason);
+        io.close(!reason.skips_flush());
+    }
+
+    /// The write deadline passed.
+    pub fn write_deadline(
+        &self,
+        bytes: usize,
+        chunks: usize,
+        progress: bool,
+        configured: WriteTimeout,
+    ) -> DeadlineAction {
+        self.server.stats.slow_consumers.count(self.kind);
+        self.log(
+            Level::Notice,
+            format_args!(
+                "Slow Consumer Detected: WriteDeadline exceeded with {chunks} chunks of {bytes} \
+                 total bytes."
+            ),
+        );
+        let goes_on = progress && configured != WriteTimeout::Close;
+        if goes_on { DeadlineAction::Retry } else { DeadlineAction::Close }
+    }
+
+    /// Kept past its write deadline, it has caught up.
+    pub fn recovered(&self, recovery: Recovery) {
+        let Recovery { took_ms, chunks, bytes } = recovery;
+        let (seconds, rest) = (took_ms / 1000, took_ms % 1000);
+        self.log(
+            Level::Notice,
+            format_args!(
+                "Slow Consumer Recovered: Flush took {seconds}.{rest:03}s with {chunks} chunks of \
+                 {bytes} total bytes."
+            ),
+        );
+    }
+
+    /// The connection goes down. Returns why.
+    pub fn ended(&mut self, cause: &Cause) -> ClosedState {
+        let reason = self.reason.unwrap_or_else(|| match cause {
+            Cause::Tls { error, greeted } => {
+                self.say_tls_failed(&Failure::session(error, *greeted).text);
+                ClosedState::TlsHandshakeError
+            }
+            Cause::Eof | Cause::Requested => ClosedState::ClientClosed,
+            Cause::Read(_) => ClosedState::ReadError,
+            Cause::Layer(error) => {
+                self.log(Level::Error, format_args!("read error: {error}"));
+                ClosedState::ReadError
+            }
+            Cause::Write(error) => {
+                self.log(Level::Debug, format_args!("Error flushing: {}", error_text(error)));
+                ClosedState::WriteError
+            }
+            Cause::SlowConsumerPending => ClosedState::SlowConsumerPendingBytes,
+            Cause::SlowConsumerDeadline { .. } => ClosedState::SlowConsumerWriteDeadline,
+        });
+        let link = self.link.take();
+        let name = link.as_ref().map_or("", |link| &link.shown.server_name);
+        let remote = if name.is_empty() { String::new() } else { format!(" - Remote: {name}") };
+        let (title, text) = (self.title(), reason.text());
+        self.log(Level::Notice, format_args!("{title} connection closed: {text}{remote}"));
+        if let Some(link) = link {
+            self.server.links.remove(link.id);
+        }
+        self.server.release_reactor(self.reactor);
+        reason
+    }
+}

@@ -1,0 +1,507 @@
+//! One gateway connection on its reactor (spec 05 §7).
+//!
+//! On a connection that this server has made, the other cluster tells its interest, which stands in the
+//! accounts' sublists, and messages go out. On one that was accepted, this server tells the interest of its
+//! cluster ([`GatewayTeller`]), and messages come in.
+
+use super::cluster::TRACES_SINCE;
+use super::common::{
+    AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state, login_time,
+    millis,
+};
+use super::gateways::{DialedGateway, Gateways, Leads};
+use super::link::{Link, Shown};
+use super::remote::RemoteInterest;
+use super::route::{shown_subject, tail_of};
+use super::telling::Telling;
+use super::tls::certificate_decides;
+use super::traced::may_be_traced;
+use crate::base::closed::ClosedState;
+use crate::base::config::url::Url;
+use crate::base::logging::Level;
+use crate::core::account::TrafficBatch;
+use crate::core::delivery::{Fanout, Kind, Message, Origin};
+use crate::server::Server;
+use ::sublist::Subscription as _;
+use cluster::links::gateways::handshake::{judge_connect, judge_info};
+use cluster::links::gateways::interest::{GatewayTeller, TELLS_OF_GATEWAY};
+use cluster::links::interest::Subscribed;
+use data_encoding::BASE64;
+use eventloop::rustls::CommonState;
+use eventloop::{Cause, DeadlineAction, Input, Io, Recovery, Taken};
+use parser::encode;
+use parser::line::link_control_line_limit;
+use parser::link::{self, Info, LinkKind, Op, Parser, PeerConnect, Rules};
+use smallvec::SmallVec;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Longest time between two pings.
+const PING_INTERVAL_MAX: Duration = Duration::from_secs(15);
+
+/// See the module.
+pub struct Gateway {
+    common: Common,
+    gateways: Arc<Gateways>,
+    dialed: Option<Box<DialedGateway>>,
+    parser: Parser,
+    rules: Rules,
+    /// What the peer said in its CONNECT, while its password is being checked.
+    connecting: Option<Box<PeerConnect>>,
+    /// The cluster of a peer that has connected, once it has said so.
+    name: String,
+    interest: RemoteInterest,
+    traffic: AccountTraffic,
+    /// For a connection that was accepted.
+    told: Option<(GatewayTeller, Telling)>,
+}
+
+impl Gateway {
+    /// A connection that was accepted, or dialed.
+    pub fn new(
+        server: Arc<Server>,
+        gateways: Arc<Gateways>,
+        reactor: usize,
+        peer: SocketAddr,
+        dialed: Option<Box<DialedGateway>>,
+        io: &mut Io<'_>,
+    ) -> Gateway {
+        let options = server.options();
+        let pings = (options.ping_interval.min(PING_INTERVAL_MAX), options.ping_max);
+        let line = u32::try_from(options.max_control_line).unwrap_or(0);
+        let rules = Rules {
+            connect_pending: dialed.is_none(),
+            ..Rules::new(LinkKind::Gateway, link_control_line_limit(line))
+        };
+        let mut gateway = Gateway {
+            common: Common::new(server, reactor, peer, Kind::Gateway, pings, io),
+            gateways,
+            dialed,
+            parser: Parser::new(),
+            rules,
+            connecting: None,
+            name: String::new(),
+            interest: RemoteInterest::default(),
+            traffic: AccountTraffic::default(),
+            told: None,
+        };
+        io.arm(TIMER_HANDSHAKE, millis(login_time(options.gateway.auth_timeout)));
+        let (tls, name) = match &gateway.dialed {
+            Some(dialed) => (dialed.tls.clone(), Some(dialed.dial.endpoint.address.clone())),
+            None => (gateway.gateways.tls().own.clone(), None),
+        };
+        match tls {
+            Some(tls) => gateway.common.start_tls(io, tls, name.as_deref()),
+            None => gateway.open(io),
+        }
+        gateway
+    }
+
+    /// The TLS handshake has ended well.
+    pub fn secured(&mut self, io: &mut Io<'_>, session: &CommonState) {
+        if self.common.tls_ended(io, session) {
+            self.open(io);
+        }
+    }
+
+    /// Whoever was connected to speaks first.
+    fn open(&mut self, io: &mut Io<'_>) {
+        match &self.dialed {
+            Some(dialed) => {
+                let name = &dialed.dial.name;
+                let text = format_args!("Creating outbound gateway connection to \"{name}\"");
+                self.common.log(Level::Notice, text);
+            }
+            None => {
+                self.common
+                    .log(Level::Notice, format_args!("Processing inbound gateway connection"));
+                self.say_info(io);
+            }
+        }
+    }
+
+    fn say_info(&self, io: &mut Io<'_>) {
+        let info = self.gateways.own_info(&self.common.server);
+        link::encode::info_line(io.reply(), &info.encode());
+    }
+
+    /// Where the servers of this cluster are has changed.
+    pub fn info_changed(&self, io: &mut Io<'_>) {
+        if self.told.is_some() {
+            self.say_info(io);
+        }
+    }
+
+    fn new_link(&self, io: &Io<'_>, info: &Info) -> Arc<Link> {
+        let common = &self.common;
+        Arc::new(Link {
+            kind: Kind::Gateway,
+            id: common.id,
+            reactor: common.reactor,
+            egress: io.egress().clone(),
+            headers: info.headers && common.server.info().headers,
+            traces: info.proto >= TRACES_SINCE,
+            one_account: false,
+            takes_origins: false,
+            hub: false,
+            cluster: Box::default(),
+            screen: None,
+            peer: None,
+            answers: None,
+            reply_prefix: self.gateways.reply_prefix.clone().into(),
+            shown: Shown {
+                accepted: self.dialed.is_none(),
+                cluster: info.gateway.clone(),
+                tls: common.secured.clone(),
+                ..Shown::new(common.peer, info.server_id.clone(), info.server_name.clone())
+            },
+        })
+    }
+
+    // ---- a connection that this server has made ----
+
+    fn dialed_info(&mut self, io: &mut Io<'_>, info: &Info) {
+        if info.gateway_cmd == TELLS_OF_GATEWAY {
+            self.gateways.told_of(info, false);
+            return;
+        }
+        if info.gateway_cmd != 0 {
+            // All interest is told anyway.
+            return;
+        }
+        let Some(dialed) = &self.dialed else { return };
+        let server = self.common.server.clone();
+        if self.common.link.is_some() {
+            if self.gateways.told_of(info, true) {
+                self.tell_cluster();
+            }
+            return;
+        }
+        let (name, own) = (dialed.dial.name.clone(), &self.gateways.name);
+        if let Err(refusal) = judge_info(info, own, &name) {
+            return self.common.refuse(io, &refusal.text, closed_state(refusal.reason));
+        }
+        let options = server.options();
+        let configured = &options.gateway;
+        let own_user = (configured.username.clone(), configured.password.expose().to_owned());
+        let (user, pass) = dialed.dial.endpoint.user.clone().unwrap_or(own_user);
+        let connect = PeerConnect {
+            user,
+            pass,
+            tls_required: self.common.secured.is_some(),
+            name: server.info().server_id.clone(),
+            gateway: own.clone(),
+            ..PeerConnect::default()
+        };
+        link::encode::connect_line(io.reply(), &connect.encode());
+        self.say_info(io);
+        let link = self.new_link(io, info);
+        if !self.gateways.connected(&name, &link) {
+            return self.common.close(io, ClosedState::WrongGateway);
+        }
+        server.links.add(link.clone());
+        self.common.link = Some(link);
+        let id = &info.server_id;
+        let text = format_args!("Outbound gateway connection to \"{name}\" ({id}) registered");
+        self.common.log(Level::Notice, text);
+        self.common.start_pings(io);
+        self.gateways.told_of(info, true);
+        self.tell_cluster();
+    }
+
+    /// The other servers of this cluster hear of the gateways.
+    fn tell_cluster(&self) {
+        let server = &self.common.server;
+        if let Some(cluster) = server.cluster() {
+            cluster.tell_of_gateways(server, &self.gateways);
+        }
+    }
+
+    // ---- a connection that was accepted ----
+
+    fn connect(&mut self, io: &mut Io<'_>, connect: PeerConnect) {
+        let options = self.common.server.options();
+        let configured = &options.gateway;
+        let (user, password) = (&configured.username, &configured.password);
+        let known: Vec<Url> = configured.remotes.iter().flat_map(|r| r.urls.clone()).collect();
+        let (tls, secured) = (configured.tls.as_ref(), self.common.secured.as_ref());
+        let by_certificate = certificate_decides(tls, secured, user, &known);
+        let matches = if by_certificate.is_some() {
+            by_certificate
+        } else if user.is_empty() {
+            Some(true)
+        } else if *user == connect.user {
+            self.common.check_password(io, password, &connect.pass)
+        } else {
+            Some(false)
+        };
+        self.connecting = Some(Box::new(connect));
+        if let Some(matches) = matches {
+            self.password_checked(io, matches);
+        }
+    }
+
+    /// Whether the peer's credentials are right.
+    pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
+        let Some(connect) = self.connecting.take() else { return };
+        io.resume();
+        if !matches || !connect.account.is_empty() || connect.new_account {
+            let reason = ClosedState::AuthenticationViolation;
+            return self.common.refuse(io, "Authorization Violation", reason);
+        }
+        let own = self.gateways.name.clone();
+        let admits = |name: &str| self.gateways.with(|engine, _| engine.admits(name));
+        if let Err(refusal) = judge_connect(&connect, &own, admits) {
+            return self.common.refuse(io, &refusal.text, closed_state(refusal.reason));
+        }
+        self.rules.connect_pending = false;
+        self.name = connect.gateway;
+    }
+
+    fn accepted_info(&mut self, io: &mut Io<'_>, info: &Info) {
+        if self.told.is_some() || self.name.is_empty() {
+            return;
+        }
+        let (server, name) = (self.common.server.clone(), self.name.clone());
+        let link = self.new_link(io, &Info { gateway: name.clone(), ..info.clone() });
+        server.links.add(link.clone());
+        self.common.link = Some(link);
+        let id = &info.server_id;
+        let text = format_args!("Inbound gateway connection from \"{name}\" ({id}) registered");
+        self.common.log(Level::Notice, text);
+        let telling = Telling::new(&server, self.common.reactor, io.egress().token());
+        self.told = Some((GatewayTeller::new(&self.gateways.name), telling));
+        self.follow_accounts(io);
+        self.common.start_pings(io);
+        // This cluster connects to that one too, and tells it of the others.
+        let there = Info { gateway: name.clone(), ..info.clone() };
+        if self.gateways.told_of(&there, false) {
+            self.tell_cluster();
+        }
+        self.gateways.with(|engine, _| engine.inbound(&name, true));
+        for other in self.gateways.gossip(&server).iter().filter(|other| other.gateway != name) {
+            link::encode::info_line(io.reply(), &other.encode());
+        }
+    }
+
+    fn follow_accounts(&mut self, io: &mut Io<'_>) {
+        let Some((teller, telling)) = &mut self.told else { return };
+        telling.follow_all(
+            &self.common.server,
+            |_| true,
+            |account| teller.begin(io.reply(), &BASE64.encode(account.name.as_bytes())),
+        );
+    }
+
+    // ---- both ----
+
+    /// Accounts have come or gone.
+    pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
+        self.interest.accounts_changed(&self.common.server);
+        self.follow_accounts(io);
+    }
+
+    /// Tells the peer what is new.
+    pub fn tell(&mut self, io: &mut Io<'_>) {
+        let Some((teller, telling)) = &mut self.told else { return };
+        telling.tell(io, |out, account, change| {
+            let what = Subscribed {
+                subject: change.like.subject(),
+                queue: change.like.queue(),
+                origin: change.like.origin(),
+            };
+            teller.tell(out, &account.name, &what, change.counts, change.known)
+        });
+    }
+
+    /// Closes the connection; the first reason counts.
+    pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
+        self.common.close(io, reason);
+    }
+
+    /// A timer came due.
+    pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
+        match kind {
+            TIMER_HANDSHAKE => self.common.handshake_overdue(io, self.rules.connect_pending),
+            TIMER_TELL => self.tell(io),
+            TIMER_PING if self.common.link.is_some() => self.common.beat(io),
+            _ => {}
+        }
+    }
+
+    /// Bytes arrived: takes the commands out of them.
+    pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
+        let bytes = input.bytes();
+        if self.common.reason.is_some() {
+            return Taken { used: bytes.len(), wanted: 1, more: false, secure: false };
+        }
+        self.common.heard();
+        let (mut pos, mut more) = (0, false);
+        let mut received = TrafficBatch::default();
+        loop {
+            match self.parser.next(bytes, &mut pos, &self.rules) {
+                Ok(Some(Op::Message(message))) => {
+                    self.message(fanout, io, input, &message, &mut received);
+                    if !io.within_budget() {
+                        more = true;
+                        break;
+                    }
+                }
+                Ok(Some(op)) => self.operation(io, op),
+                Ok(None) => break,
+                Err(error) => self.common.parse_failed(io, &error),
+            }
+            if io.is_closing() || self.connecting.is_some() {
+                break;
+            }
+        }
+        self.interest.flush();
+        self.common.count(&received, self.interest.count());
+        self.traffic.settle(Kind::Gateway);
+        let (out, elsewhere) = fanout.take_traffic();
+        let stats = &self.common.server.stats;
+        stats.client_traffic.add(&out);
+        stats.client_traffic.add(&elsewhere);
+        Taken { used: pos, wanted: self.parser.wanted(), more, secure: false }
+    }
+
+    fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
+        match op {
+            Op::Subscribe(what) | Op::Unsubscribe(what) => {
+                let Some(link) = self.common.link.as_ref().filter(|link| !link.shown.accepted)
+                else {
+                    let text = "Received RS+ from gateway on inbound connection";
+                    self.common.log(Level::Error, format_args!("{text}"));
+                    return self.common.close(io, ClosedState::ProtocolViolation);
+                };
+                let (server, account) = (&self.common.server, what.account);
+                if matches!(op, Op::Unsubscribe(_)) {
+                    self.interest.unsubscribe(server, account, &what);
+                } else {
+                    self.interest.subscribe(server, link, account, &what);
+                }
+            }
+            Op::Ping => {
+                io.hand_over_others();
+                io.reply().extend_from_slice(encode::PONG);
+            }
+            Op::Pong => self.common.pong(io),
+            Op::Err(text) => {
+                let text = String::from_utf8_lossy(text);
+                self.common.log(Level::Error, format_args!("Gateway Error {text}"));
+                self.common.close(io, ClosedState::ParseError);
+            }
+            Op::Connect(json) => match PeerConnect::decode(json) {
+                Ok(connect) if self.rules.connect_pending => self.connect(io, connect),
+                Ok(_) => self.common.close(io, ClosedState::ProtocolViolation),
+                Err(e) => self.common.bad_json(io, &e),
+            },
+            Op::Info(json) => match Info::decode(json) {
+                Ok(info) if self.dialed.is_some() => self.dialed_info(io, &info),
+                Ok(info) => self.accepted_info(io, &info),
+                Err(e) => self.common.bad_json(io, &e),
+            },
+            // Where all interest is told, these say nothing new.
+            Op::Ok | Op::Message(_) | Op::AccountInterest(_) | Op::NoAccountInterest(_) => {}
+        }
+    }
+
+    fn message(
+        &mut self,
+        fanout: &mut Fanout,
+        io: &mut Io<'_>,
+        input: &mut Input<'_>,
+        message: &link::Message<'_>,
+        received: &mut TrafficBatch,
+    ) {
+        received.in_messages += 1;
+        received.in_bytes += message.payload.len() as i64;
+        let server = self.common.server.clone();
+        let Some(account) = self.interest.account(&server, message.account) else { return };
+        let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
+        let (start, len) = (message.payload_start, message.payload_crlf.len());
+        let (subject, route, reply) = match shown_subject(message.reply) {
+            None => (message.subject, None, message.reply),
+            Some((reply, subject)) => (subject, Some(message.subject), reply),
+        };
+        let (reply, far_reply) = account.take_far_reply(&server, reply, None);
+        let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
+        let mut origin = Origin {
+            kind: Kind::Gateway,
+            id: self.common.id,
+            echo: true,
+            spoke: false,
+            cluster: b"",
+            queues: &queues,
+            redirected: false,
+            client: None,
+        };
+        let mut message = Message {
+            subject,
+            route,
+            reply,
+            far_reply,
+            header_len: message.header_len as usize,
+            header_digits: message.header_digits,
+            size_digits: message.size_digits,
+            payload_crlf: message.payload_crlf,
+            tail: if plain { tail_of(input.bytes(), message) } else { None },
+        };
+        let mut share = || input.slice(start, len);
+        if message.routed_by().starts_with(b"_GR_.") {
+            match self.gateways.leads(&server, message.routed_by()) {
+                Leads::Here(subject) => {
+                    message = message.routed_to(subject);
+                    origin.redirected = true;
+                }
+                Leads::There(link) => {
+                    link.send(io.stager, account, &origin, &message, &[], &mut share);
+                    return;
+                }
+                Leads::Nowhere => return,
+            }
+        }
+        if may_be_traced(&message) {
+            let (account, original) = (account.clone(), message.subject);
+            self.common.deliver_traced(
+                fanout,
+                io,
+                &account,
+                &origin,
+                &message,
+                original,
+                |_| true,
+                &mut share,
+            );
+        } else {
+            fanout.deliver(io.stager, account, &origin, &message, &mut share);
+        }
+        self.traffic.add(account, Kind::Gateway, message.len());
+    }
+
+    /// The write deadline passed.
+    pub fn write_deadline(&self, bytes: usize, chunks: usize, progress: bool) -> DeadlineAction {
+        let configured = self.common.server.options().gateway.write_timeout;
+        self.common.write_deadline(bytes, chunks, progress, configured)
+    }
+
+    /// Kept past its write deadline, it has caught up.
+    pub fn recovered(&self, recovery: Recovery) {
+        self.common.recovered(recovery);
+    }
+
+    /// The connection goes down.
+    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
+        self.interest.forget_all();
+        if let Some((_, telling)) = self.told.take() {
+            telling.end();
+            self.gateways.with(|engine, _| engine.inbound(&self.name, false));
+        }
+        io.hand_over_now();
+        self.common.ended(cause);
+        if let Some(dialed) = &self.dialed {
+            self.gateways.ended(&dialed.dial.name, self.common.id);
+        }
+    }
+}

@@ -1,0 +1,371 @@
+//! The gateways of this server as a whole: the port that accepts them, a thread that connects to other clusters,
+//! and the ways back to servers that wait for answers (spec 05 §7).
+
+use super::dialing::{DIAL_TIMEOUT, dial};
+use super::link::Link;
+use super::tls::LinkTls;
+use crate::base::advertise::{join_host_port, parse_host_port};
+use crate::base::config::options::Options;
+use crate::base::config::url::Url;
+use crate::base::identity::name_hash;
+use crate::base::info::VERSION;
+use crate::connections::worker::Message;
+use crate::core::delivery::Kind;
+use crate::server::Server;
+use cluster::links::Endpoint;
+use cluster::links::gateways::interest::TELLS_OF_GATEWAY;
+use cluster::links::gateways::replies::{self, HASH_LENGTH};
+use cluster::links::gateways::{Dial, Gateways as Engine, Settings};
+use eventloop::TcpStream;
+use parking_lot::{Condvar, Mutex, RwLock};
+use parser::link::Info;
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// A connection that was dialed, on its way to a reactor.
+pub struct DialedGateway {
+    /// What it is for.
+    pub dial: Dial,
+    /// TLS, if it is configured.
+    pub tls: Option<Arc<LinkTls>>,
+}
+
+struct State {
+    engine: Engine,
+    /// The connections that this server has made, by cluster, in use.
+    outbound: HashMap<String, Arc<Link>>,
+    stopped: bool,
+}
+
+/// See the module.
+pub struct Gateways {
+    state: Mutex<State>,
+    changed: Condvar,
+    started: Instant,
+    /// The name of this cluster.
+    pub name: String,
+    /// Where this server listens for gateways.
+    pub address: SocketAddr,
+    /// The host and port that others are told.
+    pub told_at: (String, i64),
+    tls: RwLock<Arc<GatewayTls>>,
+    /// See [`replies::prefix`].
+    pub reply_prefix: Vec<u8>,
+    cluster_hash: String,
+    server_hash: String,
+}
+
+/// TLS as it is configured.
+pub struct GatewayTls {
+    /// For connections that are accepted, and for those to clusters without TLS of their own.
+    pub own: Option<Arc<LinkTls>>,
+    of: HashMap<String, Arc<LinkTls>>,
+}
+
+impl GatewayTls {
+    /// What the options ask for.
+    ///
+    /// # Errors
+    /// The text for the operator.
+    pub fn new(server: &Server, options: &Options) -> Result<GatewayTls, String> {
+        let configured = &options.gateway;
+        let urls: Vec<Url> = configured.remotes.iter().flat_map(|r| r.urls.clone()).collect();
+        let own = configured.tls.as_ref();
+        let own = own.map(|tls| LinkTls::new(server, tls, options, &urls)).transpose()?;
+        let mut of = HashMap::new();
+        for remote in &configured.remotes {
+            if let Some(tls) = &remote.tls {
+                let tls = LinkTls::connecting(Some(tls), &remote.urls)?;
+                of.insert(remote.name.clone(), Arc::new(tls));
+            }
+        }
+        Ok(GatewayTls { own: own.map(Arc::new), of })
+    }
+}
+
+/// Where a subject with a way back leads.
+pub enum Leads<'a> {
+    /// Here: that is what somebody waits for.
+    Here(&'a [u8]),
+    /// To another server of this cluster.
+    There(Arc<Link>),
+    /// Nowhere that is known.
+    Nowhere,
+}
+
+fn endpoint(url: &Url) -> Endpoint {
+    let user = url.user.as_ref().map(|user| {
+        let password = user.password.as_ref().map_or("", |password| password.expose());
+        (user.name.clone(), password.to_owned())
+    });
+    Endpoint { address: url.host.clone(), user }
+}
+
+impl Gateways {
+    /// What the options ask for. The port listens at `address`.
+    ///
+    /// # Errors
+    /// TLS cannot be used as configured, or what is to be advertised is no address.
+    pub fn new(
+        server: &Server,
+        options: &Options,
+        address: SocketAddr,
+    ) -> Result<Gateways, String> {
+        let configured = &options.gateway;
+        let remotes = configured.remotes.iter();
+        let remotes = remotes.map(|r| (r.name.clone(), r.urls.iter().map(endpoint).collect()));
+        let remotes = remotes.collect();
+        let mut told_at = (configured.host.clone(), i64::from(address.port()));
+        if configured.advertise.is_empty() {
+            if address.ip().is_unspecified()
+                && let Some(own) = crate::base::process::host::interface_addresses()
+                    .into_iter()
+                    .find(|ip| !ip.is_loopback())
+            {
+                told_at.0 = own.to_string();
+            }
+        } else {
+            let text = &configured.advertise;
+            told_at = parse_host_port(text, address.port())
+                .map_err(|e| format!("invalid gateway advertise value {text}: {e}"))?;
+        }
+        let settings = Settings {
+            name: configured.name.clone(),
+            remotes,
+            connect_retries: u32::try_from(configured.connect_retries).unwrap_or(0),
+            connect_backoff: configured.connect_backoff,
+            reject_unknown: configured.reject_unknown,
+        };
+        let cluster_hash = name_hash(&configured.name, HASH_LENGTH);
+        let server_hash = name_hash(&server.info().server_id, HASH_LENGTH);
+        let state = State {
+            engine: Engine::new(settings, server.random_below(u64::MAX)),
+            outbound: HashMap::new(),
+            stopped: false,
+        };
+        Ok(Gateways {
+            state: Mutex::new(state),
+            changed: Condvar::new(),
+            started: Instant::now(),
+            name: configured.name.clone(),
+            address,
+            told_at,
+            tls: RwLock::new(Arc::new(GatewayTls::new(server, options)?)),
+            reply_prefix: replies::prefix(&cluster_hash, &server_hash),
+            cluster_hash,
+            server_hash,
+        })
+    }
+
+    /// TLS for handshakes to come.
+    pub fn tls(&self) -> Arc<GatewayTls> {
+        self.tls.read().clone()
+    }
+
+    /// Uses other certificates or rules for the handshakes to come.
+    pub fn set_tls(&self, tls: GatewayTls) {
+        *self.tls.write() = Arc::new(tls);
+    }
+
+    /// `host:port`, for others.
+    pub fn url(&self) -> String {
+        join_host_port(&self.told_at.0, self.told_at.1)
+    }
+
+    /// What this server tells those of other clusters of itself.
+    pub fn own_info(&self, server: &Server) -> Info {
+        let (own, options) = (server.info(), server.options());
+        let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
+        let mut urls: Vec<String> = peers.into_iter().map(|peer| peer.gateway_url).collect();
+        urls.push(self.url());
+        urls.retain(|url| !url.is_empty());
+        urls.sort();
+        urls.dedup();
+        let tls = self.tls().own.is_some();
+        Info {
+            server_id: own.server_id.clone(),
+            server_name: options.server_name.clone(),
+            version: VERSION.to_owned(),
+            proto: super::cluster::LINK_PROTOCOL,
+            host: self.told_at.0.clone(),
+            port: self.told_at.1,
+            headers: own.headers,
+            auth_required: !options.gateway.username.is_empty(),
+            tls_required: tls,
+            tls_verify: tls,
+            max_payload: options.max_payload,
+            gateway: self.name.clone(),
+            gateway_urls: urls,
+            gateway_url: self.url(),
+            gateway_nrp: true,
+            gateway_iom: true,
+            ..Info::default()
+        }
+    }
+
+    /// Calls the engine of the clusters to connect to.
+    pub fn with<R>(&self, call: impl FnOnce(&mut Engine, Duration) -> R) -> R {
+        let result = call(&mut self.state.lock().engine, self.started.elapsed());
+        self.changed.notify_one();
+        result
+    }
+
+    /// A connection that this server has made is in use. `false` if there is one to that cluster already.
+    pub fn connected(&self, name: &str, link: &Arc<Link>) -> bool {
+        let mut state = self.state.lock();
+        if state.outbound.contains_key(name) {
+            return false;
+        }
+        state.outbound.insert(name.to_owned(), link.clone());
+        state.engine.connected(name);
+        true
+    }
+
+    /// A connection that this server has made has ended.
+    pub fn ended(&self, name: &str, id: u64) {
+        let now = self.started.elapsed();
+        let mut state = self.state.lock();
+        if state.outbound.get(name).is_some_and(|link| link.id == id) {
+            state.outbound.remove(name);
+            state.engine.ended(name, now);
+        } else if !state.outbound.contains_key(name) {
+            state.engine.failed(name, now);
+        }
+        drop(state);
+        self.changed.notify_one();
+    }
+
+    /// The connection to the cluster that these letters stand for.
+    pub fn to_cluster(&self, hash: &[u8]) -> Option<Arc<Link>> {
+        let state = self.state.lock();
+        let is_it =
+            |(name, _): &(&String, &Arc<Link>)| name_hash(name, HASH_LENGTH).as_bytes() == hash;
+        state.outbound.iter().find(is_it).map(|(_, link)| link.clone())
+    }
+
+    /// Where a subject with a way back leads.
+    pub fn leads<'a>(&self, server: &Server, subject: &'a [u8]) -> Leads<'a> {
+        let Some(way) = replies::way_back(subject) else { return Leads::Nowhere };
+        if way.cluster != self.cluster_hash.as_bytes() {
+            return Leads::Nowhere;
+        }
+        if way.server == self.server_hash.as_bytes() {
+            return Leads::Here(way.subject);
+        }
+        let is_it = |link: &&Arc<Link>| {
+            !link.one_account
+                && name_hash(&link.shown.server_id, HASH_LENGTH).as_bytes() == way.server
+        };
+        let routes = server.links.of_kind(Kind::Router);
+        routes.iter().find(is_it).map_or(Leads::Nowhere, |link| Leads::There(link.clone()))
+    }
+
+    /// What the servers of this cluster are told of the others, and what those are told of each other.
+    pub fn gossip(&self, server: &Server) -> Vec<Info> {
+        let own = server.info().server_id.clone();
+        let state = self.state.lock();
+        let others = state.engine.others().filter(|(_, urls)| !urls.is_empty());
+        others
+            .map(|(name, gateway_urls)| Info {
+                // Servers that know no gateways take that for one that they need not connect to.
+                server_id: format!("GW{own}"),
+                gateway: name.clone(),
+                gateway_urls,
+                gateway_cmd: TELLS_OF_GATEWAY,
+                ..Info::default()
+            })
+            .collect()
+    }
+
+    /// The other clusters, with the servers that are known of each.
+    pub fn known(&self) -> Vec<(String, Vec<String>)> {
+        self.state.lock().engine.others().map(|(name, urls)| (name.clone(), urls)).collect()
+    }
+
+    /// Somebody tells of a cluster.
+    pub fn told_of(&self, info: &Info, all: bool) -> bool {
+        self.with(|engine, now| engine.told_of(&info.gateway, &info.gateway_urls, all, now))
+    }
+
+    /// Connects when it is time, until [`Gateways::stop`].
+    pub fn keep_time(&self, server: &Arc<Server>) {
+        let mut state = self.state.lock();
+        while !state.stopped {
+            let due = state.engine.due(self.started.elapsed());
+            if !due.is_empty() {
+                drop(state);
+                due.into_iter().for_each(|due| self.dial_in_thread(server, due));
+                state = self.state.lock();
+                continue;
+            }
+            match state.engine.deadline() {
+                None => self.changed.wait(&mut state),
+                Some(at) => {
+                    let until = self.started + at + Duration::from_millis(1);
+                    let _timed_out = self.changed.wait_until(&mut state, until);
+                }
+            }
+        }
+    }
+
+    /// Connects to nobody any more.
+    pub fn stop(&self) {
+        let mut state = self.state.lock();
+        state.engine.stop();
+        state.stopped = true;
+        drop(state);
+        self.changed.notify_all();
+    }
+
+    fn dial_in_thread(&self, server: &Arc<Server>, due: Dial) {
+        let (own, name) = (server.clone(), due.name.clone());
+        let thread = std::thread::Builder::new().name("dial".to_owned());
+        let started = thread.spawn(move || {
+            if let Some(gateways) = own.gateways() {
+                gateways.dial(&own, due);
+            }
+        });
+        if let Err(e) = started {
+            server.log.errorf(format_args!("No thread to connect to a gateway: {e}"));
+            self.with(|engine, now| engine.failed(&name, now));
+        }
+    }
+
+    fn dial(&self, server: &Arc<Server>, due: Dial) {
+        let (at, name) = (&due.endpoint.address, &due.name);
+        let kind = if due.explicit { "explicit" } else { "implicit" };
+        let attempt = due.attempt;
+        let what = format!("{kind} gateway \"{name}\" ({at}) (attempt {attempt})");
+        let every = u32::try_from(server.options().connect_error_reports).unwrap_or(1).max(1);
+        let reported = attempt == 1 || attempt.is_multiple_of(every);
+        if reported {
+            server.log.noticef(format_args!("Connecting to {what}"));
+        }
+        match dial(at, server.random_below(u64::MAX), DIAL_TIMEOUT, |_| false) {
+            Ok((stream, address)) => {
+                let tls = self.tls();
+                let tls = tls.of.get(name).or(tls.own.as_ref()).cloned();
+                let index = server.choose_reactor();
+                match server.reactor(index) {
+                    Some(reactor) if !server.is_shutting_down() => {
+                        let dialed = Box::new(DialedGateway { dial: due, tls });
+                        let stream = TcpStream::from_std(stream);
+                        reactor.send(Message::AdoptGateway(dialed, stream, address));
+                    }
+                    _ => server.release_reactor(index),
+                }
+            }
+            Err(error) => {
+                let text = format_args!("Error connecting to {what}: {error}");
+                if reported {
+                    server.log.errorf(text);
+                } else {
+                    server.log.debugf(text);
+                }
+                self.with(|engine, now| engine.failed(name, now));
+            }
+        }
+    }
+}

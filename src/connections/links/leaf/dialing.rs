@@ -1,0 +1,251 @@
+//! The side of a leafnode connection that has connected: it says who it is, and is bound to an account by its
+//! configuration (spec 05 §8.3).
+
+use super::*;
+
+/// The token and the seed in a file of credentials.
+fn credentials(content: &str) -> Option<(&str, &str)> {
+    let mut found = content.lines().scan(false, |behind_title, line| {
+        let was =
+            std::mem::replace(behind_title, line.starts_with("---") && line.contains("BEGIN"));
+        Some((was, line.trim()))
+    });
+    let mut next = || {
+        found.find(|(was, line)| *was && !line.is_empty() && !line.starts_with("---")).map(|f| f.1)
+    };
+    Some((next()?, next()?))
+}
+
+impl Leaf {
+    /// Waits for what the server says first; over WebSocket, that is asked for.
+    pub(super) fn await_info(&mut self, io: &mut Io<'_>) {
+        let Some(dialed) = &self.dialed else { return };
+        let options = &dialed.remote.options;
+        self.stage = Stage::AwaitsInfo;
+        let patience = Some(options.first_info_timeout).filter(|time| !time.is_zero());
+        io.arm(TIMER_INFO, millis(patience.unwrap_or(FIRST_INFO)));
+        let Some(url) = dialed.remote.websocket() else { return };
+        let mut key = [0; 16];
+        // The key only shows that the answer is one to this request.
+        let _ = getrandom::fill(&mut key);
+        let max_payload = self.common.server.options().max_payload;
+        let request = Request {
+            host: dialed.endpoint.address.clone(),
+            path: url.path.clone(),
+            compression: options.websocket_compression,
+            no_masking: options.websocket_no_masking,
+            max_message_bytes: Framing::message_limit(i64::from(max_payload)),
+        };
+        io.add_layer(Box::new(Dialing::new(request, key)));
+    }
+
+    /// An INFO of the server that was dialed.
+    pub(super) fn dialed_info(&mut self, io: &mut Io<'_>, info: Info) {
+        let Some(dialed) = &self.dialed else { return };
+        let place = dialed.remote.place;
+        let is_websocket = self.websocket.is_some();
+        let urls = if is_websocket { &info.ws_connect_urls } else { &info.leafnode_urls };
+        if !urls.is_empty() {
+            self.leafnodes.with(|remotes, _| remotes.discovered(place, urls));
+        }
+        match self.stage {
+            Stage::AwaitsInfo => {
+                if let Err(refusal) = judge_info(&info) {
+                    return self.common.refuse(io, &refusal.text, closed_state(refusal.reason));
+                }
+                let tls = match (&dialed.tls, info.tls_required && !is_websocket) {
+                    (Some(tls), _) => Some(tls.clone()),
+                    (None, true) => match LinkTls::connecting(None, &dialed.remote.options.urls) {
+                        Ok(tls) => Some(Arc::new(tls)),
+                        Err(error) => {
+                            return self.common.refuse(io, &error, ClosedState::TlsHandshakeError);
+                        }
+                    },
+                    (None, false) => None,
+                };
+                match tls.filter(|_| self.common.secured.is_none() && !is_websocket) {
+                    Some(tls) => {
+                        let name = dialed.endpoint.address.clone();
+                        self.info = Some(Box::new(info));
+                        self.common.start_tls(io, tls, Some(&name));
+                    }
+                    None => self.agree(io, info),
+                }
+            }
+            Stage::AwaitsCompressed => self.present(io, info),
+            Stage::AwaitsWelcome if info.connect_info => self.welcome(io, &info),
+            _ => {}
+        }
+    }
+
+    /// Agrees on compression, then says who this is.
+    pub(super) fn agree(&mut self, io: &mut Io<'_>, info: Info) {
+        let configured = self.configured_compression();
+        let agreed = match configured.negotiate(&info.compression) {
+            Ok(agreed) => agreed,
+            Err(text) => return self.common.refuse(io, &text, ClosedState::ProtocolViolation),
+        };
+        if !agreed.compresses() {
+            return self.present(io, info);
+        }
+        let own = Info { compression: agreed.name().to_owned(), ..Info::default() };
+        self.send_info(io, &own);
+        self.compress(io, agreed);
+        self.stage = Stage::AwaitsCompressed;
+    }
+
+    pub(super) fn compress(&mut self, io: &mut Io<'_>, agreed: Mode) {
+        let options = self.compression_options();
+        let thresholds = (agreed == Mode::Auto).then(|| thresholds(&options));
+        let resolved = match &thresholds {
+            Some(thresholds) => level(Duration::ZERO, thresholds),
+            None => agreed,
+        };
+        self.common.compress(io, resolved, thresholds);
+    }
+
+    /// Says who this is.
+    pub(super) fn present(&mut self, io: &mut Io<'_>, info: Info) {
+        let Some(dialed) = &self.dialed else { return };
+        let (server, options) = (&self.common.server, &dialed.remote.options);
+        let own = server.info();
+        let local = server.account(&options.local_account);
+        let has_jetstream = |account: &Arc<Account>| {
+            server.jetstream().is_some_and(|js| js.accounts().with_streams.contains(&account.name))
+        };
+        let level = self.common.level.as_ref().map(crate::connections::links::s2::Level::get);
+        let mut connect = LeafConnect {
+            version: VERSION.to_owned(),
+            server_id: own.server_id.clone(),
+            name: own.server_name.clone(),
+            domain: own.domain.clone(),
+            cluster: own_cluster(server),
+            is_hub: options.hub,
+            headers: own.headers && info.headers,
+            jetstream: local.as_ref().is_some_and(has_jetstream),
+            deny_pub: options.deny_imports.clone(),
+            isolate: options.request_isolation,
+            compress_mode: level.unwrap_or(Mode::Off).name().to_owned(),
+            remote_account: options.local_account.clone(),
+            protocol: crate::connections::links::cluster::LINK_PROTOCOL,
+            ..LeafConnect::default()
+        };
+        if let Err(error) = self.sign(&mut connect, &info.nonce) {
+            self.common.log(Level::Error, format_args!("{error}"));
+            return self.common.close(io, ClosedState::ProtocolViolation);
+        }
+        link::encode::connect_line(io.reply(), &connect.encode());
+        self.common.log(Level::Notice, format_args!("Leafnode connection created"));
+        let welcomes = info.info_on_connect;
+        self.stage = Stage::AwaitsWelcome;
+        self.info = Some(Box::new(info));
+        if !welcomes {
+            let info = Info::default();
+            self.welcome(io, &info);
+        }
+    }
+
+    /// Adds the credentials.
+    pub(super) fn sign(&self, connect: &mut LeafConnect, nonce: &str) -> Result<(), String> {
+        let Some(DialedLeaf { remote, endpoint, .. }) = self.dialed.as_deref() else {
+            return Ok(());
+        };
+        let options = &remote.options;
+        let user = endpoint.user.clone();
+        let of_others = || options.urls.iter().find_map(|url| url.user.as_ref());
+        let user = user.or_else(|| {
+            let user = of_others()?;
+            let password = user.password.as_ref().map_or("", Secret::expose);
+            Some((user.name.clone(), password.to_owned()))
+        });
+        if let Some((name, password)) = user {
+            if password.is_empty() {
+                connect.auth_token.clone_from(&name);
+            }
+            (connect.user, connect.pass) = (name, password);
+        }
+        let content;
+        let seed = if options.credentials.is_empty() {
+            options.nkey.expose()
+        } else {
+            let path = &options.credentials;
+            content = std::fs::read_to_string(path)
+                .map_err(|e| format!("Unable to read credentials {path:?}: {e}"))?;
+            let found = credentials(&content);
+            let (token, seed) = found.ok_or_else(|| format!("No credentials in {path:?}"))?;
+            token.clone_into(&mut connect.jwt);
+            seed
+        };
+        if seed.is_empty() {
+            return Ok(());
+        }
+        let key = nkeys::KeyPair::from_seed(seed).map_err(|e| format!("Remote nkey: {e}"))?;
+        let signature = key.sign(nonce.as_bytes()).map_err(|e| format!("Remote nkey: {e}"))?;
+        connect.sig = BASE64URL_NOPAD.encode(&signature);
+        if connect.jwt.is_empty() {
+            connect.nkey = key.public_key();
+        }
+        Ok(())
+    }
+
+    /// The server that was dialed has let this one in.
+    pub(super) fn welcome(&mut self, io: &mut Io<'_>, welcome: &Info) {
+        let (Some(dialed), Some(first)) = (&self.dialed, &self.info) else { return };
+        let (server, options) = (&self.common.server, &dialed.remote.options);
+        let Some(account) = server.account(&options.local_account) else {
+            let name = &options.local_account;
+            let text =
+                format_args!("Unable to lookup account {name} for solicited leafnode connection");
+            self.common.log(Level::Error, text);
+            // Where accounts are fetched, it is there for the next attempt.
+            server.fetch_account(name.clone(), self.shared.clone());
+            return self.common.close(io, ClosedState::MissingAccount);
+        };
+        let (export, import) = (welcome.export.as_ref(), welcome.import.as_ref());
+        let (deny_exports, deny_imports) = (&options.deny_exports, &options.deny_imports);
+        let mut rules = rules::Rules::of_dialer(export, import, deny_exports, deny_imports);
+        if options.hub {
+            rules.taken.deny(deny_exports.iter().map(String::as_str));
+        }
+        let bound = Bound {
+            rules,
+            answers: None,
+            hub: options.hub,
+            isolated: options.local_isolation || server.options().leafnode.isolate_interest,
+            headers: first.headers && server.info().headers,
+            protocol: first.proto,
+            cluster: first.cluster.clone(),
+            server_id: first.server_id.clone(),
+            server_name: first.server_name.clone(),
+            remote_account: welcome.remote_account.clone(),
+            account,
+        };
+        let (place, domain) = (dialed.remote.place, first.domain.clone());
+        if !bound.account.takes_leafnode() {
+            let text = "maximum account active connections exceeded";
+            return self.common.refuse(io, text, ClosedState::MaxAccountConnectionsExceeded);
+        }
+        self.shared.update_details(|details| {
+            details.name.clone_from(&first.server_name);
+            details.version.clone_from(&first.version);
+        });
+        if self.bind(io, bound, &domain) {
+            self.leafnodes.with(|remotes, _| remotes.connected(place));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_are_found_between_their_titles() {
+        let file = "-----BEGIN NATS USER JWT-----\r\neyJ0.a.b\r\n------END NATS USER JWT------\r\n\r\n\
+                    *** IMPORTANT ***\n\n-----BEGIN USER NKEY SEED-----\nSUAX\n\
+                    ------END USER NKEY SEED------\n";
+        assert_eq!(credentials(file), Some(("eyJ0.a.b", "SUAX")));
+        assert_eq!(credentials("eyJ0.a.b"), None);
+        assert_eq!(credentials("-----BEGIN NATS USER JWT-----\neyJ\n------END------\n"), None);
+    }
+}

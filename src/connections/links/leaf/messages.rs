@@ -1,0 +1,159 @@
+//! What a peer has subscribed to, and its messages (spec 05 §8.8 to §8.10).
+
+use super::*;
+use crate::connections::links::gateways::Leads;
+use cluster::links::gateways::replies::way_back;
+
+impl Leaf {
+    pub(super) fn subscribe(&mut self, io: &mut Io<'_>, what: &Interest<'_>) {
+        let Some(in_use) = &self.in_use else {
+            return self.common.refuse(
+                io,
+                "Authorization Violation",
+                ClosedState::ProtocolViolation,
+            );
+        };
+        if *what.subject == *in_use.mark {
+            // Messages would go round for ever.
+            let text = loop_text(&in_use.account.name);
+            self.delay = delay_after(&text);
+            return self.common.refuse(io, &text, ClosedState::ProtocolViolation);
+        }
+        let allowed = subject_has_wildcard(what.subject)
+            || in_use.rules.out.allow_interest(what.subject, what.queue);
+        if !allowed {
+            if in_use.link.hub {
+                let subject = String::from_utf8_lossy(what.subject).into_owned();
+                self.common.log(
+                    Level::Error,
+                    format_args!(
+                        "Subscription Violation on \"{subject}\" - Check other side configuration"
+                    ),
+                );
+                let text = format!("Permissions Violation for Subscription to \"{subject}\"");
+                self.common.refuse(io, &text, ClosedState::ProtocolViolation);
+            }
+            return;
+        }
+        let max = in_use.account.limits().max_subscriptions;
+        let cluster = &in_use.link.cluster;
+        let is_new = self.interest.weight(what.subject, what.queue, cluster) == 0;
+        if is_new && usize::try_from(max).is_ok_and(|max| self.interest.count() >= max) {
+            let text = "maximum subscriptions exceeded";
+            self.common.log(Level::Error, format_args!("{text}"));
+            return encode::error_line(io.reply(), text.as_bytes());
+        }
+        let what = Interest { origin: &in_use.link.cluster, ..*what };
+        let account = in_use.account.name.as_bytes();
+        self.interest.subscribe(&self.common.server, &in_use.link, account, &what);
+    }
+
+    pub(super) fn message(
+        &mut self,
+        fanout: &mut Fanout,
+        io: &mut Io<'_>,
+        input: &mut Input<'_>,
+        message: &link::Message<'_>,
+        received: &mut TrafficBatch,
+    ) {
+        received.in_messages += 1;
+        received.in_bytes += message.payload.len() as i64;
+        let Some(in_use) = &self.in_use else { return };
+        self.interest.flush();
+        if !in_use.rules.taken.allow_message(message.subject) {
+            let answers = in_use.link.answers.as_ref();
+            if !answers.is_some_and(|a| a.lock().takes_reply(message.subject, Instant::now())) {
+                if in_use.link.hub {
+                    let subject = String::from_utf8_lossy(message.subject).into_owned();
+                    self.common.log(
+                        Level::Error,
+                        format_args!(
+                            "Publish Violation on \"{subject}\" - Check other side configuration"
+                        ),
+                    );
+                    let text = format!("Permissions Violation for Publish to \"{subject}\"");
+                    self.common.refuse(io, &text, ClosedState::ProtocolViolation);
+                }
+                return;
+            }
+        }
+        let (subject, route, reply) = match shown_subject(message.reply) {
+            None => (message.subject, None, message.reply),
+            Some((reply, subject)) => (subject, Some(message.subject), reply),
+        };
+        let server = self.common.server.clone();
+        let from = Some(&in_use.link);
+        let (reply, far_reply) = in_use.account.take_far_reply(&server, reply, from);
+        let mut mapped = Vec::new();
+        let change = match &in_use.mappings {
+            Some(mappings) if route.is_none() => {
+                mappings.map_into(subject, || fanout.random_bits(), &mut mapped)
+            }
+            _ => Mapped::Unchanged,
+        };
+        let is_mapped = !matches!(change, Mapped::Unchanged);
+        let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
+        let mut origin = Origin {
+            kind: Kind::Leaf,
+            id: self.common.id,
+            echo: true,
+            spoke: !in_use.link.hub,
+            cluster: &in_use.link.cluster,
+            queues: &queues,
+            redirected: is_mapped,
+            client: Some(&self.shared),
+        };
+        let (start, len) = (message.payload_start, message.payload_crlf.len());
+        let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
+        let mut message = Message {
+            subject: if is_mapped { &mapped } else { subject },
+            route,
+            reply,
+            far_reply,
+            header_len: message.header_len as usize,
+            header_digits: message.header_digits,
+            size_digits: message.size_digits,
+            payload_crlf: message.payload_crlf,
+            tail: if plain { tail_of(input.bytes(), message) } else { None },
+        };
+        let mut share = || input.slice(start, len);
+        if let Some(gateways) = server.gateways()
+            && let Some(way) = way_back(message.routed_by())
+        {
+            // The answer to a request of another cluster, or of another server of this one.
+            match gateways.leads(&server, message.routed_by()) {
+                Leads::Here(subject) => {
+                    message = message.routed_to(subject);
+                    origin.redirected = true;
+                }
+                Leads::There(link) => {
+                    link.send(io.stager, &in_use.account, &origin, &message, &[], &mut share);
+                    return;
+                }
+                Leads::Nowhere => {
+                    if let Some(link) = gateways.to_cluster(way.cluster) {
+                        link.send(io.stager, &in_use.account, &origin, &message, &[], &mut share);
+                    }
+                    return;
+                }
+            }
+        }
+        if may_be_traced(&message) {
+            // It is the peer that has the traces published, or its user.
+            let may_publish = |to: &[u8]| in_use.rules.taken.allow_message(to);
+            self.common.deliver_traced(
+                fanout,
+                io,
+                &in_use.account,
+                &origin,
+                &message,
+                subject,
+                may_publish,
+                &mut share,
+            );
+        } else {
+            fanout.deliver(io.stager, &in_use.account, &origin, &message, &mut share);
+        }
+        self.traffic.add(&in_use.account, Kind::Leaf, message.len());
+    }
+}

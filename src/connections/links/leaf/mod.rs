@@ -1,0 +1,710 @@
+//! One leafnode connection on its reactor (spec 05 §8.3 to §8.10).
+//!
+//! The side that was connected to logs the other one in like a client, with rules of its own first, and binds
+//! it to an account; the side that has connected is bound to an account by its configuration. From then on
+//! both do the same: the peer's subscriptions stand in the account ([`RemoteInterest`]), it is told of those
+//! here ([`LeafTeller`]), and messages are taken as from a client.
+
+mod accepting;
+mod dialing;
+mod messages;
+
+use super::cluster::{TRACES_SINCE, mode, thresholds};
+use super::common::{
+    AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state, login_time,
+    millis,
+};
+use super::leafnodes::{DialedLeaf, Leafnodes};
+use super::link::{Link, Screen, Shown};
+use super::remote::RemoteInterest;
+use super::route::{shown_subject, tail_of};
+use super::telling::Telling;
+use super::tls::LinkTls;
+use super::traced::may_be_traced;
+use crate::base::closed::ClosedState;
+use crate::base::config::options::auth::{ConnectionType, SubjectPermission};
+use crate::base::config::options::compression::CompressionOptions;
+use crate::base::config::secret::Secret;
+use crate::base::info::{API_LEVEL, GIT_COMMIT, RUNTIME, VERSION};
+use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
+use crate::base::tls::TlsState;
+use crate::base::tls::peer::Candidate;
+use crate::connections::client::ClientShared;
+use crate::connections::client::changes::{Verdict, judge};
+use crate::connections::websocket::close_code;
+use crate::connections::websocket::dialing::{Dialing, Request};
+use crate::connections::websocket::frames::Framing;
+use crate::connections::worker;
+use crate::core::account::{Account, Mapped, Mappings, TrafficBatch};
+use crate::core::auth::login::{Login, Occasion, Step};
+use crate::core::auth::password::{self, Check};
+use crate::core::auth::permissions::Permissions;
+use crate::core::auth::{Denial, User, screen, verify_signature};
+use crate::core::delivery::{Fanout, Kind, Message, Origin};
+use crate::server::Server;
+use crate::services::callout::Outcome;
+use crate::services::operator::user::Fetched;
+use ::sublist::Subscription as _;
+use ::sublist::subject::subject_has_wildcard;
+use cluster::links::compression::{Mode, level};
+use cluster::links::interest::Subscribed;
+use cluster::links::leafnodes::handshake::{delay_after, judge_connect, judge_info, loop_text};
+use cluster::links::leafnodes::interest::LeafTeller;
+use cluster::links::leafnodes::rules;
+use data_encoding::BASE64URL_NOPAD;
+use eventloop::rustls::CommonState;
+use eventloop::{Cause, DeadlineAction, Farewell, Input, Io, Recovery, Taken};
+use parking_lot::Mutex;
+use parser::encode;
+use parser::json_input::SubjectLists;
+use parser::line::link_control_line_limit;
+use parser::link::{self, Info, Interest, LeafConnect, LinkKind, Op, Parser, Rules};
+use smallvec::SmallVec;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// The timer that ends the wait for a peer which may begin with TLS.
+const TIMER_GREET: u8 = 4;
+/// The time of the peer's user is over.
+const TIMER_EXPIRY: u8 = 5;
+
+/// The server that was dialed has to have said who it is.
+const TIMER_INFO: u8 = 6;
+/// Time for that, where none is configured.
+const FIRST_INFO: Duration = Duration::from_secs(1);
+
+/// How far the handshake is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// TLS comes first, or may.
+    Securing,
+    /// The peer is to say who it is.
+    AwaitsConnect,
+    /// The server that was dialed is to say who it is.
+    AwaitsInfo,
+    /// It is to do so once more, compressed.
+    AwaitsCompressed,
+    /// It is to say that this server is welcome.
+    AwaitsWelcome,
+    /// Messages may cross.
+    InUse,
+}
+
+/// What a connection is once it is bound to an account.
+struct InUse {
+    link: Arc<Link>,
+    account: Arc<Account>,
+    mappings: Option<Arc<Mappings>>,
+    rules: rules::Rules,
+    teller: LeafTeller,
+    telling: Telling,
+    /// By which this server knows that the connection leads back to it.
+    mark: Arc<[u8]>,
+}
+
+/// What is known of a peer that is bound to an account.
+struct Bound {
+    account: Arc<Account>,
+    rules: rules::Rules,
+    /// Replies that it may answer although its user may not publish there.
+    answers: Option<Arc<Permissions>>,
+    hub: bool,
+    isolated: bool,
+    headers: bool,
+    protocol: i64,
+    cluster: String,
+    server_id: String,
+    server_name: String,
+    /// The account at the other end.
+    remote_account: String,
+}
+
+/// See the module.
+pub struct Leaf {
+    common: Common,
+    leafnodes: Arc<Leafnodes>,
+    dialed: Option<Box<DialedLeaf>>,
+    stage: Stage,
+    parser: Parser,
+    rules: Rules,
+    /// The connection as services see who asks.
+    shared: Arc<ClientShared>,
+    login: Login,
+    /// What the peer has said in its CONNECT.
+    connect: Option<Box<LeafConnect>>,
+    /// What the user of a peer may do that has connected.
+    permissions: Option<Arc<Permissions>>,
+    /// The account that the password is for which is being checked, if the leafnode port has it.
+    checking: Option<Arc<Account>>,
+    /// What the server that was dialed has said first.
+    info: Option<Box<Info>>,
+    interest: RemoteInterest,
+    traffic: AccountTraffic,
+    in_use: Option<Box<InUse>>,
+    /// How long to wait before the next attempt, if the peer gave reason to.
+    delay: Option<Duration>,
+    /// Set where frames of WebSocket are exchanged.
+    websocket: Option<OverWebsocket>,
+}
+
+/// A connection whose upgrade to WebSocket was accepted.
+pub struct Upgraded {
+    /// Messages may be compressed.
+    pub deflates: bool,
+    /// What the TLS handshake came to.
+    pub tls: Option<TlsState>,
+    /// Where a proxy says that the peer is.
+    pub proxied: Option<SocketAddr>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OverWebsocket {
+    /// Messages are compressed one by one, so that the connection need not be.
+    Deflated,
+    Plain,
+}
+
+/// What an INFO and the rules of a connection say of a user's permission.
+fn lists(permission: Option<&SubjectPermission>, none_is_nothing: bool) -> Option<SubjectLists> {
+    let permission = permission?;
+    let mut lists = SubjectLists {
+        allow: permission.allow.clone().unwrap_or_default(),
+        deny: permission.deny.clone(),
+    };
+    if none_is_nothing && permission.allow.as_ref().is_some_and(Vec::is_empty) {
+        lists.deny.push(">".to_owned());
+    }
+    Some(lists)
+}
+
+/// The cluster that this server is one of, which none of its leafnodes may be of; empty without one.
+fn named_cluster(server: &Server) -> String {
+    match server.cluster() {
+        Some(_) => server.info().cluster.clone(),
+        None => server.options().cluster.name.clone(),
+    }
+}
+
+/// The cluster that this server is one of for leafnodes: a server by itself goes by its own name.
+fn own_cluster(server: &Server) -> String {
+    let options = server.options();
+    if server.cluster().is_some() {
+        return server.info().cluster.clone();
+    }
+    let configured = &options.cluster.name;
+    if configured.is_empty() { options.server_name.clone() } else { configured.clone() }
+}
+
+impl Leaf {
+    /// A connection that was accepted, or dialed.
+    pub fn new(
+        server: Arc<Server>,
+        leafnodes: Arc<Leafnodes>,
+        reactor: usize,
+        peer: SocketAddr,
+        dialed: Option<Box<DialedLeaf>>,
+        upgraded: Option<Upgraded>,
+        io: &mut Io<'_>,
+    ) -> Leaf {
+        let options = server.options();
+        let is_websocket = upgraded.is_some()
+            || dialed.as_ref().is_some_and(|dialed| dialed.remote.websocket().is_some());
+        let own = Some(options.websocket.ping_interval).filter(|_| is_websocket);
+        let interval = own.filter(|interval| !interval.is_zero()).unwrap_or(options.ping_interval);
+        let pings = (interval, options.ping_max);
+        let websocket = is_websocket.then(|| match &upgraded {
+            Some(Upgraded { deflates: true, .. }) => OverWebsocket::Deflated,
+            _ => OverWebsocket::Plain,
+        });
+        let line = u32::try_from(options.max_control_line).unwrap_or(0);
+        let compresses = mode(&options.leafnode.compression, Mode::Auto).compresses()
+            && dialed.is_none()
+            && websocket != Some(OverWebsocket::Deflated);
+        let rules = Rules {
+            connect_pending: dialed.is_none(),
+            info_before_connect: compresses,
+            max_payload: i64::from(options.max_payload),
+            ..Rules::new(LinkKind::Leaf, link_control_line_limit(line))
+        };
+        let mut common = Common::new(server.clone(), reactor, peer, Kind::Leaf, pings, io);
+        let (kind, connected_by) = if is_websocket {
+            common.is_over_websocket();
+            (ConnectionKind::LeafWebSocket, ConnectionType::LeafnodeWs)
+        } else {
+            (ConnectionKind::Leaf, ConnectionType::Leafnode)
+        };
+        let label = ConnectionLabel::new(kind, peer, None, common.id);
+        let egress = io.egress().clone();
+        let shared = ClientShared::new(server.clone(), common.id, peer, egress, reactor, label);
+        if let Some(Upgraded { tls, proxied, .. }) = upgraded {
+            if let Some(tls) = tls {
+                shared.set_tls(tls.clone());
+                common.secured = Some(tls);
+            }
+            if let Some(address) = proxied {
+                shared.set_proxied(address);
+            }
+        }
+        let nonce = if dialed.is_none() { server.nonce() } else { String::new() };
+        let mut leaf = Leaf {
+            common,
+            leafnodes,
+            dialed,
+            stage: Stage::Securing,
+            parser: Parser::new(),
+            rules,
+            shared: Arc::new(shared.connected_by(connected_by)),
+            login: Login::new(nonce),
+            connect: None,
+            permissions: None,
+            checking: None,
+            info: None,
+            interest: RemoteInterest::default(),
+            traffic: AccountTraffic::default(),
+            in_use: None,
+            delay: None,
+            websocket,
+        };
+        io.arm(TIMER_HANDSHAKE, millis(login_time(options.leafnode.auth_timeout)));
+        if let Some(dialed) = &leaf.dialed
+            && !leaf.leafnodes.place(&dialed.remote, reactor, io.egress().token())
+        {
+            // The configuration has changed meanwhile.
+            leaf.common.close(io, ClosedState::ClientClosed);
+            return leaf;
+        }
+        leaf.begin(io);
+        leaf
+    }
+
+    /// Greets, unless TLS comes first.
+    fn begin(&mut self, io: &mut Io<'_>) {
+        match &self.dialed {
+            Some(dialed) => {
+                let options = &dialed.remote.options;
+                let websocket = dialed.remote.websocket();
+                let first = options.tls.as_ref().is_some_and(|tls| tls.handshake_first);
+                if let Some(tls) = dialed.tls.clone().filter(|_| first || websocket.is_some()) {
+                    let name = dialed.endpoint.address.clone();
+                    return self.common.start_tls(io, tls, Some(&name));
+                }
+                self.await_info(io);
+            }
+            // The port of WebSocket has TLS of its own.
+            None if self.websocket.is_some() => self.greet(io),
+            None => match self.acceptor_tls() {
+                Some((tls, true, fallback)) if fallback.is_zero() => {
+                    self.common.start_tls(io, tls, None);
+                }
+                Some((_, true, fallback)) => io.arm(TIMER_GREET, millis(fallback)),
+                _ => self.greet(io),
+            },
+        }
+    }
+
+    /// TLS of the port, whether it comes first, and until when.
+    fn acceptor_tls(&self) -> Option<(Arc<LinkTls>, bool, Duration)> {
+        let tls = self.leafnodes.tls().accepted.clone()?;
+        let options = self.common.server.options();
+        let configured = options.leafnode.tls.as_ref()?;
+        Some((tls, configured.handshake_first, configured.handshake_first_fallback))
+    }
+
+    /// Sends the first INFO; the handshake follows where there is TLS that has not begun.
+    fn greet(&mut self, io: &mut Io<'_>) {
+        self.stage = Stage::AwaitsConnect;
+        let mut info = self.own_info();
+        info.nonce = self.login.nonce().to_owned();
+        if self.websocket != Some(OverWebsocket::Deflated) {
+            info.compression = self.configured_compression().name().to_owned();
+        }
+        self.send_info(io, &info);
+        if self.common.secured.is_none()
+            && self.websocket.is_none()
+            && let Some((tls, ..)) = self.acceptor_tls()
+        {
+            self.common.start_tls(io, tls, None);
+        }
+        self.common.log(Level::Notice, format_args!("Leafnode connection created"));
+    }
+
+    fn send_info(&self, io: &mut Io<'_>, info: &Info) {
+        encode::info_line(io.reply(), &info.encode());
+    }
+
+    fn compression_options(&self) -> CompressionOptions {
+        match &self.dialed {
+            Some(dialed) => dialed.remote.options.compression.clone(),
+            None => self.common.server.options().leafnode.compression.clone(),
+        }
+    }
+
+    fn configured_compression(&self) -> Mode {
+        if self.websocket == Some(OverWebsocket::Deflated) {
+            return Mode::NotSupported;
+        }
+        mode(&self.compression_options(), Mode::Auto)
+    }
+
+    /// What this server tells leafnodes of itself.
+    fn own_info(&self) -> Info {
+        let server = &self.common.server;
+        let (own, options) = (server.info(), server.options());
+        let Some(acceptor) = &self.leafnodes.acceptor else { return Info::default() };
+        let named = server.cluster().is_none() || !options.cluster.name.is_empty();
+        Info {
+            server_id: own.server_id.clone(),
+            server_name: own.server_name.clone(),
+            version: VERSION.to_owned(),
+            proto: super::cluster::LINK_PROTOCOL,
+            git_commit: GIT_COMMIT.to_owned(),
+            go: RUNTIME.to_owned(),
+            host: acceptor.host.clone(),
+            port: acceptor.port,
+            headers: own.headers,
+            auth_required: true,
+            tls_required: self.websocket.is_none() && self.leafnodes.tls().accepted.is_some(),
+            tls_verify: options.leafnode.tls.as_ref().is_some_and(|tls| tls.verify),
+            max_payload: options.max_payload,
+            jetstream: own.jetstream,
+            ip: acceptor.url(),
+            client_id: self.common.id,
+            cluster: if named { own.cluster.clone() } else { String::new() },
+            domain: own.domain.clone(),
+            api_lvl: i64::from(API_LEVEL),
+            info_on_connect: true,
+            leafnode_urls: self.leafnodes.urls(server),
+            ws_connect_urls: server.websocket_urls_of_others(),
+            ..Info::default()
+        }
+    }
+
+    /// The TLS handshake has ended well.
+    pub fn secured(&mut self, io: &mut Io<'_>, session: &CommonState) {
+        if !self.common.tls_ended(io, session) {
+            return;
+        }
+        if let Some(state) = &self.common.secured {
+            self.shared.set_tls(state.clone());
+        }
+        match (self.dialed.is_some(), self.info.take()) {
+            (true, None) => self.await_info(io),
+            (true, Some(info)) => self.agree(io, *info),
+            (false, _) if self.stage == Stage::Securing => self.greet(io),
+            (false, _) => {}
+        }
+    }
+
+    // ---- as both ----
+
+    /// The connection is for that account from now on.
+    fn bind(&mut self, io: &mut Io<'_>, bound: Bound, domain: &str) -> bool {
+        let server = self.common.server.clone();
+        let Bound { account, mut rules, hub, .. } = bound;
+        let own_domain = server.info().domain.clone();
+        if server.options().default_js_domain.get(&account.name).is_none_or(|d| !d.is_empty()) {
+            let is_system = server.is_system_account(&account);
+            rules.separate_jetstream(is_system, &own_domain, domain);
+            if !(own_domain.is_empty() && domain.is_empty()) {
+                self.common.log(
+                    Level::Notice,
+                    format_args!(
+                        "JetStream using domains: local \"{own_domain}\", remote \"{domain}\""
+                    ),
+                );
+            }
+        }
+        let link = Arc::new(Link {
+            kind: Kind::Leaf,
+            id: self.common.id,
+            reactor: self.common.reactor,
+            egress: io.egress().clone(),
+            headers: bound.headers,
+            traces: bound.protocol >= TRACES_SINCE,
+            one_account: true,
+            takes_origins: false,
+            hub,
+            cluster: bound.cluster.as_bytes().into(),
+            screen: (!rules.out.is_everything()).then(|| Screen::Leaf(rules.out.clone())),
+            reply_prefix: Box::default(),
+            peer: Some(self.shared.clone()),
+            answers: bound.answers.map(|permissions| Mutex::new(screen::Screen::new(permissions))),
+            shown: Shown {
+                account: account.name.clone(),
+                remote_account: bound.remote_account,
+                accepted: self.dialed.is_none(),
+                isolated: bound.isolated,
+                tls: self.common.secured.clone(),
+                level: self.common.level.clone(),
+                uncompressed: Mode::Off.name(),
+                ..Shown::new(self.common.peer, bound.server_id, bound.server_name)
+            },
+        });
+        self.shared.update_details(|details| details.account.clone_from(&account.name));
+        self.shared.set_takes_headers(bound.headers);
+        account.leafnodes.fetch_add(1, Ordering::Relaxed);
+        if let Some(system) = server.system() {
+            // Those that the leafnode port itself lets in are no users.
+            if self.dialed.is_some() || self.login.has_begun() {
+                system.connected(&self.shared, &account);
+            }
+            system.connections_changed(&account);
+            if server.gateways().is_some() {
+                system.leafnode_connected(&account);
+            }
+        }
+        server.links.add(link.clone());
+        self.common.link = Some(link.clone());
+        let teller = LeafTeller::new(hub, bound.isolated, &link.cluster, rules.told.clone());
+        let mut telling = Telling::new(&server, self.common.reactor, io.egress().token());
+        telling.follow(&account);
+        let mark = self.leafnodes.mark(&server, &account);
+        let mappings = account.mappings();
+        let in_use = InUse { link, account, mappings, rules, teller, telling, mark };
+        self.in_use = Some(Box::new(in_use));
+        self.stage = Stage::InUse;
+        self.tell_also(io);
+        self.common.start_pings(io);
+        true
+    }
+
+    /// Tells of what there is in the account besides subscriptions.
+    fn tell_also(&mut self, io: &mut Io<'_>) {
+        let Some(in_use) = &mut self.in_use else { return };
+        let account = &in_use.account;
+        let services = account.service_imports();
+        let services = services.iter().map(|service| service.subject().to_vec());
+        let mapped = in_use.mappings.iter().flat_map(|mappings| mappings.iter());
+        let mut also: BTreeSet<Vec<u8>> =
+            services.chain(mapped.map(|mapping| mapping.source().to_vec())).collect();
+        also.insert(in_use.mark.to_vec());
+        if in_use.link.hub && self.common.server.gateways().is_some() {
+            // Answers to other clusters, which this server passes on.
+            also.extend([b"_GR_.>".to_vec(), b"$GR.*.>".to_vec()]);
+        }
+        in_use.teller.also(io.reply(), also);
+    }
+
+    /// The account has changed.
+    pub fn account_changed(&mut self, io: &mut Io<'_>) {
+        let Some(in_use) = &mut self.in_use else { return };
+        in_use.mappings = in_use.account.mappings();
+        if in_use.account.is_expired() {
+            let reason = ClosedState::AuthenticationExpired;
+            return self.common.refuse(io, "Account Authentication Expired", reason);
+        }
+        if let (Some(user), Some(trust)) = (self.login.user(), in_use.account.trust()) {
+            match judge(user, &trust) {
+                Verdict::Stays => {}
+                Verdict::Violation => return self.denied(io),
+                Verdict::Told(reason, text) => return self.common.refuse(io, text, reason),
+                Verdict::Closed(reason) => return self.common.close(io, reason),
+            }
+        }
+        self.tell_also(io);
+    }
+
+    /// Accounts have come or gone.
+    pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
+        let Some(in_use) = &self.in_use else { return };
+        let now = self.common.server.account(&in_use.account.name);
+        if now.is_none_or(|now| !Arc::ptr_eq(&now, &in_use.account)) {
+            self.common.close(io, ClosedState::MissingAccount);
+        }
+    }
+
+    /// Tells the peer what is new.
+    pub fn tell(&mut self, io: &mut Io<'_>) {
+        let Some(in_use) = &mut self.in_use else { return };
+        let InUse { teller, telling, link, .. } = &mut **in_use;
+        let interest = &self.interest;
+        telling.tell(io, |out, _, change| {
+            let what = Subscribed {
+                subject: change.like.subject(),
+                queue: change.like.queue(),
+                origin: change.like.origin(),
+            };
+            let own = if *what.origin == *link.cluster {
+                interest.weight(what.subject, what.queue, what.origin)
+            } else {
+                0
+            };
+            teller.tell(out, &what, change.counts, own, change.known)
+        });
+    }
+
+    /// Closes the connection; the first reason counts.
+    pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
+        self.common.close(io, reason);
+    }
+
+    /// The same, after telling the peer why.
+    pub fn expel(&mut self, io: &mut Io<'_>, reason: ClosedState, text: &str) {
+        self.common.refuse(io, text, reason);
+    }
+
+    /// A timer came due.
+    pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
+        match kind {
+            TIMER_HANDSHAKE => self.common.handshake_overdue(io, self.rules.connect_pending),
+            TIMER_INFO if matches!(self.stage, Stage::AwaitsInfo) => {
+                let text = "Error reading remote leafnode's INFO: i/o timeout";
+                self.common.log(Level::Error, format_args!("{text}"));
+                self.common.close(io, ClosedState::ReadError);
+            }
+            TIMER_GREET if self.stage == Stage::Securing => self.greet(io),
+            TIMER_EXPIRY => {
+                let reason = ClosedState::AuthenticationExpired;
+                self.common.refuse(io, "User Authentication Expired", reason);
+            }
+            TIMER_TELL => self.tell(io),
+            TIMER_PING if self.in_use.is_some() => self.common.beat(io),
+            _ => {}
+        }
+    }
+
+    /// Bytes arrived: takes the commands out of them.
+    pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
+        let bytes = input.bytes();
+        let taken = |used| Taken { used, wanted: 1, more: false, secure: false };
+        if self.common.reason.is_some() {
+            return taken(bytes.len());
+        }
+        if self.stage == Stage::Securing {
+            // Who speaks before it was greeted begins with TLS.
+            if let Some((tls, ..)) = self.acceptor_tls() {
+                self.common.start_tls(io, tls, None);
+            }
+            return Taken { secure: true, ..taken(0) };
+        }
+        self.common.heard();
+        let (mut pos, mut more) = (0, false);
+        let mut received = TrafficBatch::default();
+        loop {
+            match self.parser.next(bytes, &mut pos, &self.rules) {
+                Ok(Some(Op::Message(message))) => {
+                    self.message(fanout, io, input, &message, &mut received);
+                    if !io.within_budget() {
+                        more = true;
+                        break;
+                    }
+                }
+                Ok(Some(op)) => self.operation(io, op),
+                Ok(None) => break,
+                Err(error) => self.common.parse_failed(io, &error),
+            }
+            if io.is_closing()
+                || io.is_starting_tls()
+                || self.checking.is_some()
+                || self.login.waits()
+            {
+                break;
+            }
+        }
+        self.interest.flush();
+        self.common.count(&received, self.interest.count());
+        self.traffic.settle(Kind::Leaf);
+        if received.in_messages > 0 {
+            self.shared.in_messages.fetch_add(received.in_messages, Ordering::Relaxed);
+            self.shared.in_bytes.fetch_add(received.in_bytes, Ordering::Relaxed);
+        }
+        let (out, elsewhere) = fanout.take_traffic();
+        let stats = &self.common.server.stats;
+        stats.client_traffic.add(&out);
+        stats.client_traffic.add(&elsewhere);
+        Taken { used: pos, wanted: self.parser.wanted(), more, secure: io.is_starting_tls() }
+    }
+
+    fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
+        match op {
+            Op::Subscribe(what) => self.subscribe(io, &what),
+            Op::Unsubscribe(what) => {
+                let Some(in_use) = &self.in_use else {
+                    return self.common.close(io, ClosedState::ProtocolViolation);
+                };
+                let what = Interest { origin: &in_use.link.cluster, ..what };
+                self.interest.unsubscribe(
+                    &self.common.server,
+                    in_use.account.name.as_bytes(),
+                    &what,
+                );
+            }
+            Op::Ping => {
+                io.hand_over_others();
+                io.reply().extend_from_slice(encode::PONG);
+            }
+            Op::Pong => {
+                self.common.pong(io);
+                if let Some(link) = &self.common.link {
+                    self.shared.set_rtt(link.shown.round_trip());
+                }
+            }
+            Op::Err(text) => {
+                let text = String::from_utf8_lossy(text);
+                self.common.log(Level::Error, format_args!("Leafnode Error {text}"));
+                if let Some(delay) = delay_after(&text) {
+                    self.delay = Some(delay);
+                    self.common.close(io, ClosedState::ProtocolViolation);
+                }
+            }
+            Op::Connect(json) => match LeafConnect::decode(json) {
+                Ok(connect) => self.connect(io, connect),
+                Err(e) => self.common.bad_json(io, &e),
+            },
+            Op::Info(json) => match Info::decode(json) {
+                Ok(info) if self.dialed.is_some() => self.dialed_info(io, info),
+                Ok(info) => self.accepted_info(io, &info),
+                Err(e) => self.common.bad_json(io, &e),
+            },
+            // Those about accounts are for gateways.
+            Op::Ok | Op::Message(_) | Op::AccountInterest(_) | Op::NoAccountInterest(_) => {}
+        }
+    }
+
+    /// The write deadline passed.
+    pub fn write_deadline(&self, bytes: usize, chunks: usize, progress: bool) -> DeadlineAction {
+        let configured = self.common.server.options().leafnode.write_timeout;
+        self.common.write_deadline(bytes, chunks, progress, configured)
+    }
+
+    /// Kept past its write deadline, it has caught up.
+    pub fn recovered(&self, recovery: Recovery) {
+        self.common.recovered(recovery);
+    }
+
+    /// The connection goes down.
+    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
+        self.interest.forget_all();
+        let server = self.common.server.clone();
+        let account = self.in_use.take().map(|in_use| {
+            in_use.account.leafnodes.fetch_sub(1, Ordering::Relaxed);
+            in_use.telling.end();
+            in_use.account
+        });
+        io.hand_over_now();
+        let reason = self.common.ended(cause);
+        if self.websocket.is_some() {
+            io.set_farewell(Farewell { code: close_code(reason), reason: reason.text() });
+        }
+        server.leafnode_closed(&self.shared, reason);
+        if let Some(system) = server.system() {
+            let global = server.global_account();
+            system.disconnected(&self.shared, account.as_ref().unwrap_or(&global), reason);
+            if let Some(account) = &account {
+                system.connections_changed(account);
+            }
+        }
+        if let Some(dialed) = &self.dialed {
+            let (place, delay) = (dialed.remote.place, self.delay);
+            self.leafnodes.displace(place, io.egress().token());
+            self.leafnodes.with(|remotes, now| match self.stage {
+                Stage::InUse => remotes.ended(place, delay, now),
+                _ if delay.is_some() => remotes.ended(place, delay, now),
+                _ => remotes.failed(place, now),
+            });
+        }
+    }
+}

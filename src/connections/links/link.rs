@@ -1,0 +1,305 @@
+//! A connection to another server as messages are delivered to it, by any thread.
+
+use super::s2::Level;
+use crate::base::tls::TlsState;
+use crate::connections::client::ClientShared;
+use crate::core::account::Account;
+use crate::core::auth::screen;
+use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
+use cluster::links::forwarding::Side;
+use cluster::links::leafnodes::rules::Subjects;
+use cluster::links::permissions::Permissions;
+use eventloop::{Egress, Stager};
+use parking_lot::Mutex;
+use parser::encode::Decimal;
+use parser::link::encode::{message_head, reply_and_queues};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+/// What monitoring shows of a connection, and nobody else looks at.
+pub struct Shown {
+    /// The other end of the socket.
+    pub peer: SocketAddr,
+    /// The id of the server there.
+    pub server_id: String,
+    /// Its name.
+    pub server_name: String,
+    /// The account that the connection is for, if it is for one.
+    pub account: String,
+    /// The cluster at the other end of a gateway connection.
+    pub cluster: String,
+    /// The account at the other end of a leafnode connection.
+    pub remote_account: String,
+    /// The other side has connected.
+    pub accepted: bool,
+    /// A leafnode that is told of nothing but subscriptions of this server.
+    pub isolated: bool,
+    /// When it began.
+    pub start: SystemTime,
+    /// What it came to with TLS.
+    pub tls: Option<TlsState>,
+    /// The level of compression, if there is any.
+    pub level: Option<Level>,
+    /// What was agreed on where there is none.
+    pub uncompressed: &'static str,
+    /// Messages that came, and their bytes.
+    pub received: [AtomicI64; 2],
+    /// Subscriptions that the peer has told of.
+    pub subscriptions: AtomicUsize,
+    /// Milliseconds since `start` until something came.
+    pub last_activity: AtomicU64,
+    /// Nanoseconds that an answer took.
+    pub round_trip: AtomicU64,
+}
+
+impl Shown {
+    /// Of a connection to that peer.
+    pub fn new(peer: SocketAddr, server_id: String, server_name: String) -> Shown {
+        Shown {
+            peer,
+            server_id,
+            server_name,
+            account: String::new(),
+            cluster: String::new(),
+            remote_account: String::new(),
+            accepted: false,
+            isolated: false,
+            start: SystemTime::now(),
+            tls: None,
+            level: None,
+            uncompressed: "",
+            received: Default::default(),
+            subscriptions: AtomicUsize::new(0),
+            last_activity: AtomicU64::new(0),
+            round_trip: AtomicU64::new(0),
+        }
+    }
+
+    /// Something came.
+    pub fn active(&self) {
+        let since = self.start.elapsed().unwrap_or_default();
+        self.last_activity.store(since.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// When something came last.
+    pub fn last_activity(&self) -> SystemTime {
+        self.start + Duration::from_millis(self.last_activity.load(Ordering::Relaxed))
+    }
+
+    /// An answer took that long.
+    pub fn set_round_trip(&self, time: Duration) {
+        self.round_trip.store(time.as_nanos() as u64, Ordering::Relaxed);
+    }
+
+    /// How long the last answer took.
+    pub fn round_trip(&self) -> Duration {
+        Duration::from_nanos(self.round_trip.load(Ordering::Relaxed))
+    }
+
+    /// The same as a number to compare.
+    pub fn distance(&self) -> u64 {
+        self.round_trip.load(Ordering::Relaxed)
+    }
+
+    /// The name of the mode of compression.
+    pub fn compression(&self) -> &'static str {
+        self.level.as_ref().map_or(self.uncompressed, |level| level.get().name())
+    }
+}
+
+/// Peers end a connection over lines of more than 64 KiB, unless they are configured otherwise. Topics of MQTT
+/// become subjects of up to 128 KiB: such a message does not go out.
+const MAX_SUBJECT_BYTES: usize = 64 * 1024 - 1024;
+
+/// Which messages may go out, where some may not.
+pub enum Screen {
+    /// Those of a route.
+    Route(Permissions),
+    /// Those of a leafnode connection.
+    Leaf(Subjects),
+}
+
+impl Screen {
+    fn sends(&self, subject: &[u8]) -> bool {
+        match self {
+            Screen::Route(permissions) => permissions.sends(subject),
+            Screen::Leaf(subjects) => subjects.allow_message(subject),
+        }
+    }
+}
+
+/// See the module. Nothing of it but what is shown changes while the connection is used.
+pub struct Link {
+    /// `Router`, `Gateway` or `Leaf`.
+    pub kind: Kind,
+    /// The connection's id.
+    pub id: u64,
+    /// The reactor that has it.
+    pub reactor: usize,
+    /// Its output.
+    pub egress: Arc<Egress>,
+    /// The peer takes headers.
+    pub headers: bool,
+    /// It tells what becomes of messages that are traced.
+    pub traces: bool,
+    /// A route for one account, whose name is left out.
+    pub one_account: bool,
+    /// A route whose peer understands the names of leaf clusters.
+    pub takes_origins: bool,
+    /// This server is the hub on a leafnode connection.
+    pub hub: bool,
+    /// The leaf cluster at the other end of a leafnode connection, or empty.
+    pub cluster: Box<[u8]>,
+    /// Looked at for each message, where some may not go out.
+    pub screen: Option<Screen>,
+    /// Put before reply subjects that another cluster may not have heard of; empty for other kinds.
+    pub reply_prefix: Box<[u8]>,
+    /// The same connection as services and monitoring see who asks, for leafnodes.
+    pub peer: Option<Arc<ClientShared>>,
+    /// For a leafnode that may answer where it may not publish: what it is asked.
+    pub answers: Option<Mutex<screen::Screen>>,
+    /// For monitoring.
+    pub shown: Shown,
+}
+
+impl Link {
+    /// The connection, as the rules of forwarding see it.
+    pub fn side(&self) -> Side {
+        match self.kind {
+            Kind::Router => Side::Route,
+            Kind::Gateway => Side::Gateway,
+            Kind::Leaf => Side::Leaf { id: self.id, hub: self.hub },
+            Kind::Client | Kind::System | Kind::JetStream | Kind::Account => Side::Local,
+        }
+    }
+
+    /// Stages a message in the connection's own protocol, for these queue groups too. Returns the bytes of
+    /// headers and body that go out, or nothing if the message does not.
+    pub fn send(
+        &self,
+        stager: &mut Stager,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        queues: &[&[u8]],
+        share: Share<'_>,
+    ) -> Option<usize> {
+        let subject = message.routed_by();
+        if subject.is_empty()
+            || subject.len() + message.reply.len() > MAX_SUBJECT_BYTES
+            || self.egress.is_closed()
+            || self.screen.as_ref().is_some_and(|screen| !screen.sends(subject))
+        {
+            return None;
+        }
+        if let Some(answers) = &self.answers
+            && !message.reply.is_empty()
+        {
+            let reply = message.far_reply.filter(|_| self.hub).unwrap_or(message.reply);
+            answers.lock().delivered(reply, Instant::now());
+        }
+        let with_headers = message.header_len > 0 && self.headers;
+        let skip = if with_headers { 0 } else { message.header_len };
+        let size = message.len() - skip;
+        // A route tells the name of the leaf cluster that a message comes from.
+        let from_leaf =
+            self.takes_origins && origin.kind == Kind::Leaf && !origin.cluster.is_empty();
+        let verb = match (self.kind, from_leaf, with_headers) {
+            (_, true, _) | (Kind::Leaf, _, false) => b"LMSG ",
+            (_, _, true) => b"HMSG ",
+            (_, _, false) => b"RMSG ",
+        };
+        let prefixed;
+        let reply = match (self.kind, message.far_reply) {
+            (Kind::Router, Some(far)) => far,
+            // A leafnode finds the way back by its hub.
+            (Kind::Leaf, Some(far)) if self.hub => far,
+            (Kind::Gateway, _)
+                if !message.reply.is_empty() && account.waits_newly(message.reply) =>
+            {
+                prefixed = [&*self.reply_prefix, message.reply].concat();
+                &prefixed
+            }
+            _ => message.reply,
+        };
+        let (stage, pool) = stager.stage(&self.egress);
+        stage.count(size);
+        let out = stage.buffer();
+        let before = out.len();
+        let named = if self.one_account || self.kind == Kind::Leaf { "" } else { &account.name };
+        out.reserve(subject.len() + named.len() + reply.len() + size.min(4096) + 64);
+        message_head(
+            out,
+            verb,
+            if from_leaf { origin.cluster } else { b"" },
+            named.as_bytes(),
+            subject,
+        );
+        let large = message.payload_crlf.len() > SHARE_ABOVE_BYTES;
+        let renamed = message.route.is_some() && !reply.is_empty();
+        if let Some(tail) = message.tail
+            && queues.is_empty()
+            && !(large || from_leaf || renamed)
+            && reply.len() == message.reply.len()
+            && (with_headers || skip == 0)
+        {
+            out.extend_from_slice(tail);
+            let staged = out.len() - before;
+            stager.account(staged);
+            return Some(size);
+        }
+        if renamed {
+            // What the receiver is to see stands behind the reply (spec 05 §4.3).
+            let reply = [reply, b"@", message.subject].concat();
+            reply_and_queues(out, &reply, queues);
+        } else {
+            reply_and_queues(out, reply, queues);
+        }
+        if with_headers {
+            out.extend_from_slice(message.header_digits);
+            out.push(b' ');
+        } else if from_leaf {
+            out.extend_from_slice(b"0 ");
+        }
+        if skip > 0 {
+            out.extend_from_slice(Decimal::new(size as u64).as_bytes());
+        } else {
+            out.extend_from_slice(message.size_digits);
+        }
+        out.extend_from_slice(b"\r\n");
+        if large {
+            stage.append_shared(share().slice(skip..), pool);
+        } else {
+            out.extend_from_slice(message.payload_crlf.get(skip..).unwrap_or_default());
+        }
+        stager.account(subject.len() + message.payload_crlf.len());
+        Some(size)
+    }
+}
+
+/// Where the messages of another server's subscription go.
+pub struct Remote {
+    /// The connection that told of it.
+    pub link: Arc<Link>,
+    /// Members of the queue group that it stands for.
+    weight: AtomicU32,
+}
+
+impl Remote {
+    /// A subscription told of on that connection.
+    pub fn new(link: Arc<Link>, weight: u32) -> Remote {
+        Remote { link, weight: AtomicU32::new(weight) }
+    }
+
+    /// See [`Remote::weight`].
+    pub fn set_weight(&self, weight: u32) {
+        self.weight.store(weight, Ordering::Relaxed);
+    }
+
+    /// Members of the queue group that it stands for.
+    pub fn weight(&self) -> u32 {
+        self.weight.load(Ordering::Relaxed)
+    }
+}

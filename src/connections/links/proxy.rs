@@ -1,0 +1,95 @@
+//! Connecting through an HTTP proxy (spec 05 §8.4): leafnodes in networks without another way out.
+
+use super::dialing::dial;
+use crate::base::config::options::leafnode::HttpProxyOptions;
+use crate::base::config::url::Url;
+use data_encoding::BASE64;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+/// Largest head of an answer.
+const MAX_HEAD_BYTES: usize = 16 * 1024;
+
+/// Connects to the server at `target`, a `host:port`, which the proxy looks up. The time is for all of it.
+///
+/// # Errors
+/// The text for the log.
+pub fn dial_through(
+    proxy: &HttpProxyOptions,
+    target: &str,
+    random: u64,
+    patience: Duration,
+) -> Result<(TcpStream, SocketAddr), String> {
+    let url = Url::parse(proxy.url.expose())?;
+    let own = u64::try_from(proxy.timeout.as_nanos()).unwrap_or(0);
+    let patience = if own > 0 { Duration::from_nanos(own) } else { patience };
+    let deadline = Instant::now() + patience;
+    let dialed = dial(&url.host, random, patience, |_| false);
+    let (mut stream, address) =
+        dialed.map_err(|error| format!("failed to connect to proxy: {error}"))?;
+    let failed = |what: &str, error: std::io::Error| format!("proxy CONNECT {what}: {error}");
+    stream.set_nonblocking(false).map_err(|e| failed("failed", e))?;
+    let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
+    if !proxy.username.is_empty() && !proxy.password.is_empty() {
+        let login = format!("{}:{}", proxy.username, proxy.password.expose());
+        request.push_str("Proxy-Authorization: Basic ");
+        request.push_str(&BASE64.encode(login.as_bytes()));
+        request.push_str("\r\n");
+    }
+    request.push_str("\r\n");
+    stream.set_write_timeout(Some(patience)).map_err(|e| failed("failed", e))?;
+    stream.write_all(request.as_bytes()).map_err(|e| failed("could not be sent", e))?;
+    let head = read_head(&mut stream, deadline)?;
+    judge(&head)?;
+    stream.set_nonblocking(true).map_err(|e| failed("failed", e))?;
+    Ok((stream, address))
+}
+
+/// Reads the head of the answer, and nothing of what the server behind the proxy says.
+fn read_head(stream: &mut TcpStream, deadline: Instant) -> Result<Vec<u8>, String> {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() || head.len() >= MAX_HEAD_BYTES {
+            let why = if left.is_zero() { "i/o timeout" } else { "the answer is too long" };
+            return Err(format!("failed to read proxy response: {why}"));
+        }
+        let mut byte = [0];
+        let read = stream.set_read_timeout(Some(left)).and_then(|()| stream.read(&mut byte));
+        match read {
+            Ok(0) => return Err("failed to read proxy response: unexpected EOF".to_owned()),
+            Ok(_) => head.extend_from_slice(&byte),
+            Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
+            Err(e) => return Err(format!("failed to read proxy response: {e}")),
+        }
+    }
+    Ok(head)
+}
+
+fn judge(head: &[u8]) -> Result<(), String> {
+    let mut headers = [httparse::EMPTY_HEADER; 64];
+    let mut response = httparse::Response::new(&mut headers);
+    match response.parse(head) {
+        Ok(_) if response.code == Some(200) => Ok(()),
+        Ok(_) => {
+            let (code, reason) = (response.code.unwrap_or(0), response.reason.unwrap_or_default());
+            Err(format!("proxy CONNECT failed: {code} {reason}"))
+        }
+        Err(e) => Err(format!("failed to read proxy response: {e}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_success_opens_the_way() {
+        let judged = |head: &str| judge(head.as_bytes());
+        assert_eq!(judged("HTTP/1.1 200 Connection established\r\n\r\n"), Ok(()));
+        let refused = judged("HTTP/1.1 407 Proxy Authentication Required\r\nA: b\r\n\r\n");
+        assert_eq!(refused, Err("proxy CONNECT failed: 407 Proxy Authentication Required".into()));
+        assert!(judged("nonsense\r\n\r\n").is_err());
+    }
+}

@@ -1,0 +1,38 @@
+//! The connections to other servers, for whoever shows or counts them.
+
+use super::link::Link;
+use crate::core::delivery::Kind;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Those that are in use, by id.
+#[derive(Default)]
+pub struct Links(Mutex<BTreeMap<u64, Arc<Link>>>);
+
+impl Links {
+    /// A connection is in use now.
+    pub fn add(&self, link: Arc<Link>) {
+        self.0.lock().insert(link.id, link);
+    }
+
+    /// It has ended.
+    pub fn remove(&self, id: u64) {
+        self.0.lock().remove(&id);
+    }
+
+    /// All of a kind, by id.
+    pub fn of_kind(&self, kind: Kind) -> Vec<Arc<Link>> {
+        self.0.lock().values().filter(|link| link.kind == kind).cloned().collect()
+    }
+
+    /// How many there are of a kind.
+    pub fn count(&self, kind: Kind) -> usize {
+        self.0.lock().values().filter(|link| link.kind == kind).count()
+    }
+
+    /// The one with that id.
+    pub fn get(&self, id: u64) -> Option<Arc<Link>> {
+        self.0.lock().get(&id).cloned()
+    }
+}

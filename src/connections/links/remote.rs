@@ -1,0 +1,265 @@
+//! What a peer has subscribed to, as its connection remembers it.
+//!
+//! Subscriptions are added to an account many at a time: what one read brought is one change of its sublist.
+
+use super::link::{Link, Remote};
+use crate::core::account::Account;
+use crate::core::subscription::{Destination, Subscription};
+use crate::server::Server;
+use ::sublist::Subscription as _;
+use ahash::RandomState;
+use hashbrown::HashTable;
+use parser::link::Interest;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// An account that a peer has spoken of.
+struct Known {
+    name: Box<str>,
+    /// `None` while there is no such account here: what the peer has told of it counts as soon as there is.
+    account: Option<Arc<Account>>,
+}
+
+/// Names one of them.
+type AccountAt = u32;
+
+/// See the module.
+pub struct RemoteInterest {
+    hasher: RandomState,
+    accounts: Vec<Known>,
+    by_name: HashMap<Box<str>, AccountAt>,
+    table: HashTable<(AccountAt, Arc<Subscription>)>,
+    /// The peer does not name leaf clusters when it ends a subscription: they do not tell subscriptions apart.
+    ignores_origins: bool,
+    /// To be added to one account, in one go.
+    waiting: Vec<Arc<Subscription>>,
+    waiting_for: AccountAt,
+}
+
+impl Default for RemoteInterest {
+    fn default() -> RemoteInterest {
+        RemoteInterest {
+            hasher: RandomState::new(),
+            accounts: Vec::new(),
+            by_name: HashMap::new(),
+            table: HashTable::new(),
+            ignores_origins: false,
+            waiting: Vec::new(),
+            waiting_for: 0,
+        }
+    }
+}
+
+type Key<'a> = (AccountAt, &'a [u8], &'a [u8], Option<&'a [u8]>);
+
+fn key(entry: &(AccountAt, Arc<Subscription>), ignores_origins: bool) -> Key<'_> {
+    let origin = if ignores_origins { &[] } else { entry.1.sid() };
+    (entry.0, origin, entry.1.subject(), entry.1.queue())
+}
+
+/// Another subscription to the same.
+fn renewed(subscription: &Arc<Subscription>) -> Arc<Subscription> {
+    // All of them are a peer's.
+    let Destination::Link(remote) = &subscription.to else { return subscription.clone() };
+    let to = Remote::new(remote.link.clone(), remote.weight());
+    let (subject, queue) = (subscription.subject(), subscription.queue());
+    Arc::new(Subscription::new(subject, queue, subscription.sid(), Destination::Link(to)))
+}
+
+impl RemoteInterest {
+    /// See the field.
+    pub fn ignore_origins(&mut self) {
+        self.ignores_origins = true;
+    }
+
+    fn origin<'a>(&self, origin: &'a [u8]) -> &'a [u8] {
+        if self.ignores_origins { &[] } else { origin }
+    }
+
+    fn at(&mut self, server: &Server, name: &[u8]) -> AccountAt {
+        let name = std::str::from_utf8(name).unwrap_or_default();
+        if let Some(at) = self.by_name.get(name) {
+            return *at;
+        }
+        // Peers speak of accounts that exist somewhere; there are as many as the cluster has.
+        let at = self.accounts.len() as AccountAt;
+        self.accounts.push(Known { name: name.into(), account: server.account(name) });
+        self.by_name.insert(name.into(), at);
+        at
+    }
+
+    /// The account of that name, if there is one.
+    pub fn account(&mut self, server: &Server, name: &[u8]) -> Option<&Arc<Account>> {
+        let at = self.at(server, name);
+        self.accounts.get(at as usize)?.account.as_ref()
+    }
+
+    /// How many subscriptions there are.
+    pub fn count(&self) -> usize {
+        self.table.len()
+    }
+
+    /// How many subscriptions like that the peer itself has, for a connection that is for one account.
+    pub fn weight(&self, subject: &[u8], queue: Option<&[u8]>, origin: &[u8]) -> u32 {
+        let ignores = self.ignores_origins;
+        let wanted: Key<'_> = (0, self.origin(origin), subject, queue);
+        let found =
+            self.table.find(self.hasher.hash_one(wanted), |entry| key(entry, ignores) == wanted);
+        found.map_or(0, |(_, subscription)| match &subscription.to {
+            Destination::Link(remote) if queue.is_some() => remote.weight(),
+            _ => 1,
+        })
+    }
+
+    /// The peer has subscribed, or changed the weight of a queue group. `account` names it where the line
+    /// does not. Returns whether the account is known here.
+    pub fn subscribe(
+        &mut self,
+        server: &Server,
+        link: &Arc<Link>,
+        account: &[u8],
+        what: &Interest<'_>,
+    ) -> bool {
+        let at = self.at(server, account);
+        let ignores = self.ignores_origins;
+        let wanted: Key<'_> = (at, self.origin(what.origin), what.subject, what.queue);
+        let hash = self.hasher.hash_one(wanted);
+        if let Some((_, known)) = self.table.find(hash, |entry| key(entry, ignores) == wanted) {
+            if what.queue.is_some()
+                && let Destination::Link(remote) = &known.to
+                && remote.weight() != what.weight
+            {
+                let known = known.clone();
+                self.flush();
+                if let Destination::Link(remote) = &known.to {
+                    remote.set_weight(what.weight);
+                }
+                if let Some(account) =
+                    self.accounts.get(at as usize).and_then(|k| k.account.as_ref())
+                {
+                    account.weight_changed(&known);
+                }
+            }
+            return true;
+        }
+        let to = Destination::Link(Remote::new(link.clone(), what.weight));
+        let subscription = Arc::new(Subscription::new(what.subject, what.queue, what.origin, to));
+        let hasher = &self.hasher;
+        self.table.insert_unique(hash, (at, subscription.clone()), |entry| {
+            hasher.hash_one(key(entry, ignores))
+        });
+        if self.waiting_for != at {
+            self.flush();
+            self.waiting_for = at;
+        }
+        self.waiting.push(subscription);
+        self.accounts.get(at as usize).is_some_and(|known| known.account.is_some())
+    }
+
+    /// The peer has ended a subscription. One that it never told of is no mistake.
+    pub fn unsubscribe(&mut self, server: &Server, account: &[u8], what: &Interest<'_>) {
+        let at = self.at(server, account);
+        let ignores = self.ignores_origins;
+        let wanted: Key<'_> = (at, self.origin(what.origin), what.subject, what.queue);
+        let hash = self.hasher.hash_one(wanted);
+        let Ok(found) = self.table.find_entry(hash, |entry| key(entry, ignores) == wanted) else {
+            return;
+        };
+        let ((_, subscription), _) = found.remove();
+        self.flush();
+        subscription.close();
+        if let Some(account) =
+            self.accounts.get(at as usize).and_then(|known| known.account.as_ref())
+        {
+            account.unsubscribe(&subscription);
+        }
+    }
+
+    /// Adds what was told of since the last call. To be called when a read was used up, and before a message
+    /// is delivered.
+    pub fn flush(&mut self) {
+        if self.waiting.is_empty() {
+            return;
+        }
+        let known = self.accounts.get(self.waiting_for as usize);
+        if let Some(account) = known.and_then(|known| known.account.as_ref()) {
+            // A subject that is none reaches nobody; the peer keeps its connection.
+            let _refused = account.subscribe_many(&self.waiting);
+        }
+        self.waiting.clear();
+        self.waiting.shrink_to(64);
+    }
+
+    /// Accounts have come or gone: what was told of them counts now.
+    pub fn accounts_changed(&mut self, server: &Server) {
+        self.flush();
+        let mut changed = HashMap::new();
+        for (at, known) in self.accounts.iter_mut().enumerate() {
+            let now = server.account(&known.name);
+            let same = match (&now, &known.account) {
+                (Some(now), Some(before)) => Arc::ptr_eq(now, before),
+                (None, None) => true,
+                _ => false,
+            };
+            if !same {
+                let before = std::mem::replace(&mut known.account, now.clone());
+                changed.insert(at as AccountAt, (before, now, Vec::new(), Vec::new()));
+            }
+        }
+        if changed.is_empty() {
+            return;
+        }
+        for (at, subscription) in &mut self.table {
+            let Some((before, _, ended, its)) = changed.get_mut(at) else { continue };
+            if before.is_some() {
+                // One that has ended cannot begin again.
+                let renewed = renewed(subscription);
+                ended.push(std::mem::replace(subscription, renewed));
+            }
+            its.push(subscription.clone());
+        }
+        for (before, now, ended, its) in changed.into_values() {
+            if let Some(before) = before {
+                ended.iter().for_each(|subscription| {
+                    subscription.close();
+                });
+                before.unsubscribe_many(&ended);
+            }
+            if let Some(now) = now {
+                // As when they were told of: a subject that is none reaches nobody.
+                let _refused = now.subscribe_many(&its);
+            }
+        }
+    }
+
+    /// Removes all subscriptions of one account.
+    pub fn forget_account(&mut self, name: &str) {
+        self.flush();
+        let Some(at) = self.by_name.get(name).copied() else { return };
+        let gone: Vec<_> = self.table.extract_if(|entry| entry.0 == at).map(|(_, s)| s).collect();
+        self.end(at, &gone);
+    }
+
+    /// Removes everything; the connection has ended.
+    pub fn forget_all(&mut self) {
+        self.flush();
+        let mut by_account: HashMap<AccountAt, Vec<Arc<Subscription>>> = HashMap::new();
+        for (at, subscription) in std::mem::take(&mut self.table) {
+            by_account.entry(at).or_default().push(subscription);
+        }
+        for (at, gone) in by_account {
+            self.end(at, &gone);
+        }
+    }
+
+    fn end(&self, at: AccountAt, gone: &[Arc<Subscription>]) {
+        gone.iter().for_each(|subscription| {
+            subscription.close();
+        });
+        if let Some(account) =
+            self.accounts.get(at as usize).and_then(|known| known.account.as_ref())
+        {
+            account.unsubscribe_many(gone);
+        }
+    }
+}

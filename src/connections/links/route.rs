@@ -1,0 +1,526 @@
+//! One route on its reactor: from the first bytes to the messages that cross it.
+//!
+//! The engine behind [`Cluster::with`] shakes hands; this connection carries its orders out. Once it is
+//! registered, the peer's subscriptions stand in the accounts' sublists ([`RemoteInterest`]), this server's are
+//! told ([`Telling`]), and messages go from the read buffer to whoever wants them, without a lock of their own.
+//!
+//! A route is never held back for a slow client: it carries everybody's traffic.
+
+use super::cluster::{Cluster, Dialed, TRACES_SINCE, mode, thresholds};
+use super::common::{
+    AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state, login_time,
+    millis,
+};
+use super::gateways::Leads;
+use super::link::{Link, Screen, Shown};
+use super::remote::RemoteInterest;
+use super::telling::Telling;
+use super::tls::certificate_decides;
+use super::traced::may_be_traced;
+use crate::base::closed::ClosedState;
+use crate::base::logging::Level;
+use crate::core::account::{Account, TrafficBatch};
+use crate::core::delivery::{Fanout, Kind, Message, Origin};
+use crate::server::Server;
+use ::sublist::Subscription as _;
+use cluster::links::compression::Mode;
+use cluster::links::interest::{RouteTeller, Subscribed};
+use cluster::links::permissions::Permissions;
+use cluster::links::routes::{Order, Place, Registration};
+use cluster::links::{ConnectionId, Level as Importance};
+use eventloop::rustls::CommonState;
+use eventloop::{Cause, DeadlineAction, Input, Io, Recovery, Taken};
+use parser::encode;
+use parser::line::link_control_line_limit;
+use parser::link::{self, Info, LinkKind, Op, Parser, PeerConnect, Rules};
+use smallvec::SmallVec;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Longest time between two pings.
+const PING_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// What is known of a route once it is in use.
+struct InUse {
+    link: Arc<Link>,
+    registration: Registration,
+    /// What peers may ask for.
+    permissions: Permissions,
+    teller: RouteTeller,
+    telling: Telling,
+}
+
+/// See the module.
+pub struct Route {
+    common: Common,
+    cluster: Arc<Cluster>,
+    dialed: Option<Box<Dialed>>,
+    parser: Parser,
+    rules: Rules,
+    interest: RemoteInterest,
+    traffic: AccountTraffic,
+    in_use: Option<InUse>,
+    /// What the peer said in its CONNECT, while its password is being checked.
+    connecting: Option<Box<PeerConnect>>,
+}
+
+impl Route {
+    /// A connection that was accepted, or dialed.
+    pub fn new(
+        server: Arc<Server>,
+        cluster: Arc<Cluster>,
+        reactor: usize,
+        peer: SocketAddr,
+        dialed: Option<Box<Dialed>>,
+        io: &mut Io<'_>,
+    ) -> Route {
+        let options = server.options();
+        let own = options.cluster.ping_interval;
+        let interval = if own.is_zero() { options.ping_interval } else { own };
+        let own = options.cluster.ping_max;
+        let pings = (interval.min(PING_INTERVAL_MAX), if own > 0 { own } else { options.ping_max });
+        let line = u32::try_from(options.max_control_line).unwrap_or(0);
+        let rules = Rules {
+            connect_pending: dialed.is_none(),
+            ..Rules::new(LinkKind::Route, link_control_line_limit(line))
+        };
+        let mut route = Route {
+            common: Common::new(server, reactor, peer, Kind::Router, pings, io),
+            cluster,
+            dialed,
+            parser: Parser::new(),
+            rules,
+            interest: RemoteInterest::default(),
+            traffic: AccountTraffic::default(),
+            in_use: None,
+            connecting: None,
+        };
+        io.arm(TIMER_HANDSHAKE, millis(login_time(options.cluster.auth_timeout)));
+        match route.cluster.tls() {
+            None => route.open(io),
+            Some(tls) => {
+                let name = route.dialed.as_ref().map(|dialed| dialed.name.as_str());
+                route.common.start_tls(io, tls, name);
+            }
+        }
+        route
+    }
+
+    fn id(&self) -> ConnectionId {
+        ConnectionId(self.common.id)
+    }
+
+    /// The TLS handshake has ended well.
+    pub fn secured(&mut self, io: &mut Io<'_>, session: &CommonState) {
+        if self.common.tls_ended(io, session) {
+            self.open(io);
+        }
+    }
+
+    /// Begins to speak.
+    fn open(&mut self, io: &mut Io<'_>) {
+        let (id, common) = (self.id(), &self.common);
+        self.cluster.place(id, common.reactor, io.egress().token());
+        let peer = common.peer.to_string();
+        match self.dialed.take() {
+            Some(dialed) => {
+                let dial = dialed.dial.clone();
+                let call = |routes: &mut cluster::links::routes::Routes, now| {
+                    routes.dialed(id, dial, &peer, now);
+                };
+                self.cluster.with(&common.server, call);
+                common.log(Level::Debug, format_args!("Route connect msg sent"));
+            }
+            None => {
+                self.cluster.with(&common.server, |routes, now| routes.accepted(id, &peer, now));
+            }
+        }
+        common.log(Level::Notice, format_args!("Route connection created"));
+        self.follow_orders(io);
+    }
+
+    /// Does what the engine wants.
+    pub fn follow_orders(&mut self, io: &mut Io<'_>) {
+        for order in self.cluster.take_orders(self.id()) {
+            match order {
+                Order::Send(bytes) => io.reply().extend_from_slice(&bytes),
+                Order::Ping => self.common.ping(io),
+                Order::Compress(agreed) => {
+                    let options = self.common.server.options();
+                    let configured = &options.cluster.compression;
+                    let follows = mode(configured, Mode::Accept) == Mode::Auto;
+                    self.common.compress(io, agreed, follows.then(|| thresholds(configured)));
+                }
+                Order::Register(registration) => self.register(io, *registration),
+                Order::TellAgain => {
+                    if let Some(in_use) = &mut self.in_use {
+                        in_use.telling.repeat();
+                        self.tell(io);
+                    }
+                }
+                Order::ForgetAccount(account) => self.interest.forget_account(&account),
+                Order::Log(importance, text) => {
+                    let level = match importance {
+                        Importance::Error => Level::Error,
+                        Importance::Notice => Level::Notice,
+                        Importance::Debug => Level::Debug,
+                    };
+                    self.common.log(level, format_args!("{text}"));
+                }
+                Order::Fail(text) => {
+                    self.common.log(Level::Error, format_args!("{text}"));
+                    encode::error_line(io.reply(), text.as_bytes());
+                }
+                Order::Close(reason) => self.common.close(io, closed_state(reason)),
+            }
+        }
+    }
+
+    fn register(&mut self, io: &mut Io<'_>, registration: Registration) {
+        let permissions = self.cluster.settings().permissions();
+        self.rules.one_account = matches!(registration.place, Place::Account(_));
+        self.rules.origin_in_unsubscribe = registration.takes_origins_at_the_end;
+        if !registration.takes_origins_at_the_end {
+            self.interest.ignore_origins();
+        }
+        let common = &mut self.common;
+        let link = Arc::new(Link {
+            kind: Kind::Router,
+            id: common.id,
+            reactor: common.reactor,
+            egress: io.egress().clone(),
+            headers: registration.headers,
+            traces: registration.protocol >= TRACES_SINCE,
+            one_account: self.rules.one_account,
+            takes_origins: registration.takes_origins,
+            hub: false,
+            cluster: Box::default(),
+            reply_prefix: Box::default(),
+            screen: permissions.screens_messages().then(|| Screen::Route(permissions.clone())),
+            peer: None,
+            answers: None,
+            shown: Shown {
+                account: match &registration.place {
+                    Place::Account(account) => account.clone(),
+                    _ => String::new(),
+                },
+                tls: common.secured.take(),
+                level: common.level.clone(),
+                uncompressed: registration.compression.name(),
+                ..Shown::new(
+                    common.peer,
+                    registration.server_id.clone(),
+                    registration.server_name.clone(),
+                )
+            },
+        });
+        common.server.links.add(link.clone());
+        common.link = Some(link.clone());
+        let teller = RouteTeller::new(&registration, permissions.clone());
+        let telling = Telling::new(&common.server, common.reactor, io.egress().token());
+        self.in_use = Some(InUse { link, registration, permissions, teller, telling });
+        self.follow_accounts();
+        self.common.start_pings(io);
+    }
+
+    /// Tells the interest of the accounts that this connection is for, and of no others.
+    fn follow_accounts(&mut self) {
+        let Some(in_use) = &mut self.in_use else { return };
+        let settings = self.cluster.settings();
+        let place = &in_use.registration.place;
+        let wanted = |account: &Account| settings.tells(&account.name, place);
+        in_use.telling.follow_all(&self.common.server, wanted, |_| {});
+    }
+
+    /// Accounts have come or gone.
+    pub fn accounts_changed(&mut self) {
+        self.interest.accounts_changed(&self.common.server);
+        self.follow_accounts();
+    }
+
+    /// Tells the peer what is new.
+    pub fn tell(&mut self, io: &mut Io<'_>) {
+        let Some(InUse { teller, telling, .. }) = &mut self.in_use else { return };
+        telling.tell(io, |out, account, change| {
+            let what = Subscribed {
+                subject: change.like.subject(),
+                queue: change.like.queue(),
+                origin: change.like.origin(),
+            };
+            teller.tell(out, &account.name, &what, change.counts.here(), change.known)
+        });
+    }
+
+    /// Closes the connection; the first reason counts.
+    pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
+        self.common.close(io, reason);
+    }
+
+    /// A timer came due.
+    pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
+        match kind {
+            TIMER_HANDSHAKE => self.common.handshake_overdue(io, self.rules.connect_pending),
+            TIMER_TELL => self.tell(io),
+            TIMER_PING if self.in_use.is_some() => self.common.beat(io),
+            _ => {}
+        }
+    }
+
+    /// Bytes arrived: takes the commands out of them.
+    pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
+        let bytes = input.bytes();
+        if self.common.reason.is_some() {
+            return Taken { used: bytes.len(), wanted: 1, more: false, secure: false };
+        }
+        self.common.heard();
+        let (mut pos, mut more) = (0, false);
+        let mut received = TrafficBatch::default();
+        loop {
+            match self.parser.next(bytes, &mut pos, &self.rules) {
+                Ok(Some(Op::Message(message))) => {
+                    self.message(fanout, io, input, &message, &mut received);
+                    if !io.within_budget() {
+                        more = true;
+                        break;
+                    }
+                }
+                Ok(Some(op)) => self.operation(io, op),
+                Ok(None) => break,
+                Err(error) => self.common.parse_failed(io, &error),
+            }
+            if io.is_closing() || self.connecting.is_some() {
+                break;
+            }
+        }
+        self.interest.flush();
+        self.common.count(&received, self.interest.count());
+        self.traffic.settle(Kind::Router);
+        let (out, elsewhere) = fanout.take_traffic();
+        let stats = &self.common.server.stats;
+        stats.client_traffic.add(&out);
+        stats.client_traffic.add(&elsewhere);
+        Taken { used: pos, wanted: self.parser.wanted(), more, secure: false }
+    }
+
+    fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
+        match op {
+            Op::Subscribe(what) | Op::Unsubscribe(what) => {
+                let Some(in_use) = &self.in_use else {
+                    return self.common.close(io, ClosedState::ProtocolViolation);
+                };
+                let account = match &in_use.registration.place {
+                    Place::Account(account) => account.as_bytes(),
+                    _ => what.account,
+                };
+                if matches!(op, Op::Unsubscribe(_)) {
+                    return self.interest.unsubscribe(&self.common.server, account, &what);
+                }
+                if !in_use.permissions.exports(what.subject) {
+                    return;
+                }
+                if !self.interest.subscribe(&self.common.server, &in_use.link, account, &what) {
+                    let (account, subject) =
+                        (String::from_utf8_lossy(account), String::from_utf8_lossy(what.subject));
+                    self.common.log(
+                        Level::Debug,
+                        format_args!(
+                            "Unknown account \"{account}\" for remote subject \"{subject}\""
+                        ),
+                    );
+                }
+            }
+            Op::Ping => {
+                io.hand_over_others();
+                io.reply().extend_from_slice(encode::PONG);
+            }
+            Op::Pong => self.pong(io),
+            Op::Err(text) => {
+                let text = String::from_utf8_lossy(text);
+                self.common.log(Level::Error, format_args!("Route Error {text}"));
+                self.common.close(io, ClosedState::ParseError);
+            }
+            Op::Connect(json) => match PeerConnect::decode(json) {
+                Ok(connect) => self.connect(io, connect),
+                Err(e) => self.common.bad_json(io, &e),
+            },
+            Op::Info(json) => match Info::decode(json) {
+                Ok(info) => {
+                    let id = self.id();
+                    self.cluster
+                        .with(&self.common.server, |routes, now| routes.info(id, info, now));
+                    self.follow_orders(io);
+                }
+                Err(e) => self.common.bad_json(io, &e),
+            },
+            // Those about accounts are for gateways.
+            Op::Ok | Op::Message(_) | Op::AccountInterest(_) | Op::NoAccountInterest(_) => {}
+        }
+    }
+
+    fn pong(&mut self, io: &mut Io<'_>) {
+        self.common.pong(io);
+        let id = self.id();
+        self.cluster.with(&self.common.server, |routes, now| routes.pong(id, now));
+        self.follow_orders(io);
+    }
+
+    fn connect(&mut self, io: &mut Io<'_>, connect: PeerConnect) {
+        let options = self.common.server.options();
+        let cluster = &options.cluster;
+        let (user, password) = (&cluster.username, &cluster.password);
+        let (tls, secured) = (cluster.tls.as_ref(), self.common.secured.as_ref());
+        let by_certificate = certificate_decides(tls, secured, user, &options.routes);
+        let matches = if by_certificate.is_some() {
+            by_certificate
+        } else if user.is_empty() {
+            Some(true)
+        } else if *user == connect.user {
+            self.common.check_password(io, password, &connect.pass)
+        } else {
+            Some(false)
+        };
+        self.connecting = Some(Box::new(connect));
+        if let Some(matches) = matches {
+            self.password_checked(io, matches);
+        }
+    }
+
+    /// Whether the peer's credentials are right.
+    pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
+        let Some(connect) = self.connecting.take() else { return };
+        io.resume();
+        self.rules.connect_pending = false;
+        let id = self.id();
+        self.cluster
+            .with(&self.common.server, |routes, now| routes.connect(id, &connect, matches, now));
+        self.follow_orders(io);
+    }
+
+    fn message(
+        &mut self,
+        fanout: &mut Fanout,
+        io: &mut Io<'_>,
+        input: &mut Input<'_>,
+        message: &link::Message<'_>,
+        received: &mut TrafficBatch,
+    ) {
+        received.in_messages += 1;
+        received.in_bytes += message.payload.len() as i64;
+        let Some(in_use) = &self.in_use else { return };
+        self.interest.flush();
+        let account = match &in_use.registration.place {
+            Place::Account(account) => account.as_bytes(),
+            _ => message.account,
+        };
+        let Some(account) = self.interest.account(&self.common.server, account) else { return };
+        let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
+        let mut origin = Origin {
+            kind: Kind::Router,
+            id: self.common.id,
+            echo: true,
+            spoke: false,
+            cluster: message.origin,
+            queues: &queues,
+            redirected: false,
+            client: None,
+        };
+        let (start, len) = (message.payload_start, message.payload_crlf.len());
+        let (subject, route, reply) = match shown_subject(message.reply) {
+            None => (message.subject, None, message.reply),
+            // Consumers of streams deliver under another subject than the one that is shown.
+            Some((reply, subject)) => (subject, Some(message.subject), reply),
+        };
+        let (reply, far_reply) = account.take_far_reply(&self.common.server, reply, None);
+        let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
+        let tail = if plain { tail_of(input.bytes(), message) } else { None };
+        let mut message = Message {
+            subject,
+            route,
+            reply,
+            far_reply,
+            header_len: message.header_len as usize,
+            header_digits: message.header_digits,
+            size_digits: message.size_digits,
+            payload_crlf: message.payload_crlf,
+            tail,
+        };
+        let mut share = || input.slice(start, len);
+        if message.routed_by().starts_with(b"_GR_.") {
+            // The answer to a request that a client of this server has sent to another cluster.
+            let server = &self.common.server;
+            let Some(Leads::Here(subject)) =
+                server.gateways().map(|gateways| gateways.leads(server, message.routed_by()))
+            else {
+                return;
+            };
+            message = message.routed_to(subject);
+            origin.redirected = true;
+        }
+        if may_be_traced(&message) {
+            let account = account.clone();
+            let original = message.subject;
+            // What a peer of the route may ask for, it may have sent to.
+            let may_publish = |to: &[u8]| in_use.permissions.imports(to);
+            self.common.deliver_traced(
+                fanout,
+                io,
+                &account,
+                &origin,
+                &message,
+                original,
+                may_publish,
+                &mut share,
+            );
+        } else {
+            fanout.deliver(io.stager, account, &origin, &message, &mut share);
+        }
+        self.traffic.add(account, Kind::Router, message.len());
+    }
+
+    /// The write deadline passed.
+    pub fn write_deadline(&self, bytes: usize, chunks: usize, progress: bool) -> DeadlineAction {
+        let configured = self.common.server.options().cluster.write_timeout;
+        self.common.write_deadline(bytes, chunks, progress, configured)
+    }
+
+    /// Kept past its write deadline, it has caught up.
+    pub fn recovered(&self, recovery: Recovery) {
+        self.common.recovered(recovery);
+    }
+
+    /// The connection goes down.
+    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
+        self.interest.forget_all();
+        if let Some(in_use) = self.in_use.take() {
+            in_use.telling.end();
+        }
+        io.hand_over_now();
+        self.common.ended(cause);
+        self.cluster.closed(&self.common.server, self.id());
+    }
+}
+
+/// The reply and the subject to show, where a reply has both (spec 05 §4.3).
+pub fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
+    if !reply.starts_with(b"$JS.ACK.") {
+        return None;
+    }
+    let at = memchr::memchr_iter(b'@', reply).find(|at| {
+        reply.get(..*at).is_some_and(|before| memchr::memchr_iter(b'.', before).count() >= 8)
+    })?;
+    let (before, shown) = (reply.get(..at)?, reply.get(at + 1..)?);
+    (!shown.is_empty()).then_some((before, shown))
+}
+
+/// What follows the subject, as clients are sent it, where it stands so in the input.
+pub fn tail_of<'a>(input: &'a [u8], message: &link::Message<'_>) -> Option<&'a [u8]> {
+    let start = message.payload_start;
+    parser::line::tail(
+        input,
+        message.reply,
+        if message.header_len > 0 { message.header_digits } else { &[] },
+        message.size_digits,
+        start..start + message.payload_crlf.len(),
+    )
+}

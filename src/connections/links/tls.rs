@@ -1,0 +1,194 @@
+//! TLS between servers. The handshake comes before everything else.
+
+use crate::base::config::options::Options;
+use crate::base::config::options::tls::TlsOptions;
+use crate::base::config::url::{Url, split_host_port};
+use crate::base::tls::dn::DistinguishedName;
+use crate::base::tls::peer::Candidate;
+use crate::base::tls::{ServerTls, TlsState, client};
+use crate::server::Server;
+use eventloop::Io;
+use eventloop::rustls::{ClientConfig, CommonState};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+/// Both sides of a kind of link, or one of them.
+pub struct LinkTls {
+    /// For connections that are accepted.
+    server: Option<Arc<ServerTls>>,
+    /// For those that are made.
+    client: Option<Arc<ClientConfig>>,
+    /// What a server is to be called that others told of by its address alone: as one that is configured.
+    name: Option<String>,
+    /// Keys of which the peer must have one; empty for any.
+    pinned: BTreeSet<String>,
+}
+
+/// Whether the names in a peer's certificate let it in, where they decide instead of a password (spec 03 §5.3):
+/// they name the user that is configured, or one of the known servers.
+pub fn certificate_decides(
+    tls: Option<&TlsOptions>,
+    secured: Option<&TlsState>,
+    user: &str,
+    known: &[Url],
+) -> Option<bool> {
+    let tls = tls.filter(|tls| tls.verify_and_map || tls.check_known_urls)?;
+    let Some(peer) = secured.and_then(|state| state.peer.as_ref()) else { return Some(false) };
+    if tls.check_known_urls {
+        let hosts: Vec<&str> =
+            known.iter().filter_map(|url| Some(split_host_port(&url.host).ok()?.0)).collect();
+        return Some(peer.dns_names.iter().any(|name| hosts.iter().any(|host| covers(name, host))));
+    }
+    let names_user = |candidate: Candidate<'_>| match candidate {
+        Candidate::Email(name)
+        | Candidate::Dns(name)
+        | Candidate::Uri(name)
+        | Candidate::Subject(name) => name == user,
+        Candidate::Name(name) => {
+            DistinguishedName::parse(user).is_some_and(|user| user.equals_in_any_order(name))
+        }
+    };
+    Some(!user.is_empty() && peer.candidates().any(names_user))
+}
+
+/// Whether a DNS name of a certificate stands for a host. Only its first label may be `*`.
+fn covers(name: &str, host: &str) -> bool {
+    let (name, host) = (name.to_lowercase(), host.to_lowercase());
+    let (mut names, mut hosts) = (name.split('.'), host.split('.'));
+    if name.split('.').count() != host.split('.').count() {
+        return false;
+    }
+    let first = (names.next(), hosts.next());
+    (first.0 == Some("*") || first.0 == first.1) && names.eq(hosts)
+}
+
+const NOT_CONFIGURED: &str = "TLS is not configured for this side";
+
+impl LinkTls {
+    /// What a block asks for on both sides. `urls` are the configured servers.
+    ///
+    /// # Errors
+    /// The text for the operator.
+    pub fn new(
+        server: &Server,
+        tls: &TlsOptions,
+        all: &Options,
+        urls: &[Url],
+    ) -> Result<LinkTls, String> {
+        let accepting = LinkTls::accepting(server, tls, all)?;
+        Ok(LinkTls { server: accepting.server, ..LinkTls::connecting(Some(tls), urls)? })
+    }
+
+    /// For connections that are accepted.
+    ///
+    /// # Errors
+    /// The text for the operator.
+    pub fn accepting(server: &Server, tls: &TlsOptions, all: &Options) -> Result<LinkTls, String> {
+        let made = ServerTls::new(tls, all, &server.ocsp)?;
+        for warning in &made.warnings {
+            server.log.warnf(format_args!("{warning}"));
+        }
+        let pinned = tls.pinned_certs.clone();
+        Ok(LinkTls { server: Some(Arc::new(made)), client: None, name: None, pinned })
+    }
+
+    /// For connections to one of these servers.
+    ///
+    /// # Errors
+    /// The text for the operator.
+    pub fn connecting(tls: Option<&TlsOptions>, urls: &[Url]) -> Result<LinkTls, String> {
+        let hosts = urls.iter().filter_map(|url| split_host_port(&url.host).ok());
+        let name = hosts.map(|(host, _)| host.to_owned()).find(|h| h.parse::<IpAddr>().is_err());
+        let pinned = tls.map(|tls| tls.pinned_certs.clone()).unwrap_or_default();
+        Ok(LinkTls { server: None, client: Some(client::config(tls)?), name, pinned })
+    }
+
+    /// When the certificate that peers are shown ends.
+    pub fn not_after(&self) -> Option<SystemTime> {
+        self.server.as_ref()?.not_after
+    }
+
+    /// Begins the handshake of a connection that was accepted.
+    ///
+    /// # Errors
+    /// The library's, as text.
+    pub fn accept(&self, io: &mut Io<'_>) -> Result<(), String> {
+        let made = self.server.as_ref().ok_or(NOT_CONFIGURED)?.session()?;
+        if made.may_wait {
+            io.start_tls_elsewhere(made.session);
+        } else {
+            io.start_tls(made.session);
+        }
+        Ok(())
+    }
+
+    /// Begins the handshake of a connection that was made to the server at `address`.
+    ///
+    /// # Errors
+    /// The address is none, or the library's.
+    pub fn connect(&self, io: &mut Io<'_>, address: &str) -> Result<(), String> {
+        let config = self.client.as_ref().ok_or(NOT_CONFIGURED)?;
+        io.start_tls(client::session(config, address, self.name.as_deref())?);
+        Ok(())
+    }
+
+    /// Whether the peer is one that may be there. Returns what is known of the session.
+    ///
+    /// # Errors
+    /// Its key is none of the pinned ones.
+    pub fn secured(&self, session: &CommonState) -> Result<TlsState, String> {
+        let state = TlsState::of(session, false);
+        state.check_pins(&self.pinned)?;
+        Ok(state)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::tls::peer::Peer;
+
+    #[test]
+    fn a_name_covers_hosts_with_as_many_labels() {
+        for (name, host, expected) in [
+            ("foo", "foo", true),
+            ("foo", ".foo", false),
+            ("foo", "bar", false),
+            ("*", "foo", true),
+            ("*.example.com", "a.example.com", true),
+            ("*.EXAMPLE.com", "A.example.COM", true),
+            ("*.example.com", "example.com", false),
+            ("*.example.com", "a.b.example.com", false),
+            ("a.*.com", "a.example.com", false),
+            ("*.*.com", "a.example.com", false),
+        ] {
+            assert_eq!(covers(name, host), expected, "{name} {host}");
+        }
+    }
+
+    #[test]
+    fn the_certificate_decides_only_where_that_is_configured() {
+        let peer = Peer {
+            dns_names: vec!["route-b".to_owned()],
+            subject: "CN=b".to_owned(),
+            ..Peer::default()
+        };
+        let secured = TlsState { peer: Some(peer), ..TlsState::default() };
+        let url = |text: &str| Url::parse(text).expect("a URL");
+        let known = [url("nats://route-a:1"), url("nats://route-b:1")];
+        let maps = TlsOptions { verify_and_map: true, ..TlsOptions::default() };
+        let checks = TlsOptions { check_known_urls: true, ..TlsOptions::default() };
+        let plain = TlsOptions::default();
+        let decides = |tls, user, known| certificate_decides(tls, Some(&secured), user, known);
+        assert_eq!(decides(Some(&plain), "b", &known), None);
+        assert_eq!(decides(Some(&maps), "route-b", &known), Some(true));
+        assert_eq!(decides(Some(&maps), "CN=b", &known), Some(true));
+        assert_eq!(decides(Some(&maps), "route-a", &known), Some(false));
+        assert_eq!(decides(Some(&maps), "", &known), Some(false));
+        assert_eq!(decides(Some(&checks), "", &known), Some(true));
+        assert_eq!(decides(Some(&checks), "", &known[..1]), Some(false));
+        assert_eq!(certificate_decides(Some(&maps), None, "route-b", &known), Some(false));
+    }
+}

@@ -1,0 +1,97 @@
+//! Messages from other servers that are traced (spec 04 §10): each server tells what becomes of them there.
+
+use super::common::Common;
+use crate::base::logging::Level;
+use crate::core::account::Account;
+use crate::core::delivery::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
+use crate::core::message_trace::trigger::may_ask;
+use crate::core::message_trace::{Begun, DESTINATION, DISABLED, Ingress, Trace, Tracer};
+use eventloop::Io;
+use parser::{encode, headers};
+use std::sync::Arc;
+
+/// Whether a message may ask to be traced. Cheap, and true too often.
+#[inline]
+pub fn may_be_traced(message: &Message<'_>) -> bool {
+    message.header_len > 0 && message.payload_crlf.get(..message.header_len).is_some_and(may_ask)
+}
+
+impl Common {
+    /// Delivers a message that may ask to be traced. `original` is its subject before the account's mappings,
+    /// and `may_publish` tells whether the peer may have traces published to a subject.
+    #[expect(clippy::too_many_arguments)] // Those of a delivery, and three about the trace.
+    #[cold]
+    pub fn deliver_traced(
+        &self,
+        fanout: &mut Fanout,
+        io: &mut Io<'_>,
+        account: &Arc<Account>,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        original: &[u8],
+        may_publish: impl FnOnce(&[u8]) -> bool,
+        share: Share<'_>,
+    ) {
+        let server = &self.server;
+        let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
+        let link = self.link.as_ref().filter(|_| server.system().is_some());
+        let Some(link) = link else {
+            fanout.deliver(io.stager, account, origin, message, share);
+            return;
+        };
+        let ingress = Ingress {
+            kind: origin.kind,
+            cid: self.id,
+            name: link.shown.server_name.clone(),
+            system: server.system_account_name(),
+            error: &|text| self.log(Level::Error, text),
+        };
+        let allowed = |to: &str| {
+            let to = to.as_bytes();
+            !to.starts_with(b"_GR_.")
+                && !to.starts_with(b"$GR.")
+                && (!to.starts_with(b"$NRG.") || server.is_system_account(account))
+                && may_publish(to)
+        };
+        // The first server has decided whether the message is among those that are traced.
+        let begun = Tracer::begin(ingress, account, header, original, message.len(), allowed, 0);
+        let mut tracer = match begun {
+            Begun::Untraced => {
+                fanout.deliver(io.stager, account, origin, message, share);
+                return;
+            }
+            Begun::Disabled => {
+                let rest = message.payload_crlf.get(message.header_len..).unwrap_or_default();
+                let header = headers::set(header, DESTINATION.as_bytes(), DISABLED.as_bytes());
+                let owned = OwnedMessage::with_rest(&header, rest);
+                let message = owned.instead_of(message);
+                fanout.deliver(io.stager, account, origin, &message, &mut || owned.payload());
+                return;
+            }
+            Begun::Dropped => return,
+            Begun::Forbidden(destination) => {
+                if self.kind() == Kind::Leaf {
+                    let text = format!("Permissions Violation for Publish to \"{destination}\"");
+                    self.log(Level::Error, format_args!("{text}"));
+                    encode::error_line(io.reply(), text.as_bytes());
+                } else {
+                    let text = format_args!("Publish Violation - Subject \"{destination}\"");
+                    self.log(Level::Error, text);
+                }
+                return;
+            }
+            Begun::Traced(tracer) => tracer,
+        };
+        if original != message.subject {
+            tracer.mapped(message.subject);
+        }
+        fanout.tracer = Some(tracer);
+        fanout.deliver(io.stager, account, origin, message, share);
+        let trace = fanout.tracer.take().and_then(Tracer::delivered);
+        let Some(trace) = trace.and_then(|tracer| tracer.finish(server)) else { return };
+        let owned = OwnedMessage::new(&trace.header, &trace.body);
+        let message = owned.message(trace.destination.as_bytes(), b"");
+        let mut share = || owned.payload();
+        fanout.deliver(io.stager, &trace.account, &Trace::origin(), &message, &mut share);
+    }
+}

@@ -1,0 +1,7 @@
+//! The state machines that reactors run, one for each kind of connection.
+
+pub mod client;
+pub mod links;
+pub mod mqtt;
+pub mod websocket;
+pub mod worker;

@@ -1,0 +1,360 @@
+//! What is asked of JetStream, and its answers, as far as sessions need them (spec 09 §19).
+//!
+//! Requests go through the account like those of any client, so that JetStream may be on another server.
+
+use super::names::{IdHash, SESSIONS};
+use data_encoding::BASE64;
+use jetstream::config::{ConsumerConfig, StreamConfig};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// Error codes of JetStream that mean something here.
+pub mod code {
+    /// There is no such consumer.
+    pub const CONSUMER_NOT_FOUND: u16 = 10014;
+    /// There is no message of that subject.
+    pub const NO_MESSAGE: u16 = 10037;
+    /// There is no message of that sequence.
+    pub const SEQUENCE_NOT_FOUND: u16 = 10043;
+    /// The message could not be deleted; mostly because it is gone.
+    pub const DELETE_FAILED: u16 = 10057;
+    /// There is another stream of that name.
+    pub const STREAM_NAME_IN_USE: u16 = 10058;
+    /// There is no such stream.
+    pub const STREAM_NOT_FOUND: u16 = 10059;
+    /// The stream did not take a message.
+    pub const STORE_FAILED: u16 = 10077;
+}
+
+/// A request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Request {
+    /// What kind of request it is, as the reply subject tells.
+    pub kind: &'static str,
+    /// The session that a record is stored for: other servers watch those answers.
+    pub session: Option<IdHash>,
+    /// Where it goes. The prefix of the API is added to subjects that do not begin with `$`.
+    pub subject: String,
+    /// A header of its own, or empty.
+    pub header: Vec<u8>,
+    /// The body.
+    pub body: Vec<u8>,
+}
+
+fn json<T: Serialize>(value: &T) -> Vec<u8> {
+    // Serialising plain structures into memory cannot fail.
+    crate::base::json::to_vec(value).unwrap_or_default()
+}
+
+fn request(kind: &'static str, subject: String, body: Vec<u8>) -> Request {
+    Request { kind, session: None, subject, header: Vec::new(), body }
+}
+
+/// Asks what a stream is like.
+pub fn stream_info(stream: &str) -> Request {
+    request("SL", format!("STREAM.INFO.{stream}"), Vec::new())
+}
+
+/// Asks which subjects a stream has that match a filter, from the `offset`th on.
+pub fn stream_subjects(stream: &str, filter: &str, offset: u64) -> Request {
+    #[derive(Serialize)]
+    struct Body<'a> {
+        offset: u64,
+        subjects_filter: &'a str,
+    }
+    let body = json(&Body { offset, subjects_filter: filter });
+    request("SL", format!("STREAM.INFO.{stream}"), body)
+}
+
+/// Creates a stream.
+pub fn create_stream(config: &StreamConfig) -> Request {
+    request("SC", format!("STREAM.CREATE.{}", config.name), json(config))
+}
+
+/// Changes a stream.
+pub fn update_stream(stream: &str, config: &serde_json::Value) -> Request {
+    request("SU", format!("STREAM.UPDATE.{stream}"), json(config))
+}
+
+/// Deletes a stream.
+pub fn delete_stream(stream: &str) -> Request {
+    request("SD", format!("STREAM.DELETE.{stream}"), Vec::new())
+}
+
+/// Asks which streams there are, from the `offset`th on.
+pub fn stream_names(offset: u64) -> Request {
+    #[derive(Serialize)]
+    struct Body {
+        offset: u64,
+    }
+    request("SN", "STREAM.NAMES".to_owned(), json(&Body { offset }))
+}
+
+/// Stores a message whose subject begins with `$`.
+pub fn store(subject: String, body: Vec<u8>) -> Request {
+    request("MS", subject, body)
+}
+
+/// Removes the messages of a subject.
+pub fn purge(stream: &str, filter: &str) -> Request {
+    #[derive(Serialize)]
+    struct Body<'a> {
+        filter: &'a str,
+    }
+    request("SU", format!("STREAM.PURGE.{stream}"), json(&Body { filter }))
+}
+
+/// Creates a consumer, or changes the one of that name.
+pub fn create_consumer(stream: &str, config: &ConsumerConfig) -> Request {
+    #[derive(Serialize)]
+    struct Body<'a> {
+        stream_name: &'a str,
+        config: &'a ConsumerConfig,
+    }
+    let subject = format!("CONSUMER.DURABLE.CREATE.{stream}.{}", config.durable_name);
+    request("CC", subject, json(&Body { stream_name: stream, config }))
+}
+
+/// Deletes a consumer.
+pub fn delete_consumer(stream: &str, name: &str) -> Request {
+    request("CD", format!("CONSUMER.DELETE.{stream}.{name}"), Vec::new())
+}
+
+/// Loads the last message of a subject.
+pub fn load_last(stream: &str, subject: &str) -> Request {
+    #[derive(Serialize)]
+    struct Body<'a> {
+        last_by_subj: &'a str,
+    }
+    let body = json(&Body { last_by_subj: subject });
+    request("ML", format!("STREAM.MSG.GET.{stream}"), body)
+}
+
+/// Loads the first message of a subject from that sequence on.
+pub fn load_next(stream: &str, subject: &str, sequence: u64) -> Request {
+    #[derive(Serialize)]
+    struct Body<'a> {
+        seq: u64,
+        next_by_subj: &'a str,
+    }
+    let body = json(&Body { seq: sequence, next_by_subj: subject });
+    request("ML", format!("STREAM.MSG.GET.{stream}"), body)
+}
+
+/// Deletes a message.
+pub fn delete_message(stream: &str, sequence: u64) -> Request {
+    #[derive(Serialize)]
+    struct Body {
+        seq: u64,
+        no_erase: bool,
+    }
+    let body = json(&Body { seq: sequence, no_erase: true });
+    request("MD", format!("STREAM.MSG.DELETE.{stream}"), body)
+}
+
+/// Stores the record of a session. With `expected`, only if that is the last one.
+pub fn save_session(session: IdHash, domain: &str, expected: u64, record: Vec<u8>) -> Request {
+    let header = match expected {
+        0 => Vec::new(),
+        sequence => {
+            format!("NATS/1.0\r\nNats-Expected-Last-Subject-Sequence:{sequence}\r\n\r\n").into()
+        }
+    };
+    Request {
+        kind: "SP",
+        session: Some(session),
+        subject: session_subject(session, domain),
+        header,
+        body: record,
+    }
+}
+
+/// Loads the record of a session.
+pub fn load_session(session: IdHash, domain: &str) -> Request {
+    load_last(SESSIONS, &session_subject(session, domain))
+}
+
+fn session_subject(session: IdHash, domain: &str) -> String {
+    format!("$MQTT.sess.{domain}{session}")
+}
+
+/// Why JetStream refuses something.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct ApiError {
+    /// What it is, by number.
+    pub err_code: u16,
+    /// The same for people.
+    pub description: String,
+}
+
+impl fmt::Display for ApiError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.description, self.err_code)
+    }
+}
+
+/// Why there is no answer that can be used.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// JetStream refuses.
+    Refused(ApiError),
+    /// It did not answer, or in a way that makes no sense.
+    Other(String),
+}
+
+impl Failure {
+    /// Whether it is that error.
+    pub fn is(&self, code: u16) -> bool {
+        matches!(self, Failure::Refused(error) if error.err_code == code)
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Failure::Refused(error) => error.fmt(f),
+            Failure::Other(text) => f.write_str(text),
+        }
+    }
+}
+
+/// A stored message, as the API gives it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct StoredMessage {
+    /// Its subject.
+    pub subject: String,
+    /// Its sequence.
+    pub seq: u64,
+    hdrs: Option<String>,
+    data: Option<String>,
+    /// When it was stored.
+    pub time: String,
+}
+
+impl StoredMessage {
+    /// Its header, or nothing.
+    pub fn header(&self) -> Vec<u8> {
+        decode(self.hdrs.as_deref())
+    }
+
+    /// Its payload.
+    pub fn payload(&self) -> Vec<u8> {
+        decode(self.data.as_deref())
+    }
+}
+
+fn decode(text: Option<&str>) -> Vec<u8> {
+    // JetStream encodes what it has; a peer that does not has nothing.
+    text.and_then(|text| BASE64.decode(text.as_bytes()).ok()).unwrap_or_default()
+}
+
+/// The state of a stream, as far as it is used.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct StreamState {
+    /// Subjects that match, with their messages.
+    pub subjects: Option<BTreeMap<String, u64>>,
+}
+
+/// Other servers of a stream.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Cluster {
+    replicas: Option<Vec<serde::de::IgnoredAny>>,
+}
+
+/// An answer: each kind has some of these.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Answer {
+    error: Option<ApiError>,
+    /// Of a publish: where the message is.
+    pub seq: Option<u64>,
+    /// Of a publish: the domain of the stream.
+    pub domain: Option<String>,
+    /// The message that was asked for.
+    pub message: Option<StoredMessage>,
+    /// The configuration of a stream or consumer.
+    pub config: Option<serde_json::Value>,
+    /// The state of a stream.
+    pub state: Option<StreamState>,
+    cluster: Option<Cluster>,
+    /// Names of streams.
+    pub streams: Option<Vec<String>>,
+    /// Subjects that match, or streams, in all pages.
+    pub total: u64,
+}
+
+impl Answer {
+    /// Reads an answer.
+    ///
+    /// # Errors
+    /// What JetStream says, or that it makes no sense.
+    pub fn read(json: &[u8]) -> Result<Answer, Failure> {
+        if json.trim_ascii_start().starts_with(b"[") {
+            return Err(Failure::Other("answer is no object".to_owned()));
+        }
+        let answer: Option<Answer> =
+            serde_json::from_slice(json).map_err(|error| Failure::Other(error.to_string()))?;
+        let mut answer = answer.ok_or_else(|| Failure::Other("empty answer".to_owned()))?;
+        match answer.error.take() {
+            Some(error) => Err(Failure::Refused(error)),
+            None => Ok(answer),
+        }
+    }
+
+    /// Servers that have a copy of the stream.
+    pub fn replicas(&self) -> usize {
+        let others = self.cluster.as_ref().and_then(|cluster| cluster.replicas.as_ref());
+        1 + others.map_or(0, Vec::len)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answers_without_sense_are_failures() {
+        for poison in ["null", "", "[]", "5", "{", r#"{"error":5}"#] {
+            assert!(matches!(Answer::read(poison.as_bytes()), Err(Failure::Other(_))), "{poison}");
+        }
+        let empty = Answer::read(b"{}").unwrap();
+        assert_eq!((empty.seq, empty.message, empty.total), (None, None, 0));
+        let json = br#"{"error":{"code":404,"err_code":10037,"description":"no message found"}}"#;
+        let refused = Answer::read(json).unwrap_err();
+        assert!(refused.is(code::NO_MESSAGE));
+        assert_eq!(refused.to_string(), "no message found (10037)");
+    }
+
+    #[test]
+    fn answers_are_read() {
+        let read = |json: &str| Answer::read(json.as_bytes()).unwrap();
+        assert_eq!(read(r#"{"stream":"S","seq":7,"domain":"hub"}"#).seq, Some(7));
+        let json =
+            r#"{"type":"t","message":{"subject":"a","seq":3,"hdrs":"TkFUUw==","data":"aGk="}}"#;
+        let message = read(json).message.unwrap();
+        assert_eq!((message.header(), message.payload()), (b"NATS".to_vec(), b"hi".to_vec()));
+        let info = r#"{"config":{"name":"S"},"state":{"messages":1,"subjects":{"a.b":1}},"total":1,
+            "cluster":{"leader":"x","replicas":[{"name":"y"},{"name":"z"}]}}"#;
+        let info = read(info);
+        assert_eq!(info.replicas(), 3);
+        assert!(info.state.unwrap().subjects.unwrap().contains_key("a.b"));
+    }
+
+    #[test]
+    fn sessions_are_saved_as_other_servers_expect() {
+        let hash = IdHash::of("sub");
+        let first = save_session(hash, "", 0, b"{}".to_vec());
+        assert_eq!((first.kind, first.session), ("SP", Some(hash)));
+        assert_eq!(first.subject, format!("$MQTT.sess.{hash}"));
+        assert!(first.header.is_empty());
+        let next = save_session(hash, "hub.", 5, Vec::new());
+        assert_eq!(next.subject, format!("$MQTT.sess.hub.{hash}"));
+        let header = b"NATS/1.0\r\nNats-Expected-Last-Subject-Sequence:5\r\n\r\n";
+        assert_eq!(next.header, header);
+    }
+}

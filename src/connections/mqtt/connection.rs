@@ -1,0 +1,773 @@
+//! A connection that speaks MQTT: the state machine between packets and the delivery path
+//! (spec 09 §13 to §15 and §32).
+//!
+//! Owned by one reactor. What it has in common with other clients (TLS, login, account, permissions,
+//! monitoring) it has by owning a [`Client`]. Where it needs JetStream, it is paused ([`Io::pause`]) and goes
+//! on with an [`Event`]: with its session after CONNECT, and with SUBSCRIBE and UNSUBSCRIBE. Messages are
+//! published without waiting ([`publishing`](super::publishing)).
+
+use super::deliveries::Deliveries;
+use super::hub::{Hub, Names};
+use super::names::IdHash;
+use super::publishing::{Lazy, Staged, Target};
+use super::session::Session;
+use super::sessions::{self, Leave, Order, Outcome, Work};
+use super::subscribing::Subscribing;
+use super::trace;
+use crate::base::closed::ClosedState;
+use crate::base::jwt::decode_user;
+use crate::connections::client::{Client, ClientShared, Standing};
+use crate::core::account::TrafficBatch;
+use crate::core::auth::ConnectOptions;
+use crate::core::delivery::Fanout;
+use crate::server::{Reloaded, Settings};
+use eventloop::{Cause, Input, Io, Taken};
+use parser::mqtt::encode::{self, PINGRESP, connack_v311};
+use parser::mqtt::{
+    Connect, Disconnect, Frame, FrameError, Framing, Packet, PacketError, Property, Reason,
+    Version, decode, decode_connect, expect_connect, frame, packet_type,
+};
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// Timer kinds, beside those of [`Client`].
+const TIMER_KEEP_ALIVE: u8 = 20;
+const TIMER_CONFIRMATIONS: u8 = 21;
+pub(super) const TIMER_RETAINED: u8 = 22;
+
+/// Time for a CONNECT where the client need not authenticate.
+const CONNECT_MS: u64 = 60_000;
+/// Packets may be larger than the largest payload by this much: a topic and its properties.
+const ROOM_BYTES: usize = 128 * 1024;
+/// Topic aliases that a client may use.
+pub(super) const TOPIC_ALIASES: u16 = 64;
+/// Return codes of 3.1.1 that have no error of the parser.
+const NOT_AUTHORIZED: u8 = 5;
+const IDENTIFIER_REJECTED: u8 = 2;
+
+/// What other threads have for a connection.
+#[derive(Debug)]
+pub enum Event {
+    /// What has come of its order to the sessions.
+    Outcome(Outcome),
+    /// JetStream's answer to a message, where more has to follow.
+    Answer {
+        /// What the message was.
+        what: u8,
+        /// Its packet id.
+        id: u16,
+        /// The answer.
+        answer: Box<[u8]>,
+    },
+}
+
+/// What a connection works with on its reactor.
+pub struct Tools<'a> {
+    /// The thread's delivery context.
+    pub fanout: &'a mut Fanout,
+    /// Traffic of the pass.
+    pub traffic: &'a mut TrafficBatch,
+    /// A buffer for the message being published.
+    pub message: &'a mut Vec<u8>,
+}
+
+/// Where a connection is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    /// No CONNECT has come.
+    Greets,
+    /// It is decided who the client is.
+    LogsIn,
+    /// Its session is looked for.
+    Connects,
+    /// It takes packets.
+    Open,
+    /// It has been told that this is the end, or may not be told.
+    Ends,
+}
+
+/// What a client has said in its CONNECT, and what follows from it.
+pub(super) struct Peer {
+    pub version: Version,
+    pub client_id: Box<str>,
+    pub hash: IdHash,
+    start_clean: bool,
+    /// The session ends with the connection.
+    pub ends: bool,
+    /// Seconds for which it lasts otherwise.
+    expiry: Option<u32>,
+    keep_alive_ms: u64,
+    pub will: Option<Box<Will>>,
+    receive_maximum: u16,
+    max_packet_bytes: usize,
+    /// The client id was made up by the server.
+    assigned: bool,
+    pub names: Arc<Names>,
+    /// Topics that its aliases stand for.
+    pub aliases: HashMap<u16, Box<str>>,
+}
+
+/// A client's will.
+pub(super) struct Will {
+    pub topic: Box<str>,
+    pub payload: Box<[u8]>,
+    pub qos: parser::mqtt::QoS,
+    pub retain: bool,
+    /// Its properties, as headers.
+    pub header: Vec<u8>,
+    pub response: Option<Box<str>>,
+    pub delay_ms: u64,
+}
+
+/// See the module.
+pub struct Connection {
+    pub(super) client: Client,
+    pub(super) hub: Arc<Hub>,
+    stage: Stage,
+    pub(super) peer: Option<Box<Peer>>,
+    pub(super) session: Option<Arc<Session>>,
+    /// Tick of the last packet.
+    last_input: u64,
+    /// The subject that was published to last.
+    pub(super) target: Lazy<Target>,
+    pub(super) staged: Lazy<Staged>,
+    pub(super) subscribing: Option<Box<Subscribing>>,
+    /// The session has consumers.
+    pub(super) has_consumers: bool,
+    /// One of them is for PUBREL packets, and its deliveries arrive.
+    pub(super) has_releases: bool,
+    /// Some subscription does not want the client's own messages.
+    pub(super) has_no_local: bool,
+    /// JetStream's confirmations when they were last looked at; `None` if nobody looks.
+    confirmed: Option<u32>,
+    pub(super) trace: bool,
+}
+
+impl Connection {
+    /// A connection that was just accepted; see [`Client::accepted`].
+    pub fn accepted(
+        hub: Arc<Hub>,
+        shared: Arc<ClientShared>,
+        settings: &Settings,
+        room: bool,
+        io: &mut Io<'_>,
+    ) -> Connection {
+        let client = Client::accepted(shared, settings, room, None, io);
+        io.arm(TIMER_KEEP_ALIVE, CONNECT_MS);
+        Connection {
+            client,
+            hub,
+            stage: Stage::Greets,
+            peer: None,
+            session: None,
+            last_input: io.now,
+            target: Lazy::default(),
+            staged: Lazy::default(),
+            subscribing: None,
+            has_consumers: false,
+            has_releases: false,
+            has_no_local: false,
+            confirmed: None,
+            trace: false,
+        }
+    }
+
+    /// What it has in common with other clients.
+    pub fn client(&mut self) -> &mut Client {
+        &mut self.client
+    }
+
+    pub(super) fn shared(&self) -> &Arc<ClientShared> {
+        self.client.shared()
+    }
+
+    fn version(&self) -> Version {
+        self.peer.as_ref().map_or(Version::V311, |peer| peer.version)
+    }
+
+    /// Does something with the client, and then what follows from it for this protocol.
+    pub fn with_client(&mut self, io: &mut Io<'_>, act: impl FnOnce(&mut Client, &mut Io<'_>)) {
+        act(&mut self.client, io);
+        self.follow(io);
+    }
+
+    /// The login may have been decided, or the end of the connection.
+    fn follow(&mut self, io: &mut Io<'_>) {
+        match (self.client.standing(), self.stage) {
+            (Standing::Ends(reason), _) => self.say_end(io, reason_of(reason)),
+            (Standing::In, Stage::LogsIn) => self.look_for_session(io),
+            _ => {}
+        }
+    }
+
+    /// Tells the client why the connection ends, as far as its version has words for it.
+    fn say_end(&mut self, io: &mut Io<'_>, reason: Reason) {
+        let stage = std::mem::replace(&mut self.stage, Stage::Ends);
+        let version = self.version();
+        match (stage, version) {
+            (Stage::Greets | Stage::Ends, _) => {}
+            (Stage::LogsIn, Version::V311) => self.connack(io, false, NOT_AUTHORIZED),
+            (_, Version::V311) => {}
+            (Stage::LogsIn | Stage::Connects, Version::V5) => {
+                encode::connack(io.reply(), false, reason as u8, &[]);
+            }
+            (Stage::Open, Version::V5) => encode::disconnect(io.reply(), reason as u8, &[]),
+        }
+    }
+
+    fn connack(&self, io: &mut Io<'_>, present: bool, code: u8) {
+        if self.trace {
+            trace::connack(self.shared(), present, code);
+        }
+        io.reply().extend_from_slice(&connack_v311(present, code));
+    }
+
+    /// Ends the connection after telling the client and the log why.
+    pub(super) fn fail(&mut self, io: &mut Io<'_>, state: ClosedState, reason: Reason, text: &str) {
+        self.shared().error(format_args!("{text}"));
+        self.say_end(io, reason);
+        self.client.close(io, state);
+    }
+
+    #[cold]
+    pub(super) fn refuse_packet(&mut self, io: &mut Io<'_>, error: &PacketError) {
+        let prefix = if self.shared().is_websocket() { "read error: " } else { "" };
+        let text = format!("{prefix}{error}");
+        self.fail(io, ClosedState::ProtocolViolation, error.reason, &text);
+    }
+
+    /// The longest packet that is taken.
+    fn max_packet_bytes(&self) -> Option<usize> {
+        let payload = usize::try_from(self.client.max_payload()).ok()?;
+        match self.stage {
+            Stage::Greets => Some(payload),
+            _ => Some(payload.saturating_add(ROOM_BYTES)),
+        }
+    }
+
+    /// Whether packets have to wait for something else.
+    fn is_waiting(&self) -> bool {
+        !matches!(self.stage, Stage::Greets | Stage::Open)
+            || self.subscribing.as_ref().is_some_and(|subscribing| subscribing.holds_packets())
+    }
+
+    /// Bytes arrived: takes the packets out of them.
+    pub fn input(
+        &mut self,
+        tools: &mut Tools<'_>,
+        io: &mut Io<'_>,
+        input: &mut Input<'_>,
+    ) -> Taken {
+        let bytes = input.bytes();
+        let taken = |used, wanted, more| Taken { used, wanted, more, secure: false };
+        if matches!(self.client.standing(), Standing::Ends(_)) {
+            return taken(bytes.len(), 1, false);
+        }
+        let mut pos = 0;
+        if !self.client.is_opened(io, bytes, &mut pos) {
+            let secure = io.is_starting_tls();
+            self.follow(io);
+            return Taken { secure, ..taken(pos, bytes.len().saturating_sub(pos) + 1, false) };
+        }
+        self.trace = self.shared().server.log.trace_enabled();
+        tools.fanout.trace = self.trace;
+        self.last_input = io.now;
+        self.target.look_again(&self.client);
+        let mut own = TrafficBatch::default();
+        let mut wanted = 1;
+        let mut more = false;
+        while let rest = bytes.get(pos..).unwrap_or_default()
+            && !rest.is_empty()
+            && !io.is_closing()
+            && !self.is_waiting()
+        {
+            if self.stage == Stage::Greets
+                && let Err(error) = expect_connect(rest)
+            {
+                self.refuse_packet(io, &error);
+                break;
+            }
+            match frame(rest, self.max_packet_bytes()) {
+                Ok(Framing::Complete(packet)) => {
+                    if self.subscribing.is_some() && Subscribing::has_to_wait(packet.first) {
+                        // One after the other.
+                        self.wait_for_retained(io);
+                        break;
+                    }
+                    pos += packet.len;
+                    self.packet(tools, &mut own, io, packet);
+                }
+                Ok(Framing::Incomplete { wanted: bytes }) => {
+                    wanted = bytes;
+                    break;
+                }
+                Err(error) => {
+                    self.refuse_frame(io, &error);
+                    break;
+                }
+            }
+            if !io.within_budget() {
+                more = true;
+                break;
+            }
+        }
+        let at = io.stager.wall_nanos;
+        self.client.count_traffic(tools.fanout, &own, tools.traffic, at);
+        taken(pos, wanted, more)
+    }
+
+    #[cold]
+    fn refuse_frame(&mut self, io: &mut Io<'_>, error: &FrameError) {
+        match error {
+            FrameError::MalformedLength => {
+                let reason = Reason::MalformedPacket;
+                self.refuse_packet(io, &PacketError::new(reason, "malformed variable int"));
+            }
+            FrameError::TooLarge { len } => self.too_large(io, *len),
+        }
+    }
+
+    /// A message or packet is larger than it may be.
+    #[cold]
+    pub(super) fn too_large(&mut self, io: &mut Io<'_>, len: usize) {
+        let max = self.client.max_payload();
+        let text = format!("maximum payload exceeded: {len} vs {max}");
+        self.fail(io, ClosedState::MaxPayloadExceeded, Reason::PacketTooLarge, &text);
+    }
+
+    fn packet(
+        &mut self,
+        tools: &mut Tools<'_>,
+        own: &mut TrafficBatch,
+        io: &mut Io<'_>,
+        frame: Frame<'_>,
+    ) {
+        if self.stage == Stage::Greets {
+            return self.connect(io, frame);
+        }
+        let packet = match decode(frame, self.version(), self.hub.reject_qos2_publish) {
+            Ok(packet) => packet,
+            Err(error) => return self.refuse_packet(io, &error),
+        };
+        match packet {
+            Packet::Publish(publish) => self.publish(tools, own, io, &publish),
+            Packet::PubAck(ack) => self.publish_acked(tools, io, &ack),
+            Packet::PubRec(ack) => self.publish_received(tools, io, &ack),
+            Packet::PubRel(ack) => self.publish_released(tools, io, &ack),
+            Packet::PubComp(ack) => self.publish_completed(tools, io, &ack),
+            Packet::Subscribe(subscribe) => self.subscribe(io, &subscribe),
+            Packet::Unsubscribe(unsubscribe) => self.unsubscribe(io, &unsubscribe),
+            Packet::PingReq => {
+                if self.trace {
+                    use crate::base::logging::trace::Direction;
+                    self.shared().trace_op(Direction::Inbound, "PINGREQ", None);
+                    self.shared().trace_op(Direction::Outbound, "PINGRESP", None);
+                }
+                // As with PONG, all that was published before is on its way.
+                io.hand_over_others();
+                io.reply().extend_from_slice(&PINGRESP);
+            }
+            Packet::Disconnect(disconnect) => self.disconnect(io, &disconnect),
+            Packet::Auth(_) => {
+                let text = "authentication without a method";
+                self.refuse_packet(io, &PacketError::new(Reason::ProtocolError, text));
+            }
+        }
+    }
+
+    // ---- CONNECT ----
+
+    fn connect(&mut self, io: &mut Io<'_>, frame: Frame<'_>) {
+        let connect = match decode_connect(frame, self.hub.reject_qos2_publish) {
+            Ok(connect) => connect,
+            Err(error) => return self.refuse_connect(io, frame, &error),
+        };
+        let method = connect
+            .properties
+            .iter()
+            .any(|property| matches!(property, Property::AuthenticationMethod(_)));
+        if method {
+            let text = "authentication method not supported";
+            let error = PacketError::new(Reason::BadAuthenticationMethod, text);
+            return self.refuse_connect(io, frame, &error);
+        }
+        let server = self.shared().server.clone();
+        let assigned = connect.client_id.is_empty();
+        let client_id: Box<str> = match assigned {
+            true => server.random_text(22).into(),
+            false => connect.client_id.into(),
+        };
+        let will = match self.will(&connect) {
+            Ok(will) => will,
+            Err(error) => return self.refuse_connect(io, frame, &error),
+        };
+        self.shared().update_label(|label| label.append_quoted(&client_id));
+        self.shared().update_details(|details| details.mqtt_client = client_id.to_string());
+        if self.trace {
+            trace::connect(self.shared(), &connect, &client_id);
+        }
+        let names = self.hub.names(&server.options(), self.client.account());
+        self.peer = Some(Box::new(Peer::new(&connect, client_id, assigned, will, names)));
+        self.stage = Stage::LogsIn;
+        let password = String::from_utf8_lossy(connect.password.unwrap_or_default()).into_owned();
+        let credentials = ConnectOptions {
+            verbose: false,
+            pedantic: false,
+            headers: true,
+            protocol: 1,
+            user: connect.user_name.unwrap_or_default().to_owned(),
+            jwt: if decode_user(&password).is_ok() { password.clone() } else { String::new() },
+            auth_token: password.clone(),
+            pass: password,
+            ..ConnectOptions::default()
+        };
+        self.client.present(io, credentials);
+        self.follow(io);
+    }
+
+    #[cold]
+    fn refuse_connect(&mut self, io: &mut Io<'_>, frame: Frame<'_>, error: &PacketError) {
+        // The level stands behind the protocol's name.
+        let speaks_v5 = frame.body.get(..7) == Some(b"\0\x04MQTT\x05");
+        match error.connack {
+            _ if speaks_v5 => encode::connack(io.reply(), false, error.reason as u8, &[]),
+            Some(code) => self.connack(io, false, code),
+            None => {}
+        }
+        self.refuse_packet(io, error);
+    }
+
+    fn look_for_session(&mut self, io: &mut Io<'_>) {
+        self.stage = Stage::Connects;
+        let server = self.shared().server.clone();
+        let account = self.client.account().clone();
+        let Some(peer) = &mut self.peer else { return };
+        // By now it is known in which account.
+        peer.names = self.hub.names(&server.options(), &account);
+        let connect = sessions::Connect {
+            client_id: peer.client_id.clone(),
+            start_clean: peer.start_clean,
+            ends: peer.ends,
+            expiry: peer.expiry,
+        };
+        io.pause();
+        if !self.order(Work::Connect(connect)) {
+            self.cannot_connect(io, "server is shutting down");
+        }
+    }
+
+    /// Asks the sessions of the account for something. `false` if nobody answers.
+    pub(super) fn order(&self, work: Work) -> bool {
+        let Some(peer) = &self.peer else { return false };
+        let connection = self.shared().cid;
+        let order = Order { connection, session: peer.hash, work };
+        self.hub.order(self.client.account(), order)
+    }
+
+    fn cannot_connect(&mut self, io: &mut Io<'_>, text: &str) {
+        let text = format!("unable to connect: {text}");
+        let reason = Reason::ServerUnavailable;
+        self.fail(io, ClosedState::ProtocolViolation, reason, &text);
+    }
+
+    /// Something that the connection has waited for.
+    pub fn event(&mut self, tools: &mut Tools<'_>, io: &mut Io<'_>, event: Event) {
+        if matches!(self.client.standing(), Standing::Ends(_)) {
+            return;
+        }
+        self.target.look_again(&self.client);
+        match event {
+            Event::Outcome(outcome) => self.outcome(io, outcome),
+            Event::Answer { what, id, answer } => {
+                let mut own = TrafficBatch::default();
+                self.answered(tools, &mut own, io, what, id, &answer);
+                let at = io.stager.wall_nanos;
+                self.client.count_traffic(tools.fanout, &own, tools.traffic, at);
+            }
+        }
+    }
+
+    fn outcome(&mut self, io: &mut Io<'_>, outcome: Outcome) {
+        match outcome {
+            Outcome::Connected { present, restored } => {
+                self.connected(io, present);
+                // Other threads write to the client as soon as it has subscriptions.
+                io.hand_over_now();
+                self.restore(restored);
+                io.resume();
+            }
+            Outcome::Collision(text) => {
+                if self.version() == Version::V311 {
+                    self.connack(io, false, IDENTIFIER_REJECTED);
+                }
+                let reason = Reason::ClientIdentifierNotValid;
+                let text = format!("unable to connect: {text}");
+                self.fail(io, ClosedState::ProtocolViolation, reason, &text);
+            }
+            Outcome::Failed(text) if self.stage == Stage::Connects => {
+                self.cannot_connect(io, &text);
+            }
+            Outcome::Failed(text) => {
+                let reason = Reason::ServerUnavailable;
+                self.fail(io, ClosedState::ProtocolViolation, reason, &text);
+            }
+            Outcome::Flapping => {
+                self.say_end(io, Reason::ServerBusy);
+                self.client.close(io, ClosedState::DuplicateClientId);
+            }
+            Outcome::Subscribed { granted, more } => self.subscribed(io, granted, more),
+            Outcome::Retained { messages, done } => self.retained(io, messages, done),
+            Outcome::Unsubscribed(_) => self.unsubscribed(io),
+        }
+    }
+
+    fn connected(&mut self, io: &mut Io<'_>, present: bool) {
+        let shared = self.shared().clone();
+        let Some(peer) = &self.peer else { return };
+        let limit = peer.receive_maximum.min(self.hub.max_ack_pending());
+        let deliveries = Deliveries::new(limit, peer.version == Version::V5);
+        let (version, hash) = (peer.version, peer.hash);
+        let session = Session::new(shared, version, hash, peer.max_packet_bytes, deliveries);
+        self.session = Some(session);
+        self.stage = Stage::Open;
+        if peer.keep_alive_ms > 0 {
+            io.arm(TIMER_KEEP_ALIVE, peer.keep_alive_ms);
+        }
+        match peer.version {
+            Version::V311 => self.connack(io, present, 0),
+            Version::V5 => {
+                let max_bytes = self.max_packet_bytes().and_then(|max| u32::try_from(max).ok());
+                let mut properties = vec![Property::TopicAliasMaximum(TOPIC_ALIASES)];
+                properties.extend(max_bytes.map(Property::MaximumPacketSize));
+                if peer.assigned {
+                    properties.push(Property::AssignedClientIdentifier(&peer.client_id));
+                }
+                if self.hub.reject_qos2_publish {
+                    properties.push(Property::MaximumQoS(1));
+                }
+                if self.trace {
+                    trace::connack(self.shared(), present, 0);
+                }
+                encode::connack(io.reply(), present, 0, &properties);
+            }
+        }
+        self.shared().debug(format_args!("Client connected"));
+    }
+
+    // ---- the end ----
+
+    fn disconnect(&mut self, io: &mut Io<'_>, disconnect: &Disconnect<'_>) {
+        if self.trace {
+            use crate::base::logging::trace::Direction;
+            self.shared().trace_op(Direction::Inbound, "DISCONNECT", None);
+        }
+        let expiry = disconnect.properties.iter().find_map(|property| match property {
+            Property::SessionExpiryInterval(seconds) => Some(seconds),
+            _ => None,
+        });
+        if let Some(peer) = &mut self.peer {
+            if !disconnect.sends_will() {
+                peer.will = None;
+            }
+            match expiry {
+                Some(seconds) if peer.ends && seconds > 0 => {
+                    let text = "session expiry cannot be set by DISCONNECT";
+                    return self.refuse_packet(io, &PacketError::new(Reason::ProtocolError, text));
+                }
+                Some(seconds) => peer.set_expiry(seconds),
+                None => {}
+            }
+        }
+        self.stage = Stage::Ends;
+        self.client.close(io, ClosedState::ClientClosed);
+    }
+
+    /// A timer came due.
+    pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
+        match kind {
+            TIMER_KEEP_ALIVE => self.keep_alive_timer(io),
+            TIMER_CONFIRMATIONS => self.confirmations_timer(io),
+            TIMER_RETAINED => self.more_retained(io),
+            _ => self.with_client(io, |client, io| client.timer(io, kind)),
+        }
+    }
+
+    fn keep_alive_timer(&mut self, io: &mut Io<'_>) {
+        let limit = match (&self.peer, self.stage) {
+            (_, Stage::Greets) => CONNECT_MS,
+            (Some(peer), Stage::Open) => peer.keep_alive_ms,
+            _ => return,
+        };
+        let idle = io.now.saturating_sub(self.last_input);
+        if limit == 0 {
+            return;
+        }
+        if idle < limit {
+            return io.arm(TIMER_KEEP_ALIVE, limit - idle);
+        }
+        self.shared().debug(format_args!("Keep alive: nothing received for {idle} ms"));
+        self.say_end(io, Reason::KeepAliveTimeout);
+        // The reference's read has timed out; a client of MQTT 5 is told before the end.
+        let state = match self.version() {
+            Version::V311 => ClosedState::ReadError,
+            Version::V5 => ClosedState::StaleConnection,
+        };
+        self.client.close(io, state);
+    }
+
+    /// The client has published something that JetStream has to confirm in time.
+    pub(super) fn await_confirmation(&mut self, io: &mut Io<'_>) {
+        if let Some(session) = &self.session
+            && self.confirmed.is_none()
+        {
+            self.confirmed = Some(session.progress().0);
+            io.arm(TIMER_CONFIRMATIONS, self.hub.api_timeout_ms);
+        }
+    }
+
+    fn confirmations_timer(&mut self, io: &mut Io<'_>) {
+        let Some(session) = &self.session else { return };
+        let (confirmed, all) = session.progress();
+        if all {
+            self.confirmed = None;
+        } else if self.confirmed == Some(confirmed) {
+            let seconds = self.hub.api_timeout_ms as f64 / 1e3;
+            let text = format!("timeout after {seconds}s: request type \"MS\"");
+            let reason = Reason::ServerUnavailable;
+            self.fail(io, ClosedState::ProtocolViolation, reason, &text);
+        } else {
+            self.confirmed = Some(confirmed);
+            io.arm(TIMER_CONFIRMATIONS, self.hub.api_timeout_ms);
+        }
+    }
+
+    /// The client has hung up while the connection is paused.
+    pub fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8], gone: bool) {
+        // What it has sent and did not wait for counts.
+        if left.is_empty() || gone {
+            self.stage = Stage::Ends;
+            self.client.close(io, ClosedState::ClientClosed);
+        }
+    }
+
+    /// The options have changed.
+    pub fn reloaded(&mut self, io: &mut Io<'_>, reloaded: &Reloaded) {
+        if let (Some(session), Some(peer)) = (&self.session, &self.peer) {
+            let limit = peer.receive_maximum.min(self.hub.max_ack_pending());
+            session.deliveries.lock().set_limit(limit);
+        }
+        self.with_client(io, |client, io| client.reloaded(io, reloaded));
+    }
+
+    /// The connection goes down.
+    pub fn closed(mut self, tools: &mut Tools<'_>, io: &mut Io<'_>, cause: &Cause) {
+        let account = self.client.account().clone();
+        let shared = self.shared().clone();
+        let replaced = shared.wanted_end() == Some(ClosedState::DuplicateClientId);
+        let mut leave = Leave::default();
+        if let Some(session) = &self.session {
+            self.hub.publishers.remove(shared.cid);
+            if let Some(peer) = &self.peer {
+                leave.ends = peer.ends;
+                leave.expiry = peer.expiry;
+            }
+            leave.has_consumers = self.has_consumers;
+            leave.has_staged = self.staged.is_used;
+            // In 3.1.1 the will of a client that comes back is not sent, as the reference has it.
+            if !(replaced && session.version == Version::V311) {
+                leave.will = self.send_will(tools, io);
+            }
+        }
+        let peer = self.peer.take();
+        let session = self.session.take();
+        let hub = self.hub.clone();
+        self.client.closed(io, cause);
+        if let Some(session) = session.filter(|_| !leave.ends) {
+            // Its subscriptions are gone: JetStream keeps the messages until the client is back.
+            for ack in session.deliveries.lock().give_back() {
+                super::publishing::send(tools, io, &account, &ack, b"", b"", b"-NAK");
+            }
+            io.hand_over_now();
+        }
+        if let Some(peer) = peer {
+            let work = Work::Leave(leave);
+            let order = Order { connection: shared.cid, session: peer.hash, work };
+            // At shutdown nobody takes it any more.
+            let _ = hub.order(&account, order);
+        }
+    }
+}
+
+impl Peer {
+    fn new(
+        connect: &Connect<'_>,
+        client_id: Box<str>,
+        assigned: bool,
+        will: Option<Box<Will>>,
+        names: Arc<Names>,
+    ) -> Peer {
+        let is_v5 = connect.version == Version::V5;
+        let mut peer = Peer {
+            version: connect.version,
+            hash: IdHash::of(&client_id),
+            client_id,
+            start_clean: connect.clean,
+            ends: connect.clean || is_v5,
+            expiry: None,
+            // Half as much again.
+            keep_alive_ms: u64::from(connect.keep_alive) * 1500,
+            will,
+            receive_maximum: u16::MAX,
+            max_packet_bytes: usize::MAX,
+            assigned,
+            names,
+            aliases: HashMap::new(),
+        };
+        for property in connect.properties.iter() {
+            match property {
+                Property::SessionExpiryInterval(seconds) => peer.set_expiry(seconds),
+                Property::ReceiveMaximum(maximum) => peer.receive_maximum = maximum,
+                Property::MaximumPacketSize(bytes) => {
+                    peer.max_packet_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+                }
+                _ => {}
+            }
+        }
+        peer
+    }
+
+    /// How long the session lasts without a connection; the largest number is for ever.
+    fn set_expiry(&mut self, seconds: u32) {
+        self.ends = seconds == 0;
+        self.expiry = Some(seconds).filter(|seconds| !matches!(*seconds, 0 | u32::MAX));
+    }
+}
+
+/// What a client of MQTT 5 is told when its connection ends for that reason.
+fn reason_of(state: ClosedState) -> Reason {
+    match state {
+        ClosedState::AuthenticationViolation
+        | ClosedState::AuthenticationTimeout
+        | ClosedState::Revocation
+        | ClosedState::MissingAccount
+        | ClosedState::ProxyNotTrusted
+        | ClosedState::ProxyRequired => Reason::NotAuthorized,
+        ClosedState::AuthenticationExpired => Reason::MaximumConnectTime,
+        ClosedState::MaxConnectionsExceeded => Reason::ServerBusy,
+        ClosedState::MaxAccountConnectionsExceeded | ClosedState::MaxSubscriptionsExceeded => {
+            Reason::QuotaExceeded
+        }
+        ClosedState::ServerShutdown => Reason::ServerShuttingDown,
+        ClosedState::DuplicateClientId => Reason::SessionTakenOver,
+        ClosedState::Kicked => Reason::AdministrativeAction,
+        ClosedState::StaleConnection => Reason::KeepAliveTimeout,
+        ClosedState::ProtocolViolation => Reason::ProtocolError,
+        ClosedState::MaxPayloadExceeded => Reason::PacketTooLarge,
+        _ => Reason::UnspecifiedError,
+    }
+}
+
+/// The type of a packet, without its flags.
+pub(super) fn type_of(first: u8) -> u8 {
+    first & packet_type::AUTH
+}

@@ -1,0 +1,156 @@
+//! What sessions, streams and subjects of MQTT are called in NATS (spec 09 §16.1 and §19). All names
+//! are the reference's: its servers use the same streams and consumers.
+
+use crate::base::identity::name_hash;
+use crate::base::json;
+use serde::Serialize;
+use sha2::{Digest, Sha256};
+use std::fmt;
+
+/// The stream of session records.
+pub const SESSIONS: &str = "$MQTT_sess";
+/// The stream of messages with QoS 1 and 2.
+pub const MESSAGES: &str = "$MQTT_msgs";
+/// The stream of messages with QoS 2 that their publishers have not released yet.
+pub const STAGED: &str = "$MQTT_qos2in";
+/// The stream of PUBREL packets that subscribers have not answered yet.
+pub const RELEASES: &str = "$MQTT_out";
+/// The stream of retained messages.
+pub const RETAINED: &str = "$MQTT_rmsgs";
+
+/// Every subject of MQTT's own begins with this.
+pub const PREFIX: &str = "$MQTT.";
+/// Before the subject of a message in [`MESSAGES`].
+pub const MESSAGES_PREFIX: &str = "$MQTT.msgs.";
+/// Before the subject of a message in [`RETAINED`].
+pub const RETAINED_PREFIX: &str = "$MQTT.rmsgs.";
+/// Before a subject that a consumer delivers to.
+pub const DELIVERY_PREFIX: &str = "$MQTT.sub.";
+
+/// Longest client id that is a part of subjects as it is.
+const MAX_PLAIN_ID_BYTES: usize = 1024;
+
+/// What a client id is known by in subjects and names of consumers.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct IdHash([u8; 8]);
+
+impl IdHash {
+    /// The hash of a client id.
+    pub fn of(client_id: &str) -> IdHash {
+        IdHash::parse(name_hash(client_id, 8).as_bytes()).unwrap_or(IdHash([b'0'; 8]))
+    }
+
+    /// Its characters.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// The hash as it stands in a subject.
+    pub fn parse(token: &[u8]) -> Option<IdHash> {
+        let bytes: [u8; 8] = token.try_into().ok()?;
+        bytes.iter().all(u8::is_ascii_alphanumeric).then_some(IdHash(bytes))
+    }
+
+    /// The subject of a session's PUBREL packets in [`RELEASES`].
+    pub fn release_subject(self) -> String {
+        format!("$MQTT.out.pubrel.{self}")
+    }
+
+    /// Where the consumer of these delivers to.
+    pub fn release_delivery(self) -> String {
+        format!("$MQTT.deliver.pubrel.{self}")
+    }
+
+    /// What this consumer is called.
+    pub fn release_consumer(self) -> String {
+        format!("$MQTT_PUBREL_{self}")
+    }
+}
+
+impl fmt::Display for IdHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The bytes are letters and digits.
+        f.write_str(std::str::from_utf8(&self.0).unwrap_or_default())
+    }
+}
+
+impl fmt::Debug for IdHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// The subject under which a message with QoS 2 waits for its PUBREL, without the packet id.
+///
+/// The reference uses the client id itself and refuses those that cannot be a token. These are served
+/// here, under their hash and with one more token, so that no other id leads to the same subject.
+pub fn staging_prefix(client_id: &str) -> String {
+    let is_token = client_id.len() <= MAX_PLAIN_ID_BYTES
+        && !client_id.contains([' ', '\t', '\r', '\n', '\x0c', '.', '*', '>'])
+        && !client_id.contains(char::is_control);
+    if is_token {
+        return format!("$MQTT.qos2.in.{client_id}.");
+    }
+    let digest = data_encoding::HEXLOWER.encode(&Sha256::digest(client_id.as_bytes()));
+    format!("$MQTT.qos2.in.{digest}.id.")
+}
+
+/// The second sid and subject of a filter that ends in `.>`: it also matches the level above.
+pub fn level_above(filter: &str) -> Option<(String, &str)> {
+    let above = parser::mqtt::topic::level_above(filter)?;
+    Some((format!("{above} fwc"), above))
+}
+
+/// Whether a filter must not match subjects that begin with `$`: it begins with a wildcard.
+pub fn begins_with_wildcard(filter: &str) -> bool {
+    matches!(filter, ">" | "*") || filter.starts_with("*.")
+}
+
+/// The header with which the reference tells JetStream for whom it asks.
+pub fn request_info(account: &str) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Info<'a> {
+        acc: &'a str,
+    }
+    // Serialising a plain structure into memory cannot fail.
+    let json = json::to_vec(&Info { acc: account }).unwrap_or_default();
+    [b"NATS/1.0\r\nNats-Request-Info: ", &json[..], b"\r\n\r\n\r\n"].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hashes_are_the_references() {
+        assert_eq!(IdHash::of("sub").to_string().len(), 8);
+        // Two ids that the reference's tests know to collide.
+        assert_eq!(IdHash::of("cid-03579431"), IdHash::of("cid-09191235"));
+        assert_eq!(IdHash::parse(b"abcDEF12").unwrap().to_string(), "abcDEF12");
+        assert_eq!(IdHash::parse(b"abc"), None);
+        assert_eq!(IdHash::parse(b"abcdefg."), None);
+    }
+
+    #[test]
+    fn ids_that_are_no_tokens_have_subjects_that_no_other_id_has() {
+        assert_eq!(staging_prefix("dev-1"), "$MQTT.qos2.in.dev-1.");
+        for id in ["a b", "a.b", "a*", ">", "a\tb", &"x".repeat(65_535)] {
+            let prefix = staging_prefix(id);
+            assert!(::sublist::subject::is_valid_literal_subject(format!("{prefix}7").as_bytes()));
+            assert!(prefix.ends_with(".id.") && prefix.len() < 100, "{prefix}");
+        }
+        assert_ne!(staging_prefix("a b"), staging_prefix("a.b"));
+    }
+
+    #[test]
+    fn filters_that_begin_with_a_wildcard() {
+        for filter in [">", "*", "*.foo", "*./"] {
+            assert!(begins_with_wildcard(filter), "{filter}");
+        }
+        for filter in ["foo.>", "foo", "*foo", "$SYS.>"] {
+            assert!(!begins_with_wildcard(filter), "{filter}");
+        }
+        assert_eq!(level_above("foo.bar.>"), Some(("foo.bar fwc".to_owned(), "foo.bar")));
+        assert_eq!(level_above(">"), None);
+    }
+}

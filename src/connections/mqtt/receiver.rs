@@ -1,0 +1,562 @@
+//! Where messages of NATS become packets of MQTT: the destinations of an MQTT client's subscriptions
+//! (spec 09 §21).
+//!
+//! All of this runs on the thread that delivers, which writes the packet into the client's stage: a reactor for
+//! messages with QoS 0, JetStream's thread for the others and for acknowledgements.
+
+use super::connection::Event;
+use super::deliveries::{Offer, Source};
+use super::message::{self, Published};
+use super::names::MESSAGES_PREFIX;
+use super::retained::Retained;
+use super::session::{Publishers, Session};
+use super::sparkplug::{self, Certificate};
+use crate::connections::worker;
+use crate::core::account::Account;
+use crate::core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
+use crate::core::subscription::Subscription;
+use ::sublist::Subscription as _;
+use bytes::Bytes;
+use eventloop::Stager;
+use jetstream::consumers::subjects::AckInfo;
+use parser::mqtt::encode::{self, PublishHead, put_properties};
+use parser::mqtt::topic::from_subject;
+use parser::mqtt::{PacketId, Property, QoS, Version, packet_type};
+use smallvec::SmallVec;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+const ACK_PREFIX: &[u8] = b"$JS.ACK.";
+
+/// What a client's message was, as the last token of its reply subject begins: QoS 1, stored once;
+pub(super) const STORED: u8 = b'a';
+/// QoS 1, stored with another copy that is retained;
+pub(super) const STORED_TWICE: u8 = b'b';
+/// that copy;
+pub(super) const RETAINED: u8 = b't';
+/// QoS 2, waits for its PUBREL;
+pub(super) const STAGED: u8 = b'r';
+/// the question for a message that is released;
+pub(super) const RELEASED: u8 = b'g';
+/// the same, stored for subscribers;
+pub(super) const RELEASED_STORED: u8 = b'c';
+/// its staged copy is deleted;
+pub(super) const UNSTAGED: u8 = b'd';
+/// a PUBREL for the client, stored until it is answered.
+pub(super) const RELEASING: u8 = b'l';
+
+/// Bits of [`Filter::options`].
+const QOS: u8 = 3;
+const NO_LOCAL: u8 = 4;
+const RETAIN_AS_PUBLISHED: u8 = 8;
+
+/// What a client wants of the messages of a filter. It may change while messages are delivered.
+#[derive(Debug, Default)]
+pub struct Filter {
+    options: AtomicU8,
+    /// Subscription identifier; 0 for none.
+    identifier: AtomicU32,
+    /// Subjects that begin with `$` are not for it.
+    reserved: bool,
+    /// Its retained messages come first.
+    is_new: AtomicBool,
+}
+
+impl Filter {
+    /// For a new subscription. `reserved` says that the filter begins with a wildcard.
+    pub fn new(reserved: bool) -> Filter {
+        Filter { reserved, ..Filter::default() }
+    }
+
+    /// Sets how messages are to be delivered.
+    pub fn set(&self, qos: QoS, no_local: bool, retain_as_published: bool, identifier: u32) {
+        let local = if no_local { NO_LOCAL } else { 0 };
+        let retain = if retain_as_published { RETAIN_AS_PUBLISHED } else { 0 };
+        self.options.store(qos as u8 | local | retain, Ordering::Relaxed);
+        self.identifier.store(identifier, Ordering::Relaxed);
+    }
+
+    /// Whether its retained messages are still to come.
+    pub fn set_new(&self, is_new: bool) {
+        self.is_new.store(is_new, Ordering::Release);
+    }
+
+    /// The most that the client wants.
+    pub fn qos(&self) -> QoS {
+        QoS::from_number(self.options.load(Ordering::Relaxed) & QOS).unwrap_or(QoS::AtMostOnce)
+    }
+
+    /// Comes with every message; 0 for none.
+    pub fn identifier(&self) -> u32 {
+        self.identifier.load(Ordering::Relaxed)
+    }
+
+    fn has(&self, option: u8) -> bool {
+        self.options.load(Ordering::Relaxed) & option != 0
+    }
+}
+
+/// What a subscription of MQTT is for.
+pub enum Receiver {
+    /// Messages as they are published.
+    Live(Arc<Session>, Arc<Filter>),
+    /// Messages with QoS 1 and 2 from the consumer with this hash.
+    Consumer(Arc<Session>, Arc<Filter>, u64),
+    /// PUBREL packets that were not answered.
+    Releases(Arc<Session>),
+    /// JetStream's answers to clients that publish.
+    Answers(Arc<Publishers>),
+}
+
+/// A topic on its way into a packet.
+type Topic = SmallVec<[u8; 128]>;
+
+/// Appends the topic of a subject; `None` if that is no text, which no client would take.
+fn put_topic(subject: &[u8], out: &mut Topic) -> Option<()> {
+    let is_plain = |byte: &u8| !matches!(byte, b'/' | 0 | 0x80..);
+    if subject.iter().all(is_plain) {
+        out.extend_from_slice(subject);
+        out.iter_mut().filter(|byte| **byte == b'.').for_each(|byte| *byte = b'/');
+        return Some(());
+    }
+    let subject = std::str::from_utf8(subject).ok().filter(|subject| !subject.contains('\0'))?;
+    out.extend_from_slice(from_subject(subject).as_bytes());
+    Some(())
+}
+
+/// A PUBLISH packet that is to be written.
+struct Outgoing<'a> {
+    subject: &'a [u8],
+    qos: QoS,
+    retain: bool,
+    dup: bool,
+    id: Option<PacketId>,
+    header: &'a [u8],
+    /// Where an answer goes, or empty.
+    reply: &'a [u8],
+    identifier: u32,
+    /// Seconds since it was published.
+    age: u64,
+}
+
+impl Outgoing<'_> {
+    /// Appends everything but the payload. `None` if the client does not take such a packet; else where the
+    /// packet id stands.
+    fn put(&self, session: &Session, out: &mut Vec<u8>, payload_len: usize) -> Option<usize> {
+        let start = out.len();
+        let mut topic = Topic::new();
+        put_topic(self.subject, &mut topic)?;
+        let mut buffer = Vec::new();
+        let properties = match session.version {
+            Version::V311 => None,
+            Version::V5 => {
+                self.put_properties(&mut buffer);
+                Some(&buffer[..])
+            }
+        };
+        let head = PublishHead {
+            topic: &topic,
+            qos: self.qos,
+            retain: self.retain,
+            dup: self.dup,
+            packet_id: self.id,
+            properties,
+        };
+        if !head.put(out, payload_len) || out.len() - start + payload_len > session.max_packet_bytes
+        {
+            out.truncate(start);
+            return None;
+        }
+        let behind = properties.map_or(0, <[u8]>::len);
+        Some((out.len() - start).saturating_sub(behind + 2))
+    }
+
+    fn put_properties(&self, out: &mut Vec<u8>) {
+        let mut own = Vec::new();
+        if self.identifier > 0 {
+            own.push(Property::SubscriptionIdentifier(self.identifier));
+        }
+        if let Some(expiry) = message::expiry(self.header) {
+            let left = u32::try_from(expiry.saturating_sub(self.age)).unwrap_or(u32::MAX);
+            own.push(Property::MessageExpiryInterval(left));
+        }
+        let reply = std::str::from_utf8(self.reply).ok().filter(|reply| !reply.is_empty());
+        let topic = reply.map(from_subject);
+        let topic = topic.as_deref().or_else(|| message::response_topic(self.header));
+        own.extend(topic.map(Property::ResponseTopic));
+        if self.header.len() <= message::PLAIN_HEADER_BYTES {
+            return put_properties(out, &own);
+        }
+        let mut body = Vec::new();
+        put_properties(&mut body, &own);
+        // One after the other, as those of the header do not outlive the call: their length comes last.
+        let mut all = body.split_off(length_bytes(&body));
+        message::properties(self.header, |property| {
+            let mut one = Vec::new();
+            put_properties(&mut one, &[property]);
+            all.extend_from_slice(one.get(length_bytes(&one)..).unwrap_or_default());
+        });
+        encode::put_variable(out, all.len());
+        out.append(&mut all);
+    }
+}
+
+/// Bytes of the length at the beginning.
+fn length_bytes(bytes: &[u8]) -> usize {
+    bytes.iter().take_while(|byte| **byte & 0x80 != 0).count() + 1
+}
+
+/// Headers and payload of a message.
+fn parts<'a>(message: &Message<'a>) -> (&'a [u8], &'a [u8]) {
+    let content = message.payload_crlf.get(..message.len()).unwrap_or_default();
+    content.split_at_checked(message.header_len).unwrap_or((b"", content))
+}
+
+fn now_millis() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl Receiver {
+    /// The session that it belongs to.
+    pub fn session(&self) -> Option<&Arc<Session>> {
+        match self {
+            Receiver::Live(session, _)
+            | Receiver::Consumer(session, ..)
+            | Receiver::Releases(session) => Some(session),
+            Receiver::Answers(_) => None,
+        }
+    }
+
+    /// Whether its subject is one that the client has asked for.
+    pub fn is_live(&self) -> bool {
+        matches!(self, Receiver::Live(..))
+    }
+
+    /// Delivers a message. Whether it was taken.
+    #[expect(clippy::too_many_arguments)] // Those of all destinations.
+    pub fn serve(
+        &self,
+        fanout: &mut Fanout,
+        stager: &mut Stager,
+        account: &Account,
+        sub: &Subscription,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        if sub.is_closed() {
+            return false;
+        }
+        sub.count();
+        match self {
+            Receiver::Live(session, filter) => {
+                live(session, filter, fanout, stager, sub, origin, message, share)
+            }
+            Receiver::Consumer(session, filter, consumer) => {
+                let from = Consumed { session, filter, consumer: *consumer };
+                from.serve(fanout, stager, account, origin, message, share)
+            }
+            Receiver::Releases(session) => {
+                let Some(id) = PacketId::new(message::released(parts(message).0)) else {
+                    return true;
+                };
+                session.deliveries.lock().release(id, message.reply);
+                let out = stager.stage(&session.client.egress).0.buffer();
+                encode::ack(out, packet_type::PUBREL, id, 0, &[]);
+                stager.account(4);
+                true
+            }
+            Receiver::Answers(publishers) => {
+                answer(publishers, stager, message);
+                true
+            }
+        }
+    }
+}
+
+/// A message as it is published.
+#[expect(clippy::too_many_arguments)] // Those of all destinations.
+#[inline]
+fn live(
+    session: &Session,
+    filter: &Filter,
+    fanout: &mut Fanout,
+    stager: &mut Stager,
+    sub: &Subscription,
+    origin: &Origin<'_>,
+    message: &Message<'_>,
+    share: Share<'_>,
+) -> bool {
+    let client = &session.client;
+    if fanout.drop_when_gated && client.egress.is_gated() {
+        return false;
+    }
+    if filter.reserved && message.subject.first() == Some(&b'$') {
+        return false;
+    }
+    // Consumers of applications deliver to whom they are meant for.
+    if origin.kind == Kind::JetStream && message.reply.starts_with(ACK_PREFIX) {
+        return false;
+    }
+    let queue = sub.queue().unwrap_or_default();
+    if client.traits().holds_denied() && !client.passes_screen(message.subject, queue) {
+        return false;
+    }
+    let (header, payload) = parts(message);
+    let published = message::published(header);
+    let (qos, retained) = published.map_or((QoS::AtMostOnce, false), |p| (p.qos, p.retain));
+    if qos > QoS::AtMostOnce
+        && filter.qos() > QoS::AtMostOnce
+        && !fanout.comes_from_another_account()
+    {
+        // Its consumer delivers it, if it was stored in this account.
+        return true;
+    }
+    if origin.id == client.cid && filter.has(NO_LOCAL) {
+        return false;
+    }
+    let certificate = sparkplug::certificate(message.subject);
+    let renewed = (certificate == Some(Certificate::Death))
+        .then(|| Bytes::from(sparkplug::with_time(payload, now_millis())));
+    let payload = renewed.as_deref().unwrap_or(payload);
+    let packet = Outgoing {
+        subject: message.subject,
+        qos: QoS::AtMostOnce,
+        retain: certificate == Some(Certificate::KeptBirth)
+            || (retained && filter.has(RETAIN_AS_PUBLISHED)),
+        dup: false,
+        id: None,
+        header,
+        reply: message.reply,
+        identifier: filter.identifier(),
+        age: 0,
+    };
+    if filter.is_new.load(Ordering::Acquire)
+        && session.held(retained.then_some(message.subject), |out| {
+            if packet.put(session, out, payload.len()).is_some() {
+                out.extend_from_slice(payload);
+            }
+        })
+    {
+        return true;
+    }
+    let mut share = || match &renewed {
+        Some(payload) => payload.clone(),
+        None => share().slice(message.header_len..message.len()),
+    };
+    write(session, fanout, stager, &packet, payload, &mut share);
+    true
+}
+
+/// Appends a retained message for a new subscription. Whether the client takes it.
+pub(super) fn put_retained(
+    session: &Session,
+    filter: &Filter,
+    subject: &str,
+    retained: &Retained,
+    out: &mut Vec<u8>,
+) -> bool {
+    if session.holds_retained(subject.as_bytes()) {
+        return false;
+    }
+    let mut qos = retained.qos.min(filter.qos());
+    let mut id = None;
+    if qos > QoS::AtMostOnce {
+        id = session.deliveries.lock().send_own();
+        if id.is_none() {
+            qos = QoS::AtMostOnce;
+        }
+    }
+    let packet = Outgoing {
+        subject: subject.as_bytes(),
+        qos,
+        retain: true,
+        dup: false,
+        id,
+        header: &retained.header,
+        reply: b"",
+        identifier: filter.identifier(),
+        age: retained.age,
+    };
+    if packet.put(session, out, retained.payload.len()).is_none() {
+        if let Some(id) = id {
+            session.deliveries.lock().acked(id);
+        }
+        return false;
+    }
+    out.extend_from_slice(&retained.payload);
+    true
+}
+
+/// Stages a PUBLISH packet. Whether the client takes it.
+#[inline]
+fn write(
+    session: &Session,
+    fanout: &mut Fanout,
+    stager: &mut Stager,
+    packet: &Outgoing<'_>,
+    payload: &[u8],
+    share: Share<'_>,
+) -> bool {
+    let client = &session.client;
+    let (stage, pool) = stager.stage(&client.egress);
+    let out = stage.buffer();
+    if packet.put(session, out, payload.len()).is_none() {
+        return false;
+    }
+    if payload.len() > SHARE_ABOVE_BYTES {
+        stage.append_shared(share(), pool);
+    } else {
+        out.extend_from_slice(payload);
+    }
+    stage.count(payload.len());
+    stager.account(packet.subject.len() + payload.len() + 8);
+    fanout.count_delivered(payload.len());
+    if fanout.trace {
+        super::trace::delivered(
+            client,
+            packet.subject,
+            packet.qos,
+            packet.dup,
+            packet.retain,
+            packet.id,
+            payload,
+        );
+    }
+    true
+}
+
+/// A message that a consumer of the session delivers.
+struct Consumed<'a> {
+    session: &'a Session,
+    filter: &'a Filter,
+    consumer: u64,
+}
+
+impl Consumed<'_> {
+    fn serve(
+        &self,
+        fanout: &mut Fanout,
+        stager: &mut Stager,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        let Consumed { session, filter, consumer } = *self;
+        let Some(subject) = message.subject.strip_prefix(MESSAGES_PREFIX.as_bytes()) else {
+            return true;
+        };
+        let (header, payload) = parts(message);
+        let published = message::published(header);
+        let Published { qos, retain } = match published {
+            Some(published) => published,
+            None if origin.kind == Kind::JetStream => {
+                Published { qos: QoS::AtLeastOnce, retain: false }
+            }
+            None => return true,
+        };
+        let qos = qos.min(filter.qos());
+        let Some(info) = AckInfo::parse(message.reply) else { return true };
+        let client = &session.client;
+        let age = now_millis().saturating_sub(info.timestamp / 1_000_000) / 1000;
+        let unwanted = qos == QoS::AtMostOnce
+            || (filter.reserved && subject.first() == Some(&b'$'))
+            || (client.traits().holds_denied() && !client.passes_screen(subject, b""))
+            || (filter.has(NO_LOCAL)
+                && message::is_published_by(header, session.hash.to_string().as_bytes()))
+            || message::expiry(header).is_some_and(|expiry| expiry <= age);
+        if unwanted {
+            acknowledge(fanout, stager, account, message.reply);
+            return true;
+        }
+        let source = Source { consumer, sequence: info.stream };
+        let mut packet = Outgoing {
+            subject,
+            qos,
+            retain: retain && filter.has(RETAIN_AS_PUBLISHED),
+            dup: info.deliveries > 1,
+            // Any, until it is known.
+            id: Some(PacketId::MIN),
+            header,
+            reply: b"",
+            identifier: filter.identifier(),
+            age,
+        };
+        let offer = session.deliveries.lock().offer(source, info.deliveries, message.reply);
+        match offer {
+            Offer::Known => true,
+            Offer::Wait => {
+                let mut whole = Vec::new();
+                if let Some(id_at) = packet.put(session, &mut whole, payload.len()) {
+                    whole.extend_from_slice(payload);
+                    session.deliveries.lock().wait(source, message.reply, whole, id_at);
+                } else {
+                    acknowledge(fanout, stager, account, message.reply);
+                }
+                true
+            }
+            Offer::Send(id) => {
+                packet.id = Some(id);
+                let mut share = || share().slice(message.header_len..message.len());
+                if !write(session, fanout, stager, &packet, payload, &mut share) {
+                    // The client does not take packets of that length.
+                    session.deliveries.lock().acked(id);
+                    acknowledge(fanout, stager, account, message.reply);
+                }
+                true
+            }
+        }
+    }
+}
+
+/// Tells JetStream that a message need not come again.
+fn acknowledge(fanout: &mut Fanout, stager: &mut Stager, account: &Account, reply: &[u8]) {
+    let message = Message::plain(reply, b"\r\n");
+    let origin = Origin::client(0, true);
+    fanout.deliver(stager, account, &origin, &message, &mut || Bytes::from_static(b"\r\n"));
+}
+
+/// JetStream's answer to a message of a client. The last token of the subject tells what it was and its
+/// packet id, the one before the connection.
+fn answer(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) {
+    let mut tokens = message.subject.rsplit(|byte| *byte == b'.');
+    let (Some(last), Some(connection)) = (tokens.next(), tokens.next()) else { return };
+    let Some((what, digits)) = last.split_first() else { return };
+    let number = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse::<u64>().ok();
+    let session = number(connection).and_then(|connection| publishers.get(connection));
+    let (Some(session), Some(id)) = (session, number(digits)) else { return };
+    let Ok(id) = u16::try_from(id) else { return };
+    session.confirmed();
+    let (_, payload) = parts(message);
+    let failed = memchr::memmem::find(payload, b"\"error\"").is_some();
+    let reply = match (*what, failed) {
+        (STORED, false) => Some(packet_type::PUBACK),
+        (STORED_TWICE, false) | (RETAINED, _) if id > 0 => {
+            session.one_of_both(id).then_some(packet_type::PUBACK)
+        }
+        (STAGED, false) => Some(packet_type::PUBREC),
+        _ => None,
+    };
+    if let (Some(packet), Some(id)) = (reply, PacketId::new(id)) {
+        let out = stager.stage(&session.client.egress).0.buffer();
+        encode::ack(out, packet, id, 0, &[]);
+        stager.account(4);
+        if session.client.server.log.trace_enabled() {
+            let name = if packet == packet_type::PUBACK { "PUBACK" } else { "PUBREC" };
+            super::trace::sent(&session.client, name, id.get());
+        }
+    }
+    let is_done = matches!(*what, STORED | STORED_TWICE | RETAINED | STAGED);
+    if is_done && !failed {
+        return;
+    }
+    // The connection has to go on with it.
+    let client = &session.client;
+    if let Some(reactor) = client.server.reactor(client.reactor) {
+        let event = Event::Answer { what: *what, id, answer: payload.into() };
+        reactor.send(worker::Message::Mqtt(client.token(), Box::new(event)));
+    }
+}

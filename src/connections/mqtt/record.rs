@@ -1,0 +1,233 @@
+//! The record of a session, in the reference's JSON (spec 09 §16.1).
+//!
+//! A server of the reference reads it and writes it again. What only MQTT 5 has stands in a member of its
+//! own, which such a server drops: clients of MQTT 5 cannot have been there.
+
+use super::names::{DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, level_above};
+use crate::base::json;
+use jetstream::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use serde::{Deserialize, Deserializer, Serialize};
+use std::collections::BTreeMap;
+
+/// What a session has at most unacknowledged, by the limits of all its consumers together: there are no
+/// more packet ids.
+pub const MAX_ACK_PENDING_TOTAL: i64 = 65_535;
+
+/// How long the consumer of a group lasts when none of its members is connected, in nanoseconds: an hour.
+const SHARED_INACTIVE_THRESHOLD: i64 = 3_600_000_000_000;
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// `null` is as good as nothing.
+fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
+}
+
+/// A stored session.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    /// The server that has written it.
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub origin: String,
+    /// The client id.
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub id: String,
+    /// Whether it ends with its connection.
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub clean: bool,
+    /// Subscriptions: filter (as a subject) and QoS.
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub subs: BTreeMap<String, u8>,
+    /// Consumers of subscriptions with QoS 1 and 2, by the subscription's sid.
+    #[serde(deserialize_with = "consumers", skip_serializing_if = "is_default")]
+    pub cons: BTreeMap<String, ConsumerConfig>,
+    /// The consumer for PUBREL packets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pubrel: Option<ConsumerConfig>,
+    /// What MQTT 5 adds.
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub mqtt5: Mqtt5,
+}
+
+/// What a session has in MQTT 5 only.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Mqtt5 {
+    /// Seconds for which it lasts without a connection; `None` for ever.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expiry: Option<u32>,
+    /// When that time is over (seconds since the epoch), if there is no connection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<i64>,
+    /// Options of its subscriptions, by filter.
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub options: BTreeMap<String, StoredOptions>,
+}
+
+/// Options of a subscription.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoredOptions {
+    /// Its client's own messages do not come back.
+    #[serde(skip_serializing_if = "is_default")]
+    pub no_local: bool,
+    /// Messages keep the flag with which they were published.
+    #[serde(skip_serializing_if = "is_default")]
+    pub retain_as_published: bool,
+    /// Comes with every message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub identifier: Option<u32>,
+}
+
+/// Null consumers are dropped.
+fn consumers<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<String, ConsumerConfig>, D::Error> {
+    let all: Option<BTreeMap<String, Option<ConsumerConfig>>> = Option::deserialize(deserializer)?;
+    let all = all.unwrap_or_default().into_iter();
+    Ok(all.filter_map(|(sid, consumer)| Some((sid, consumer?))).collect())
+}
+
+/// What the configuration says of new consumers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConsumerSettings {
+    /// Nanoseconds until an unacknowledged message is delivered again.
+    pub ack_wait: i64,
+    /// Unacknowledged messages.
+    pub max_ack_pending: u16,
+    /// Whether their state is held in memory.
+    pub memory: bool,
+    /// Nanoseconds that they last without a client; 0 for ever.
+    pub inactive_threshold: i64,
+}
+
+impl ConsumerSettings {
+    fn config(&self, durable: String, deliver_to: String, filter: String) -> ConsumerConfig {
+        ConsumerConfig {
+            durable_name: durable,
+            deliver_subject: deliver_to,
+            filter_subject: filter,
+            deliver_policy: DeliverPolicy::New,
+            ack_policy: AckPolicy::Explicit,
+            ack_wait: self.ack_wait,
+            max_ack_pending: i64::from(self.max_ack_pending),
+            mem_storage: self.memory,
+            inactive_threshold: self.inactive_threshold,
+            ..ConsumerConfig::default()
+        }
+    }
+
+    /// The consumer of a subscription to `filter`; the names are unique ids.
+    pub fn messages(&self, session: IdHash, names: [String; 2], filter: &str) -> ConsumerConfig {
+        let [durable, delivery] = names;
+        let filter = format!("{MESSAGES_PREFIX}{filter}");
+        self.config(format!("{session}_{durable}"), format!("{DELIVERY_PREFIX}{delivery}"), filter)
+    }
+
+    /// The consumers of a subscription that a group shares, for any server and session: they last as long as
+    /// somebody of the group comes back in time.
+    pub fn shared(&self, group: &str, filter: &str) -> Vec<ConsumerConfig> {
+        let above = level_above(filter).map(|(_, subject)| subject);
+        let make = |subject: &str| {
+            let name = IdHash::of(&format!("{group} {subject}"));
+            let check = IdHash::of(&format!("{subject} {group}"));
+            let name = format!("share_{name}{check}");
+            let delivery = format!("{DELIVERY_PREFIX}{name}");
+            let config = self.config(name, delivery, format!("{MESSAGES_PREFIX}{subject}"));
+            ConsumerConfig {
+                deliver_group: group.into(),
+                inactive_threshold: SHARED_INACTIVE_THRESHOLD,
+                ..config
+            }
+        };
+        [filter].into_iter().chain(above).map(make).collect()
+    }
+
+    /// The consumer of a session's PUBREL packets.
+    pub fn releases(&self, session: IdHash) -> ConsumerConfig {
+        let (name, delivery) = (session.release_consumer(), session.release_delivery());
+        self.config(name, delivery, session.release_subject())
+    }
+}
+
+impl Record {
+    /// Reads a stored record.
+    ///
+    /// # Errors
+    /// The text for the log when it is none.
+    pub fn decode(json: &[u8]) -> Result<Record, String> {
+        if json.trim_ascii_start().starts_with(b"[") {
+            return Err("record is no object".to_owned());
+        }
+        let record: Option<Record> =
+            serde_json::from_slice(json).map_err(|error| error.to_string())?;
+        let mut record = record.unwrap_or_default();
+        record.subs.values_mut().for_each(|qos| *qos = (*qos).min(2));
+        Ok(record)
+    }
+
+    /// The bytes to be stored.
+    pub fn encode(&self) -> Vec<u8> {
+        // Serialising plain structures into memory cannot fail.
+        json::to_vec(self).unwrap_or_default()
+    }
+
+    /// What all its consumers together may leave unacknowledged.
+    pub fn max_ack_pending_total(&self) -> i64 {
+        self.cons.values().chain(&self.pubrel).map(|consumer| consumer.max_ack_pending).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SETTINGS: ConsumerSettings = ConsumerSettings {
+        ack_wait: 30_000_000_000,
+        max_ack_pending: 1024,
+        memory: false,
+        inactive_threshold: 0,
+    };
+
+    #[test]
+    fn records_are_the_references() {
+        let hash = IdHash::of("sub");
+        let names = || ["D".to_owned(), "S".to_owned()];
+        let mut record = Record {
+            origin: "b5IQZNtG".to_owned(),
+            id: "sub".to_owned(),
+            subs: [("foo.>".to_owned(), 1)].into(),
+            ..Record::default()
+        };
+        record.cons.insert("foo fwc".to_owned(), SETTINGS.messages(hash, names(), "foo"));
+        let expected = format!(
+            "{{\"origin\":\"b5IQZNtG\",\"id\":\"sub\",\"subs\":{{\"foo.\\u003e\":1}},\"cons\":{{\"foo fwc\":\
+             {{\"durable_name\":\"{hash}_D\",\"deliver_policy\":\"new\",\"ack_policy\":\"explicit\",\
+             \"ack_wait\":30000000000,\"filter_subject\":\"$MQTT.msgs.foo\",\"replay_policy\":\"instant\",\
+             \"max_ack_pending\":1024,\"deliver_subject\":\"$MQTT.sub.S\",\"num_replicas\":0}}}}}}"
+        );
+        assert_eq!(String::from_utf8(record.encode()).unwrap(), expected);
+        assert_eq!(Record::decode(expected.as_bytes()).unwrap(), record);
+        record.pubrel = Some(SETTINGS.releases(hash));
+        assert_eq!(record.max_ack_pending_total(), 2048);
+        assert_eq!(Record::decode(&record.encode()).unwrap(), record);
+    }
+
+    #[test]
+    fn odd_records_are_read_or_refused() {
+        let read = |json: &str| Record::decode(json.as_bytes());
+        assert_eq!(read("null").unwrap(), Record::default());
+        let record = read(r#"{"id":"a","subs":{"x":9},"cons":{"x":null},"pubrel":null,"new":1}"#);
+        let record = record.unwrap();
+        assert_eq!((record.subs["x"], record.cons.len()), (2, 0));
+        assert_eq!(read(r#"{"subs":null,"cons":null,"id":null}"#).unwrap(), Record::default());
+        for bad in ["", "[]", "{", r#"{"subs":5}"#, r#"{"cons":{"a":1}}"#] {
+            assert!(read(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,667 @@
+//! One job for a session, from its first request to JetStream to what its connection is told.
+//!
+//! A [`Flow`] is called again whenever all its requests are answered. Every job that changes something loads
+//! the record first and stores it at the end, expecting the one it has loaded.
+
+use super::desk::{Desk, Purpose};
+use super::retaining::Retaining;
+use super::{
+    Answer, Connect, Consumer, ConsumerConfig, Effect, Failure, Granted, IdHash, Job, Outcome,
+    Restored, Session, Step, Subscribe, Task, Wanted,
+};
+use crate::connections::mqtt::api::{self, code};
+use crate::connections::mqtt::names::{
+    MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED, level_above, staging_prefix,
+};
+use crate::connections::mqtt::record::{MAX_ACK_PENDING_TOTAL, Mqtt5, Record};
+
+/// Where a job is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Begin,
+    Load,
+    /// The record is there, or it is known that there is none.
+    Loaded,
+    /// Consumers are created, and what is not needed any more is removed.
+    Prepared,
+    Saved,
+    Retaining,
+}
+
+/// A consumer that a subscription needs.
+struct Needed {
+    /// The filter's number; `None` for the consumer of PUBREL packets.
+    filter: Option<usize>,
+    /// By what the record knows it; empty for those of groups, which no record has.
+    sid: String,
+    config: ConsumerConfig,
+    is_new: bool,
+    refused: Option<String>,
+}
+
+/// See the module.
+pub(super) struct Flow {
+    pub job: Job,
+    stage: Stage,
+    /// Unanswered requests.
+    open: usize,
+    /// Whether [`Flow::step`] can do something.
+    is_ready: bool,
+    failure: Option<String>,
+    record: Option<Record>,
+    /// The sequence of the record that was loaded or stored last.
+    sequence: u64,
+    present: bool,
+    needed: Vec<Needed>,
+    granted: Vec<Granted>,
+    found: Vec<bool>,
+    retaining: Retaining,
+}
+
+/// The sids and subjects of a filter: it may have a second one for the level above.
+fn parts(filter: &str) -> Vec<(String, String)> {
+    let above = level_above(filter).map(|(sid, subject)| (sid, subject.to_owned()));
+    [(filter.to_owned(), filter.to_owned())].into_iter().chain(above).collect()
+}
+
+impl Flow {
+    pub fn new(job: Job) -> Flow {
+        Flow {
+            job,
+            stage: Stage::Begin,
+            open: 0,
+            is_ready: true,
+            failure: None,
+            record: None,
+            sequence: 0,
+            present: false,
+            needed: Vec::new(),
+            granted: Vec::new(),
+            found: Vec::new(),
+            retaining: Retaining::default(),
+        }
+    }
+
+    /// Whether it waits for an answer.
+    pub fn waits(&self) -> bool {
+        !self.is_ready
+    }
+
+    /// What it has waited for has happened.
+    pub fn go_on(&mut self) {
+        self.is_ready = true;
+    }
+
+    /// The connection has room for more retained messages.
+    pub fn took_retained(&mut self, connection: u64) {
+        if self.job.connection == connection && self.stage == Stage::Retaining {
+            self.retaining.took();
+            self.is_ready = true;
+        }
+    }
+
+    fn ask(&mut self, hash: IdHash, desk: &mut Desk, purpose: Purpose, request: api::Request) {
+        self.open += usize::from(purpose != Purpose::Nothing);
+        desk.ask(Some(hash), purpose, request);
+    }
+
+    /// An answer has come, or will not.
+    pub fn answered(&mut self, purpose: Purpose, answer: Result<Answer, Failure>, desk: &mut Desk) {
+        match purpose {
+            Purpose::Nothing
+            | Purpose::Stream(..)
+            | Purpose::TakeOver
+            | Purpose::Swept
+            | Purpose::SweptList(_) => return,
+            Purpose::Load => match answer {
+                Ok(answer) => self.loaded(answer),
+                Err(failure) if failure.is(code::NO_MESSAGE) => {}
+                Err(failure) => self.fail(format!("loading session record: {failure}")),
+            },
+            Purpose::Save => match answer.map(|answer| answer.seq) {
+                Ok(Some(sequence)) => self.sequence = sequence,
+                Ok(None) => self.fail("invalid pub ack response".to_owned()),
+                Err(failure) => self.fail(failure.to_string()),
+            },
+            Purpose::Remove => {
+                let gone = [
+                    code::CONSUMER_NOT_FOUND,
+                    code::SEQUENCE_NOT_FOUND,
+                    code::DELETE_FAILED,
+                    code::STREAM_NOT_FOUND,
+                ];
+                if let Err(failure) = answer
+                    && !gone.into_iter().any(|code| failure.is(code))
+                {
+                    self.fail(format!("unable to remove what the session had: {failure}"));
+                }
+            }
+            Purpose::Create(at) => {
+                if let (Err(failure), Some(needed)) = (answer, self.needed.get_mut(at)) {
+                    needed.refused = Some(failure.to_string());
+                }
+            }
+            Purpose::List(filter) => self.retaining.listed(filter, answer),
+            Purpose::Retained(filter) => {
+                if let Some(text) = self.retaining.loaded(filter, answer, desk) {
+                    desk.effect(Effect::Log(super::Level::Warn, text));
+                }
+            }
+        }
+        self.open -= 1;
+        self.is_ready = self.open == 0 || self.stage == Stage::Retaining;
+    }
+
+    fn fail(&mut self, text: String) {
+        self.failure.get_or_insert(text);
+    }
+
+    fn loaded(&mut self, answer: Answer) {
+        let Some(message) = answer.message else {
+            return self.fail("loading session record: invalid answer".to_owned());
+        };
+        self.sequence = message.seq;
+        match Record::decode(&message.payload()) {
+            Ok(record) => self.record = Some(record),
+            Err(error) => {
+                let at = message.seq;
+                self.fail(format!("unmarshal of session record at sequence {at}: {error}"));
+            }
+        }
+    }
+
+    /// Goes on with the job, all of whose requests are answered.
+    pub fn step(&mut self, hash: IdHash, session: &mut Session, desk: &mut Desk) -> Step {
+        let connection = self.job.connection;
+        if let Task::Left(leave) = &mut self.job.work {
+            return Step::Left(connection, std::mem::take(leave));
+        }
+        if self.stage == Stage::Begin
+            && let Some(step) = self.begin(hash, session, desk)
+        {
+            return step;
+        }
+        let step = if self.stage == Stage::Load {
+            let domain = desk.settings.session_domain.clone();
+            self.stage = Stage::Loaded;
+            self.ask(hash, desk, Purpose::Load, api::load_session(hash, &domain));
+            Step::Goes
+        } else {
+            match &self.job.work {
+                Task::Connect(connect) => {
+                    let connect = connect.clone();
+                    self.connect(&connect, hash, session, desk)
+                }
+                Task::Subscribe(subscribe) => {
+                    let subscribe = subscribe.clone();
+                    self.subscribe(&subscribe, hash, session, desk)
+                }
+                Task::Unsubscribe(filters) => {
+                    let filters = filters.clone();
+                    self.unsubscribe(&filters, hash, session, desk)
+                }
+                Task::End { .. } | Task::Expire => self.end(hash, session, desk),
+                Task::Rest { expiry } => {
+                    let expiry = *expiry;
+                    self.rest(expiry, hash, session, desk)
+                }
+                Task::Left(_) => Step::Done,
+            }
+        };
+        self.is_ready = self.open == 0 && self.stage != Stage::Retaining;
+        step
+    }
+
+    /// The first step; none if the record is to be loaded, or is not needed.
+    fn begin(&mut self, hash: IdHash, session: &mut Session, desk: &mut Desk) -> Option<Step> {
+        let connection = self.job.connection;
+        self.stage = Stage::Load;
+        match &self.job.work {
+            Task::Connect(_) => {
+                let old = session.connection?;
+                session.evicting = Some(old);
+                self.is_ready = false;
+                return Some(Step::Evict(old, connection));
+            }
+            // What a connection wants that has lost its session is of no interest.
+            Task::Subscribe(_) | Task::Unsubscribe(_) if session.connection != Some(connection) => {
+                return Some(Step::Done);
+            }
+            Task::Subscribe(subscribe) if !subscribe.recorded => {
+                self.granted = vec![Granted::default(); subscribe.filters.len()];
+                self.stage = Stage::Saved;
+            }
+            Task::End { .. } | Task::Expire | Task::Rest { .. } if session.connection.is_some() => {
+                return Some(Step::Done);
+            }
+            Task::End { has_consumers: false, has_staged: false } if session.sequence > 0 => {
+                let request = api::delete_message(SESSIONS, session.sequence);
+                self.ask(hash, desk, Purpose::Nothing, request);
+                return Some(Step::Done);
+            }
+            _ => {}
+        }
+        None
+    }
+
+    // ---- CONNECT ----
+
+    fn connect(
+        &mut self,
+        connect: &Connect,
+        hash: IdHash,
+        session: &mut Session,
+        desk: &mut Desk,
+    ) -> Step {
+        let connection = self.job.connection;
+        if let Some(failure) = self.failure.take() {
+            let (id, account) = (&connect.client_id, &desk.settings.account);
+            let text = match self.stage {
+                Stage::Saved => {
+                    format!("unable to persist session {id:?} (seq={}): {failure}", self.sequence)
+                }
+                _ => format!("{failure} for account {account:?}, session {id:?}"),
+            };
+            desk.tell(connection, Outcome::Failed(text));
+            return Step::Done;
+        }
+        match self.stage {
+            Stage::Loaded => {
+                let known = self.record.as_ref().filter(|record| !record.id.is_empty());
+                if known.is_some_and(|record| *record.id != *connect.client_id) {
+                    let (id, account) = (&connect.client_id, &desk.settings.account);
+                    let text = format!(
+                        "stored session does not match client ID for account {account:?}, session \
+                         {id:?}"
+                    );
+                    desk.tell(connection, Outcome::Collision(text));
+                    return Step::Done;
+                }
+                self.prepare(connect, hash, desk);
+                self.stage = Stage::Prepared;
+                Step::Goes
+            }
+            Stage::Prepared => {
+                self.save(hash, desk);
+                Step::Goes
+            }
+            _ => {
+                session.connection = Some(connection);
+                session.sequence = self.sequence;
+                if let Some(will) = session.will.take()
+                    && !self.present
+                {
+                    // The session that it belonged to has ended.
+                    desk.effect(Effect::Publish(will));
+                }
+                let restored = self.restored();
+                desk.tell(connection, Outcome::Connected { present: self.present, restored });
+                Step::Done
+            }
+        }
+    }
+
+    /// Takes over the session that there is, or begins a new one.
+    fn prepare(&mut self, connect: &Connect, hash: IdHash, desk: &mut Desk) {
+        let seconds = i64::try_from(desk.now / 1000).unwrap_or(i64::MAX);
+        let goes_on = |record: &Record| {
+            let expired = record.mqtt5.expires_at.is_some_and(|at| at <= seconds);
+            !connect.start_clean && !record.clean && !expired
+        };
+        let mut record = match self.record.take() {
+            Some(record) if goes_on(&record) => {
+                self.present = true;
+                for (_, consumer) in record.cons.iter().filter(|(_, c)| c.inactive_threshold > 0) {
+                    // It may have gone while nobody was connected.
+                    self.need(hash, desk, None, String::new(), consumer.clone(), MESSAGES);
+                }
+                record
+            }
+            Some(old) => {
+                self.clear(&old, hash, desk);
+                Record::default()
+            }
+            None => Record::default(),
+        };
+        record.origin.clone_from(&desk.settings.server);
+        record.id = connect.client_id.to_string();
+        record.clean = connect.ends;
+        record.mqtt5.expiry = connect.expiry;
+        record.mqtt5.expires_at = None;
+        self.record = Some(record);
+    }
+
+    /// Removes everything of a session but its record.
+    fn clear(&mut self, record: &Record, hash: IdHash, desk: &mut Desk) {
+        for consumer in record.cons.values() {
+            let request = api::delete_consumer(MESSAGES, &consumer.durable_name);
+            self.ask(hash, desk, Purpose::Remove, request);
+        }
+        if let Some(consumer) = &record.pubrel {
+            let request = api::delete_consumer(RELEASES, &consumer.durable_name);
+            self.ask(hash, desk, Purpose::Remove, request);
+        }
+        // A packet id of the new session must not find the message of an old one.
+        let staged = format!("{}*", staging_prefix(&record.id));
+        self.ask(hash, desk, Purpose::Remove, api::purge(STAGED, &staged));
+    }
+
+    fn save(&mut self, hash: IdHash, desk: &mut Desk) {
+        let record = self.record.as_ref().map(Record::encode).unwrap_or_default();
+        let domain = desk.settings.session_domain.clone();
+        self.stage = Stage::Saved;
+        let request = api::save_session(hash, &domain, self.sequence, record);
+        self.ask(hash, desk, Purpose::Save, request);
+    }
+
+    fn restored(&self) -> Vec<Restored> {
+        let Some(record) = &self.record else { return Vec::new() };
+        let restore = |(filter, qos): (&String, &u8)| {
+            let parts = parts(filter).into_iter();
+            let consumers = parts.filter_map(|(sid, _)| record.cons.get(&sid).map(Consumer::of));
+            Restored {
+                filter: filter.clone(),
+                qos: *qos,
+                options: record.mqtt5.options.get(filter).copied().unwrap_or_default(),
+                consumers: consumers.collect(),
+            }
+        };
+        record.subs.iter().map(restore).collect()
+    }
+
+    // ---- SUBSCRIBE ----
+
+    /// Creates a consumer, or takes the one that is there.
+    fn need(
+        &mut self,
+        hash: IdHash,
+        desk: &mut Desk,
+        filter: Option<usize>,
+        sid: String,
+        config: ConsumerConfig,
+        stream: &str,
+    ) {
+        let request = api::create_consumer(stream, &config);
+        let at = self.needed.len();
+        self.needed.push(Needed { filter, sid, config, is_new: true, refused: None });
+        self.ask(hash, desk, Purpose::Create(at), request);
+    }
+
+    fn subscribe(
+        &mut self,
+        subscribe: &Subscribe,
+        hash: IdHash,
+        session: &mut Session,
+        desk: &mut Desk,
+    ) -> Step {
+        let connection = self.job.connection;
+        if self.stage == Stage::Loaded && self.record.is_none() {
+            self.fail("the session record is gone".to_owned());
+        }
+        if let Some(failure) = self.failure.take() {
+            let text = format!("unable to persist session (seq={}): {failure}", self.sequence);
+            desk.tell(connection, Outcome::Failed(text));
+            return Step::Done;
+        }
+        match self.stage {
+            Stage::Loaded => {
+                self.create_consumers(&subscribe.filters, hash, desk);
+                self.stage = Stage::Prepared;
+                Step::Goes
+            }
+            Stage::Prepared => {
+                if self.note_subscriptions(&subscribe.filters, hash, desk) {
+                    self.save(hash, desk);
+                } else {
+                    self.stage = Stage::Saved;
+                }
+                Step::Goes
+            }
+            Stage::Saved => {
+                if subscribe.recorded {
+                    session.sequence = self.sequence;
+                }
+                let granted = std::mem::take(&mut self.granted);
+                let wants = subscribe.filters.iter().enumerate();
+                let wants = wants.filter(|(at, wanted)| {
+                    let refused = granted.get(*at).is_none_or(|granted| granted.refused.is_some());
+                    wanted.retained && !refused
+                });
+                self.retaining.begin(wants.map(|(at, wanted)| (at, wanted.filter.as_str())));
+                let more = !self.retaining.is_done();
+                desk.tell(connection, Outcome::Subscribed { granted, more });
+                if !more {
+                    return Step::Done;
+                }
+                self.stage = Stage::Retaining;
+                self.retain(hash, session, desk)
+            }
+            _ => self.retain(hash, session, desk),
+        }
+    }
+
+    fn create_consumers(&mut self, filters: &[Wanted], hash: IdHash, desk: &mut Desk) {
+        let Some(mut record) = self.record.take() else { return };
+        self.granted = vec![Granted::default(); filters.len()];
+        let settings = desk.settings.consumers;
+        let mut total = record.max_ack_pending_total();
+        let mut admit = || {
+            let after = total + i64::from(settings.max_ack_pending);
+            if after > MAX_ACK_PENDING_TOTAL {
+                return Err(format!(
+                    "max_ack_pending for all consumers would be {after} which exceeds the limit of \
+                     {MAX_ACK_PENDING_TOTAL}"
+                ));
+            }
+            total = after;
+            Ok(())
+        };
+        for (at, wanted) in filters.iter().enumerate() {
+            let refuse = |flow: &mut Flow, text: String| {
+                if let Some(granted) = flow.granted.get_mut(at) {
+                    granted.refused = Some(text);
+                }
+            };
+            if let Some(group) = &wanted.group {
+                if wanted.qos > 0 {
+                    for config in settings.shared(group, &wanted.filter) {
+                        self.need(hash, desk, Some(at), String::new(), config, MESSAGES);
+                    }
+                }
+                continue;
+            }
+            if wanted.qos == 0 {
+                for (sid, _) in parts(&wanted.filter) {
+                    if let Some(old) = record.cons.remove(&sid) {
+                        let request = api::delete_consumer(MESSAGES, &old.durable_name);
+                        self.ask(hash, desk, Purpose::Nothing, request);
+                    }
+                }
+                continue;
+            }
+            let awaits_release = self.needed.iter().any(|needed| needed.filter.is_none());
+            if wanted.qos == 2 && record.pubrel.is_none() && !awaits_release {
+                match admit() {
+                    Ok(()) => {
+                        let config = settings.releases(hash);
+                        self.need(hash, desk, None, String::new(), config, RELEASES);
+                    }
+                    Err(text) => {
+                        refuse(self, text);
+                        continue;
+                    }
+                }
+            }
+            for (sid, subject) in parts(&wanted.filter) {
+                let twice = self.needed.iter().any(|needed| needed.sid == sid);
+                if let Some(config) = record.cons.get(&sid) {
+                    let config = config.clone();
+                    let filter = Some(at);
+                    let there = Needed { filter, sid, config, is_new: false, refused: None };
+                    self.needed.push(there);
+                } else if !twice {
+                    if let Err(text) = admit() {
+                        refuse(self, text);
+                        break;
+                    }
+                    let names = [desk.name(), desk.name()];
+                    let config = settings.messages(hash, names, &subject);
+                    self.need(hash, desk, Some(at), sid, config, MESSAGES);
+                }
+            }
+        }
+        self.record = Some(record);
+    }
+
+    /// Writes to the record what came of the subscriptions. Whether it has to be stored.
+    fn note_subscriptions(&mut self, filters: &[Wanted], hash: IdHash, desk: &mut Desk) -> bool {
+        let Some(mut record) = self.record.take() else { return false };
+        let before = record.clone();
+        let needed = std::mem::take(&mut self.needed);
+        let release_refused = needed.iter().find(|needed| needed.filter.is_none());
+        let release_refused = release_refused.and_then(|needed| needed.refused.clone());
+        for needed in &needed {
+            let granted = needed.filter.and_then(|at| self.granted.get_mut(at));
+            if let (Some(granted), Some(text)) = (granted, &needed.refused) {
+                granted.refused.get_or_insert_with(|| text.clone());
+            }
+        }
+        for (wanted, granted) in filters.iter().zip(&mut self.granted) {
+            if let (2, Some(text)) = (wanted.qos, &release_refused) {
+                granted.refused.get_or_insert_with(|| text.clone());
+            }
+        }
+        for needed in needed {
+            let Needed { filter, sid, config, is_new, refused } = needed;
+            let Some(at) = filter else {
+                if refused.is_none() {
+                    record.pubrel = Some(config);
+                }
+                continue;
+            };
+            let Some(granted) = self.granted.get_mut(at) else { continue };
+            if granted.refused.is_none() {
+                granted.consumers.push(Consumer::of(&config));
+                if !sid.is_empty() {
+                    record.cons.insert(sid, config);
+                }
+            } else if is_new && refused.is_none() {
+                // The other half of its filter was refused.
+                let request = api::delete_consumer(MESSAGES, &config.durable_name);
+                self.ask(hash, desk, Purpose::Nothing, request);
+            }
+        }
+        for (wanted, granted) in filters.iter().zip(&self.granted) {
+            if granted.refused.is_none() && wanted.group.is_none() {
+                record.subs.insert(wanted.filter.clone(), wanted.qos);
+                if wanted.options == Default::default() {
+                    record.mqtt5.options.remove(&wanted.filter);
+                } else {
+                    record.mqtt5.options.insert(wanted.filter.clone(), wanted.options);
+                }
+            }
+        }
+        let changed = record != before;
+        self.record = Some(record);
+        changed
+    }
+
+    fn retain(&mut self, hash: IdHash, session: &mut Session, desk: &mut Desk) -> Step {
+        let connection = self.job.connection;
+        if session.connection != Some(connection) {
+            // Nobody wants them any more.
+            self.retaining = Retaining::default();
+            return if self.open == 0 { Step::Done } else { Step::Goes };
+        }
+        while let Some(marker) = self.retaining.next_marker() {
+            let request = api::delete_message(RETAINED, marker);
+            self.ask(hash, desk, Purpose::Nothing, request);
+        }
+        while let Some((purpose, request)) = self.retaining.next_request(self.open) {
+            self.ask(hash, desk, purpose, request);
+        }
+        match self.retaining.take_batch(self.open) {
+            Some((messages, done)) => {
+                desk.tell(connection, Outcome::Retained { messages, done });
+                if done { Step::Done } else { Step::Goes }
+            }
+            None => Step::Goes,
+        }
+    }
+
+    // ---- UNSUBSCRIBE ----
+
+    fn unsubscribe(
+        &mut self,
+        filters: &[String],
+        hash: IdHash,
+        session: &mut Session,
+        desk: &mut Desk,
+    ) -> Step {
+        let connection = self.job.connection;
+        if let Some(failure) = self.failure.take() {
+            let text = format!("unable to persist session (seq={}): {failure}", self.sequence);
+            desk.tell(connection, Outcome::Failed(text));
+            return Step::Done;
+        }
+        if self.stage == Stage::Loaded
+            && let Some(mut record) = self.record.take()
+        {
+            for filter in filters {
+                self.found.push(record.subs.remove(filter).is_some());
+                record.mqtt5.options.remove(filter);
+                for (sid, _) in parts(filter) {
+                    if let Some(consumer) = record.cons.remove(&sid) {
+                        let request = api::delete_consumer(MESSAGES, &consumer.durable_name);
+                        self.ask(hash, desk, Purpose::Nothing, request);
+                    }
+                }
+            }
+            self.record = Some(record);
+            if self.found.contains(&true) {
+                self.save(hash, desk);
+                return Step::Goes;
+            }
+        }
+        session.sequence = self.sequence;
+        self.found.resize(filters.len(), false);
+        desk.tell(connection, Outcome::Unsubscribed(std::mem::take(&mut self.found)));
+        Step::Done
+    }
+
+    // ---- the end of a session ----
+
+    fn end(&mut self, hash: IdHash, session: &mut Session, desk: &mut Desk) -> Step {
+        session.sequence = 0;
+        let Some(record) = self.record.take() else { return Step::Done };
+        let seconds = i64::try_from(desk.now / 1000).unwrap_or(i64::MAX);
+        let expired = record.mqtt5.expires_at.is_some_and(|at| at <= seconds);
+        if matches!(self.job.work, Task::Expire) && !expired {
+            return Step::Done;
+        }
+        self.clear(&record, hash, desk);
+        let request = api::delete_message(SESSIONS, self.sequence);
+        self.ask(hash, desk, Purpose::Remove, request);
+        Step::Goes
+    }
+
+    fn rest(&mut self, expiry: u32, hash: IdHash, session: &mut Session, desk: &mut Desk) -> Step {
+        let ms = u64::from(expiry) * 1000;
+        match (self.stage, &mut self.record) {
+            (Stage::Loaded, Some(record)) => {
+                let at = desk.now.saturating_add(ms) / 1000;
+                let Mqtt5 { expiry: lasts, expires_at, .. } = &mut record.mqtt5;
+                *lasts = Some(expiry);
+                *expires_at = Some(i64::try_from(at).unwrap_or(i64::MAX));
+                self.save(hash, desk);
+                Step::Goes
+            }
+            (Stage::Loaded, None) => Step::Done,
+            _ => {
+                session.sequence = 0;
+                // A second later, as the record has whole seconds.
+                Step::Rests(ms + 1000)
+            }
+        }
+    }
+}

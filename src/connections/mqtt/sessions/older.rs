@@ -1,0 +1,152 @@
+//! What servers before 2.10 have left: a stream for each session, and all retained messages under one subject
+//! (spec 09 §19 and §22). It is taken over when the streams of today are made, before clients are served.
+//! A stream without a session stays where it is.
+
+use super::desk::Purpose;
+use super::streams::Streams;
+use super::{Answer, Effect, Failure, IdHash, Level, Sessions};
+use crate::connections::mqtt::api::{self, Request, code};
+use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, SESSIONS};
+use crate::connections::mqtt::record::Record;
+use crate::connections::mqtt::retained::subject_of_older;
+use ::sublist::subject::is_valid_literal_subject;
+use serde_json::{Value, json};
+
+/// What the streams of single sessions begin with.
+const SESSION_PREFIX: &str = "$MQTT_sess_";
+/// The one subject of retained messages.
+const RETAINED_SUBJECT: &str = "$MQTT.rmsgs";
+/// A step whose answer does not come is tried so often.
+const ATTEMPTS: u8 = 3;
+
+/// One request; its answer may lead to more.
+#[derive(Clone, Debug)]
+pub(super) enum Step {
+    /// Which streams there are, from that one on.
+    List(u64),
+    /// The record in this stream.
+    Load(String),
+    /// It is stored where it is today; then that stream goes.
+    Store(String, IdHash, Vec<u8>),
+    Remove(String),
+    /// The stream of retained messages is changed.
+    Configure(Value),
+    /// The next retained message from that sequence on.
+    Next(u64),
+    /// It is stored under its subject, and the one with that sequence goes.
+    Retain(u64, String, Vec<u8>),
+    Forget(u64),
+}
+
+/// What there is to do with a stream of retained messages that has this configuration.
+pub(super) fn steps_for_retained(config: &Value) -> Vec<Step> {
+    let subjects = json!([format!("{RETAINED_PREFIX}>")]);
+    let one_each = json!(1);
+    let (had, kept) = (config.get("subjects"), config.get("max_msgs_per_subject"));
+    if config.get("mirror").is_some_and(|mirror| !mirror.is_null())
+        || (had == Some(&subjects) && kept == Some(&one_each))
+    {
+        return Vec::new();
+    }
+    let (mut first, mut last) = (config.clone(), config.clone());
+    for config in [&mut first, &mut last] {
+        if let Some(config) = config.as_object_mut() {
+            config.insert("subjects".to_owned(), subjects.clone());
+        }
+    }
+    if let Some(last) = last.as_object_mut() {
+        last.insert("max_msgs_per_subject".to_owned(), one_each);
+    }
+    // One a subject would leave one in all, as long as they are under one subject.
+    vec![Step::Configure(first), Step::Next(0), Step::Configure(last)]
+}
+
+impl Step {
+    fn request(&self, domain: &str) -> Request {
+        match self {
+            Step::List(offset) => api::stream_names(*offset),
+            Step::Load(stream) => api::load_last(stream, stream),
+            Step::Store(_, hash, record) => api::save_session(*hash, domain, 0, record.clone()),
+            Step::Remove(stream) => api::delete_stream(stream),
+            Step::Configure(config) => api::update_stream(RETAINED, config),
+            Step::Next(sequence) => api::load_next(RETAINED, RETAINED_SUBJECT, *sequence),
+            Step::Retain(_, subject, body) => api::store(subject.clone(), body.clone()),
+            Step::Forget(sequence) => api::delete_message(RETAINED, *sequence),
+        }
+    }
+
+    /// What follows.
+    fn next(self, answer: Result<Answer, Failure>) -> Result<Vec<Step>, String> {
+        let answer = match answer {
+            Ok(answer) => answer,
+            Err(failure) if failure.is(code::NO_MESSAGE) => return Ok(Vec::new()),
+            Err(failure) => return Err(failure.to_string()),
+        };
+        Ok(match self {
+            Step::List(offset) => {
+                let names = answer.streams.unwrap_or_default();
+                let next = offset + names.len() as u64;
+                let more = (next < answer.total && !names.is_empty()).then_some(Step::List(next));
+                let old = names.into_iter().filter(|name| name.starts_with(SESSION_PREFIX));
+                // The list is looked through to its end before streams are removed from it.
+                more.into_iter().chain(old.map(Step::Load)).collect()
+            }
+            Step::Load(stream) => {
+                let message = answer.message.unwrap_or_default();
+                let record = Record::decode(&message.payload()).map_err(|error| {
+                    format!("unmarshal of session record in stream {stream:?}: {error}")
+                })?;
+                let hash = IdHash::of(&record.id);
+                vec![Step::Store(stream, hash, message.payload())]
+            }
+            Step::Store(stream, ..) => vec![Step::Remove(stream)],
+            Step::Next(_) => {
+                let Some(message) = answer.message else { return Ok(Vec::new()) };
+                let (sequence, body) = (message.seq, message.payload());
+                let subject = subject_of_older(&body)
+                    .map(|subject| format!("{RETAINED_PREFIX}{subject}"))
+                    .filter(|subject| is_valid_literal_subject(subject.as_bytes()));
+                let taken = subject.map(|subject| Step::Retain(sequence, subject, body));
+                taken.into_iter().chain([Step::Next(sequence + 1)]).collect()
+            }
+            Step::Retain(sequence, ..) => vec![Step::Forget(sequence)],
+            Step::Remove(_) | Step::Configure(_) | Step::Forget(_) => Vec::new(),
+        })
+    }
+}
+
+impl Sessions {
+    /// Goes on with what is left of older servers; clients are served afterwards.
+    pub(super) fn take_over(&mut self) {
+        let Some((step, _)) = self.older.front() else { return self.streams_are_ready() };
+        self.streams = Streams::TakesOver;
+        let request = step.request(&self.desk.settings.session_domain);
+        self.desk.ask(None, Purpose::TakeOver, request);
+    }
+
+    /// The answer to the first step.
+    pub(super) fn took_over(&mut self, answer: Result<Answer, Failure>) {
+        let Some((step, attempts)) = self.older.pop_front() else { return };
+        if let Err(Failure::Other(_)) = answer
+            && attempts + 1 < ATTEMPTS
+        {
+            self.older.push_front((step, attempts + 1));
+            return self.take_over();
+        }
+        match step.next(answer) {
+            Ok(steps) => steps.into_iter().rev().for_each(|s| self.older.push_front((s, 0))),
+            Err(text) => {
+                let text = format!("Unable to transfer what an older server has stored: {text}");
+                self.desk.effect(Effect::Log(Level::Warn, text));
+            }
+        }
+        self.take_over();
+    }
+
+    /// The stream of sessions is new: older servers may have had one for each.
+    pub(super) fn look_for_older(&mut self, created: &str) {
+        if created == SESSIONS {
+            self.older.push_back((Step::List(0), 0));
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Loading the retained messages for new subscriptions.
+//!
+//! JetStream is asked each time: it always has the last state, of all servers and also after restarts. A
+//! filter without wildcards takes one request, another one a list of the subjects that match first. Messages
+//! go to the connection in parts, as fast as it takes them.
+
+use super::desk::{Desk, Purpose};
+use super::{Answer, Failure};
+use crate::connections::mqtt::api::{self, Request, code};
+use crate::connections::mqtt::message;
+use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, level_above};
+use crate::connections::mqtt::retained::Retained;
+use ::sublist::subject::subject_has_wildcard;
+use std::collections::VecDeque;
+
+/// Requests of one subscription that are unanswered at a time.
+const MAX_OPEN: usize = 64;
+/// Messages of this size are given to the connection together.
+const BATCH_BYTES: usize = 64 * 1024;
+/// Parts that the connection has not taken yet.
+const MAX_BATCHES: usize = 8;
+
+/// Seconds since a message was stored. `now` is in milliseconds.
+fn age(time: &str, now: u64) -> u64 {
+    let stored = time.parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_second);
+    (now / 1000).saturating_sub(u64::try_from(stored).unwrap_or(0))
+}
+
+/// A message for the filter of that number.
+pub(super) type Found = (usize, String, Retained);
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Retaining {
+    /// Filters of which the subjects are to be listed, from where.
+    lists: VecDeque<(usize, String, u64)>,
+    /// Those that are being listed.
+    listing: Vec<(usize, String, u64)>,
+    /// Subjects whose messages are to be loaded.
+    subjects: VecDeque<(usize, String)>,
+    ready: Vec<Found>,
+    ready_bytes: usize,
+    /// Parts that the connection has not taken yet.
+    batches: usize,
+    /// Markers of this server for messages that were removed, by sequence: nobody needs them any more.
+    markers: Vec<u64>,
+}
+
+impl Retaining {
+    /// Looks for messages of these filters.
+    pub fn begin<'a>(&mut self, filters: impl Iterator<Item = (usize, &'a str)>) {
+        for (at, filter) in filters {
+            let above = level_above(filter).map(|(_, subject)| subject);
+            for subject in above.into_iter().chain([filter]) {
+                let stored = format!("{RETAINED_PREFIX}{subject}");
+                if subject_has_wildcard(stored.as_bytes()) {
+                    self.lists.push_back((at, stored, 0));
+                } else {
+                    self.subjects.push_back((at, stored));
+                }
+            }
+        }
+    }
+
+    /// Whether there is nothing to look for.
+    pub fn is_done(&self) -> bool {
+        self.lists.is_empty() && self.subjects.is_empty()
+    }
+
+    /// The next request, unless enough are unanswered.
+    pub fn next_request(&mut self, open: usize) -> Option<(Purpose, Request)> {
+        if open >= MAX_OPEN || self.batches >= MAX_BATCHES {
+            return None;
+        }
+        if let Some((at, subject)) = self.subjects.pop_front() {
+            return Some((Purpose::Retained(at), api::load_last(RETAINED, &subject)));
+        }
+        let (at, filter, offset) = self.lists.pop_front()?;
+        let request = api::stream_subjects(RETAINED, &filter, offset);
+        self.listing.push((at, filter, offset));
+        Some((Purpose::List(at), request))
+    }
+
+    /// The subjects that match a filter have come.
+    pub fn listed(&mut self, at: usize, answer: Result<Answer, Failure>) {
+        let place = self.listing.iter().position(|(filter, ..)| *filter == at);
+        let Some((_, filter, offset)) = place.map(|place| self.listing.remove(place)) else {
+            return;
+        };
+        // Without a list there is nothing to send, which is no reason to end the connection.
+        let Ok(answer) = answer else { return };
+        let subjects = answer.state.and_then(|state| state.subjects).unwrap_or_default();
+        let next = offset + subjects.len() as u64;
+        if next < answer.total && !subjects.is_empty() {
+            self.lists.push_back((at, filter, next));
+        }
+        self.subjects.extend(subjects.into_keys().map(|subject| (at, subject)));
+    }
+
+    /// A message has come. Returns what the log has to say of it.
+    pub fn loaded(
+        &mut self,
+        at: usize,
+        answer: Result<Answer, Failure>,
+        desk: &Desk,
+    ) -> Option<String> {
+        let stored = match answer {
+            Ok(answer) => answer.message?,
+            Err(failure) if failure.is(code::NO_MESSAGE) => return None,
+            Err(failure) => return Some(format!("error loading retained messages: {failure}")),
+        };
+        let subject = stored.subject.strip_prefix(RETAINED_PREFIX)?.to_owned();
+        match Retained::decode(stored.header(), stored.payload()) {
+            Ok(retained) if retained.payload.is_empty() => {
+                // It was copied from another stream, or its server has ended before it could remove it.
+                if retained.origin == desk.settings.server {
+                    self.markers.push(stored.seq);
+                }
+                None
+            }
+            Ok(mut retained) => {
+                if let Some(expiry) = message::expiry(&retained.header) {
+                    retained.age = age(&stored.time, desk.now);
+                    if retained.age >= expiry {
+                        return None;
+                    }
+                }
+                self.ready_bytes += subject.len() + retained.payload.len();
+                self.ready.push((at, subject, retained));
+                None
+            }
+            Err(error) => {
+                Some(format!("failed to load retained message for subject {subject:?}: {error}"))
+            }
+        }
+    }
+
+    /// The next marker that is to be removed.
+    pub fn next_marker(&mut self) -> Option<u64> {
+        self.markers.pop()
+    }
+
+    /// The connection has taken a part.
+    pub fn took(&mut self) {
+        self.batches = self.batches.saturating_sub(1);
+    }
+
+    /// The next part, with whether it is the last one.
+    pub fn take_batch(&mut self, open: usize) -> Option<(Vec<Found>, bool)> {
+        let done = open == 0 && self.is_done();
+        if !done && self.ready_bytes < BATCH_BYTES {
+            return None;
+        }
+        self.ready_bytes = 0;
+        self.batches += usize::from(!done);
+        Some((std::mem::take(&mut self.ready), done))
+    }
+}

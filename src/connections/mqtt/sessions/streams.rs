@@ -1,0 +1,199 @@
+//! The streams that the sessions of an account need: they are looked for with the first client, and created
+//! if they are not there (spec 09 §19).
+
+use super::desk::Purpose;
+use super::older::steps_for_retained;
+use super::{Answer, Effect, Failure, IdHash, Level, Outcome, Sessions, Task};
+use crate::connections::mqtt::api::{self, code};
+use crate::connections::mqtt::names::{MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED};
+use jetstream::config::{DiscardPolicy, RetentionPolicy, StorageType, StreamConfig};
+
+/// What is known of the streams.
+pub(super) enum Streams {
+    /// Nobody has asked.
+    Unknown,
+    /// This many answers are awaited; the first failure, if there was one.
+    Asked(usize, Option<String>),
+    /// They are there, and what older servers have left is brought to them.
+    TakesOver,
+    /// They are there.
+    Ready,
+}
+
+/// Names, and what texts call them.
+const ALL: [(&str, &str); 5] = [
+    (SESSIONS, "sessions"),
+    (MESSAGES, "messages"),
+    (STAGED, "QoS2 incoming messages"),
+    (RELEASES, "QoS2 outgoing PUBREL"),
+    (RETAINED, "retained messages"),
+];
+
+/// The configuration of a stream that is to be created.
+fn config(name: &str, domain: &str, replicas: usize) -> StreamConfig {
+    let mut config = StreamConfig {
+        name: name.to_owned(),
+        storage: StorageType::File,
+        num_replicas: i64::try_from(replicas).unwrap_or(1),
+        ..StreamConfig::default()
+    };
+    let subject = match name {
+        SESSIONS => {
+            config.max_msgs_per_subject = 1;
+            format!("$MQTT.sess.{domain}>")
+        }
+        MESSAGES => {
+            config.retention = RetentionPolicy::Interest;
+            "$MQTT.msgs.>".to_owned()
+        }
+        STAGED => {
+            config.max_msgs_per_subject = 1;
+            config.discard = DiscardPolicy::New;
+            config.discard_new_per_subject = true;
+            "$MQTT.qos2.in.>".to_owned()
+        }
+        RELEASES => {
+            config.retention = RetentionPolicy::Interest;
+            "$MQTT.out.>".to_owned()
+        }
+        _ => {
+            config.max_msgs_per_subject = 1;
+            "$MQTT.rmsgs.>".to_owned()
+        }
+    };
+    config.subjects = vec![subject].into();
+    config
+}
+
+impl Sessions {
+    /// Whether the streams are there.
+    pub(super) fn has_streams(&self) -> bool {
+        matches!(self.streams, Streams::Ready)
+    }
+
+    /// Whether the streams are there; asks for them unless that is under way.
+    pub(super) fn streams_ready(&mut self) -> bool {
+        match self.streams {
+            Streams::Ready => true,
+            Streams::Asked(..) | Streams::TakesOver => false,
+            Streams::Unknown => {
+                let settings = &self.desk.settings;
+                let domain = settings.domain.as_ref();
+                let text = format!(
+                    "Creating MQTT streams/consumers with replicas {} for account {:?}{}",
+                    settings.replicas,
+                    settings.account,
+                    domain.map_or(String::new(), |domain| format!(" in domain {domain:?}"))
+                );
+                self.desk.effect(Effect::Log(Level::Notice, text));
+                self.streams = Streams::Asked(ALL.len(), None);
+                for (at, (name, _)) in ALL.iter().enumerate() {
+                    self.desk.ask(None, Purpose::Stream(at, false), api::stream_info(name));
+                }
+                false
+            }
+        }
+    }
+
+    pub(super) fn streams_answered(&mut self, purpose: Purpose, answer: Result<Answer, Failure>) {
+        let Purpose::Stream(at, creates) = purpose else { return };
+        let Some((name, text)) = ALL.get(at) else { return };
+        let account = self.desk.settings.account.clone();
+        let failed = match answer {
+            Ok(answer) if !creates => {
+                self.compare(name, text, &answer);
+                if let (RETAINED, Some(config)) = (*name, &answer.config) {
+                    self.older.extend(steps_for_retained(config).into_iter().map(|s| (s, 0)));
+                }
+                None
+            }
+            Ok(_) => {
+                self.look_for_older(name);
+                None
+            }
+            Err(failure) if !creates && failure.is(code::STREAM_NOT_FOUND) => {
+                let settings = &self.desk.settings;
+                let config = config(name, &settings.session_domain, settings.replicas);
+                let request = api::create_stream(&config);
+                return self.desk.ask(None, Purpose::Stream(at, true), request);
+            }
+            // Another server has created it meanwhile.
+            Err(failure) if creates && failure.is(code::STREAM_NAME_IN_USE) => None,
+            Err(failure) if creates => {
+                Some(format!("create {text} stream for account {account:?}: {failure}"))
+            }
+            Err(failure) => {
+                Some(format!("lookup {text} stream for account {account:?}: {failure}"))
+            }
+        };
+        let Streams::Asked(open, failure) = &mut self.streams else { return };
+        *open -= 1;
+        if failure.is_none() {
+            *failure = failed;
+        }
+        if *open > 0 {
+            return;
+        }
+        match failure.take() {
+            None => self.take_over(),
+            Some(text) => {
+                // The next client tries again.
+                self.streams = Streams::Unknown;
+                for (_, session) in self.sessions.drain() {
+                    for job in session.jobs {
+                        if let Task::Connect(_) = job.work {
+                            self.desk.tell(job.connection, Outcome::Failed(text.clone()));
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Clients are served from now on.
+    pub(super) fn streams_are_ready(&mut self) {
+        self.streams = Streams::Ready;
+        let waiting: Vec<IdHash> = self.sessions.keys().copied().collect();
+        waiting.into_iter().for_each(|hash| self.advance(hash));
+        self.sweep_sessions();
+    }
+
+    /// Looks at a stream that is there.
+    fn compare(&mut self, name: &str, text: &str, answer: &Answer) {
+        let settings = &self.desk.settings;
+        let (current, wanted) = (answer.replicas(), settings.replicas);
+        if settings.replicas_configured && current != wanted {
+            let text = format!(
+                "MQTT {text} stream replicas mismatch: current is {current} but configuration is \
+                 {wanted} for '{} > {name}'",
+                settings.account
+            );
+            self.desk.effect(Effect::Log(Level::Warn, text));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn streams_are_the_references() {
+        let json = |name| serde_json::to_value(config(name, "hub.", 1)).unwrap();
+        for (name, subject, retention, per_subject, discard) in [
+            (SESSIONS, "$MQTT.sess.hub.>", "limits", 1, "old"),
+            (MESSAGES, "$MQTT.msgs.>", "interest", 0, "old"),
+            (STAGED, "$MQTT.qos2.in.>", "limits", 1, "new"),
+            (RELEASES, "$MQTT.out.>", "interest", 0, "old"),
+            (RETAINED, "$MQTT.rmsgs.>", "limits", 1, "old"),
+        ] {
+            let config = json(name);
+            assert_eq!(config["subjects"], serde_json::json!([subject]));
+            assert_eq!(config["retention"], retention);
+            assert_eq!(config["max_msgs_per_subject"], per_subject);
+            assert_eq!(config["discard"], discard);
+            assert_eq!(config["storage"], "file");
+        }
+        assert_eq!(json(STAGED)["discard_new_per_subject"], true);
+    }
+}

@@ -1,0 +1,142 @@
+//! Looking through everything that is stored for an account, in the background: sessions that should have
+//! ended while the server did not run, and retained messages whose publishers may not publish them any more.
+
+use super::desk::Purpose;
+use super::{Answer, Effect, Failure, IdHash, Job, Sessions, Task};
+use crate::connections::mqtt::api;
+use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, SESSIONS};
+use crate::connections::mqtt::record::Record;
+use crate::connections::mqtt::retained::Retained;
+use std::collections::VecDeque;
+
+/// Requests that are unanswered at a time: clients come first.
+const MAX_OPEN: usize = 16;
+
+/// Whether a user (the first) may publish to a subject.
+pub type Judge = Box<dyn Fn(&str, &str) -> bool + Send>;
+
+/// What is looked for.
+enum Aim {
+    /// Sessions that have ended.
+    Ended,
+    /// Retained messages that are not allowed.
+    Forbidden(Judge),
+}
+
+/// One look through a stream.
+pub(super) struct Sweep {
+    aim: Aim,
+    /// Where the next list of subjects begins, unless that was the last one.
+    offset: Option<u64>,
+    subjects: VecDeque<String>,
+    open: usize,
+}
+
+impl Sweep {
+    fn new(aim: Aim) -> Sweep {
+        Sweep { aim, offset: Some(0), subjects: VecDeque::new(), open: 0 }
+    }
+
+    fn stream(&self) -> &'static str {
+        match self.aim {
+            Aim::Ended => SESSIONS,
+            Aim::Forbidden(_) => RETAINED,
+        }
+    }
+}
+
+impl Sessions {
+    /// Ends the sessions of this server that a crash has left behind.
+    pub(super) fn sweep_sessions(&mut self) {
+        self.sweeps.push_back(Sweep::new(Aim::Ended));
+        self.sweep();
+    }
+
+    /// The permissions of users have changed: removes retained messages of this server whose publishers may
+    /// not publish them any more.
+    pub fn review_retained(&mut self, judge: Judge, now: u64) {
+        self.desk.now = now;
+        if self.has_streams() {
+            self.sweeps.push_back(Sweep::new(Aim::Forbidden(judge)));
+            self.sweep();
+        }
+    }
+
+    /// Goes on with the first sweep.
+    fn sweep(&mut self) {
+        while let Some(sweep) = self.sweeps.front_mut() {
+            while sweep.open < MAX_OPEN
+                && let Some(subject) = sweep.subjects.pop_front()
+            {
+                sweep.open += 1;
+                let request = api::load_last(sweep.stream(), &subject);
+                self.desk.ask(None, Purpose::Swept, request);
+            }
+            if sweep.open == 0
+                && let Some(offset) = sweep.offset.take()
+            {
+                sweep.open += 1;
+                let filter = match sweep.aim {
+                    Aim::Ended => format!("$MQTT.sess.{}*", self.desk.settings.session_domain),
+                    Aim::Forbidden(_) => format!("{RETAINED_PREFIX}>"),
+                };
+                let request = api::stream_subjects(sweep.stream(), &filter, offset);
+                self.desk.ask(None, Purpose::SweptList(offset), request);
+            }
+            if sweep.open > 0 {
+                return;
+            }
+            self.sweeps.pop_front();
+        }
+    }
+
+    /// An answer for the first sweep.
+    pub(super) fn swept(&mut self, purpose: Purpose, answer: Result<Answer, Failure>) {
+        let Some(sweep) = self.sweeps.front_mut() else { return };
+        sweep.open -= 1;
+        // What cannot be read is left for the next time.
+        let Ok(answer) = answer else { return self.sweep() };
+        if let Purpose::SweptList(offset) = purpose {
+            let subjects = answer.state.and_then(|state| state.subjects).unwrap_or_default();
+            let next = offset + subjects.len() as u64;
+            sweep.offset = (next < answer.total && !subjects.is_empty()).then_some(next);
+            sweep.subjects.extend(subjects.into_keys());
+        } else if let Some(message) = answer.message {
+            match &sweep.aim {
+                Aim::Ended => self.end_if_left(&message),
+                Aim::Forbidden(judge) => {
+                    let subject = message.subject.strip_prefix(RETAINED_PREFIX).unwrap_or_default();
+                    let retained = Retained::decode(message.header(), message.payload());
+                    let is_forbidden = retained.is_ok_and(|retained| {
+                        retained.origin == self.desk.settings.server
+                            && !retained.source.is_empty()
+                            && !retained.payload.is_empty()
+                            && !judge(&retained.source, subject)
+                    });
+                    if is_forbidden {
+                        self.desk.effect(Effect::Forget(subject.to_owned()));
+                    }
+                }
+            }
+        }
+        self.sweep();
+    }
+
+    /// Ends a session that nobody has, and that should not be there.
+    fn end_if_left(&mut self, message: &api::StoredMessage) {
+        let Ok(record) = Record::decode(&message.payload()) else { return };
+        let seconds = i64::try_from(self.desk.now / 1000).unwrap_or(i64::MAX);
+        let expired = record.mqtt5.expires_at.is_some_and(|at| at <= seconds);
+        let is_left = record.clean && record.origin == self.desk.settings.server;
+        if !is_left && !expired {
+            return;
+        }
+        let hash = IdHash::of(&record.id);
+        let session = self.sessions.entry(hash).or_default();
+        if session.connection.is_none() {
+            let work = Task::End { has_consumers: true, has_staged: true };
+            session.jobs.push_back(Job { connection: 0, work });
+        }
+        self.advance(hash);
+    }
+}

@@ -1,0 +1,119 @@
+//! Which pages may connect (spec 09 §5): browsers say where a page comes from in `Origin`.
+
+use crate::base::config::options::websocket::WebsocketOptions;
+use crate::base::config::url::{Url, split_host_port};
+
+/// Where a page comes from, or a listener is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Place {
+    scheme: String,
+    host: String,
+    port: String,
+}
+
+impl Place {
+    /// `host` may have a port; without one it is that of the scheme.
+    fn new(scheme: &str, host: &str) -> Result<Place, String> {
+        let default = if scheme == "https" { "443" } else { "80" };
+        let (host, port) = match split_host_port(host) {
+            Err(error) if error.contains("missing port") => (host, default),
+            split => split?,
+        };
+        let host = host.to_lowercase();
+        Ok(Place { scheme: scheme.to_owned(), host, port: port.to_owned() })
+    }
+
+    fn of_url(text: &str) -> Result<Place, String> {
+        let url = Url::parse_request(text)?;
+        Place::new(&url.scheme, &url.host)
+    }
+}
+
+/// The rules of a listener.
+#[derive(Clone, Debug, Default)]
+pub struct Origins {
+    same: bool,
+    /// `None` allows all.
+    allowed: Option<Vec<Place>>,
+}
+
+impl Origins {
+    /// From validated options.
+    pub fn new(o: &WebsocketOptions) -> Origins {
+        let places = || o.allowed_origins.iter().filter_map(|origin| Place::of_url(origin).ok());
+        let allowed = (!o.allowed_origins.is_empty()).then(|| places().collect());
+        Origins { same: o.same_origin, allowed }
+    }
+
+    /// Whether a page from `origin` may connect to the listener that it knows as `host`; `secure`
+    /// says whether that one does TLS. Other software than browsers names no origin.
+    ///
+    /// # Errors
+    /// Why it may not.
+    pub fn check(&self, origin: Option<&str>, host: &str, secure: bool) -> Result<(), String> {
+        let Some(origin) = origin.filter(|origin| !origin.is_empty()) else { return Ok(()) };
+        if !self.same && self.allowed.is_none() {
+            return Ok(());
+        }
+        let origin = Place::of_url(origin)?;
+        if self.same && origin != Place::new(if secure { "https" } else { "http" }, host)? {
+            return Err("not same origin".to_owned());
+        }
+        if self.allowed.as_ref().is_some_and(|allowed| !allowed.contains(&origin)) {
+            return Err("not in the allowed list".to_owned());
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Same origin asked for, list, origin, host of the request, TLS, refusal.
+    type Row<'a> = (bool, &'a [&'a str], &'a str, &'a str, bool, Option<&'a str>);
+
+    fn origins(same_origin: bool, allowed: &[&str]) -> Origins {
+        let allowed_origins = allowed.iter().map(|&s| s.to_owned()).collect();
+        Origins::new(&WebsocketOptions { same_origin, allowed_origins, ..Default::default() })
+    }
+
+    #[test]
+    fn origins_are_compared_by_scheme_host_and_port() {
+        const NOT_SAME: Option<&str> = Some("not same origin");
+        const NOT_LISTED: Option<&str> = Some("not in the allowed list");
+        let list: &[&str] = &["https://host1.com", "http://host2.com:8080", "https://HOST3.com:1"];
+        let table: [Row<'_>; 19] = [
+            (false, &[], "http://any.com", "host.com:443", true, None),
+            (true, &[], "", "host.com:443", true, None),
+            (true, &[], "https://host.com", "host.com:443", true, None),
+            (true, &[], "https://host.com:443/path", "host.com", true, None),
+            (true, &[], "https://HOST.com", "host.com", true, None),
+            (true, &[], "http://host.com", "host.com:80", false, None),
+            (true, &[], "http://host.com:443", "host.com:443", true, NOT_SAME),
+            (true, &[], "https://host.com", "host.com", false, NOT_SAME),
+            (true, &[], "https://other.com", "host.com", true, NOT_SAME),
+            (true, &[], "https://host.com:8443", "host.com", true, NOT_SAME),
+            (true, &[], "https://[::1]:8443", "[::1]:8443", true, None),
+            (false, list, "https://host1.com:443", "x", true, None),
+            (false, list, "http://host1.com", "x", true, NOT_LISTED),
+            (false, list, "http://host2.com:8080", "x", true, None),
+            (false, list, "http://host2.com", "x", true, NOT_LISTED),
+            (false, list, "https://host3.com:1", "x", true, None),
+            (false, list, "https://other.com", "x", true, NOT_LISTED),
+            (true, list, "https://host1.com", "host1.com", true, None),
+            (true, list, "https://host4.com", "host4.com", true, NOT_LISTED),
+        ];
+        for (same, allowed, origin, host, secure, refusal) in table {
+            let result = origins(same, allowed).check(Some(origin), host, secure);
+            assert_eq!(result.as_ref().err().map(String::as_str), refusal, "{origin} at {host}");
+        }
+    }
+
+    #[test]
+    fn origins_that_are_no_urls_are_refused_with_the_reason() {
+        let check = |origin| origins(true, &[]).check(Some(origin), "host", true).unwrap_err();
+        assert_eq!(check("null"), "parse \"null\": invalid URI for request");
+        assert!(check("http://host.com:a").contains("invalid port"));
+    }
+}

@@ -1,0 +1,301 @@
+//! The request that makes a WebSocket connection of an HTTP one, and its answer (spec 09 §4 to §6).
+//!
+//! [`Rules::judge`] is given the head of the request and decides; it opens and waits for nothing.
+
+use super::frames::Framing;
+use super::origin::Origins;
+use crate::base::config::options::Options;
+use crate::base::config::options::websocket::WebsocketOptions;
+use crate::core::auth::ConnectOptions;
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use data_encoding::BASE64;
+use std::net::IpAddr;
+
+/// Headers of a request.
+const MAX_HEADERS: usize = 128;
+/// What RFC 6455 adds to the client's key.
+const ACCEPT_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+const KEY_BYTES: usize = 16;
+const DEFLATE: &str = "permessage-deflate";
+/// Offers or accepts compression without memory of earlier messages.
+pub(super) const TAKES_DEFLATE: &str = "Sec-WebSocket-Extensions: permessage-deflate; \
+                             server_no_context_takeover; client_no_context_takeover\r\n";
+/// The header with which both sides agree that frames need no masks.
+pub(super) const NO_MASKING: &str = "Nats-No-Masking";
+
+/// What a client wants to speak, told by the end of the path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// NATS, on any other path.
+    Nats,
+    /// The leafnode protocol.
+    Leafnode,
+    /// MQTT.
+    Mqtt,
+}
+
+/// A request that is refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// Status code and phrase.
+    pub status: &'static str,
+    /// Why, for the log.
+    pub reason: String,
+}
+
+impl Refusal {
+    fn new(status: &'static str, reason: impl Into<String>) -> Refusal {
+        Refusal { status, reason: reason.into() }
+    }
+
+    /// The head is larger than it may be.
+    pub fn too_large() -> Refusal {
+        Refusal::new("431 Request Header Fields Too Large", "request too large")
+    }
+
+    /// The answer; the connection ends with it.
+    pub fn response(&self) -> Vec<u8> {
+        let phrase = self.status.split_once(' ').map_or("", |(_, phrase)| phrase);
+        format!(
+            "HTTP/1.1 {}\r\nContent-Type: text/plain; charset=utf-8\r\nSec-Websocket-Version: 13\r\n\
+             X-Content-Type-Options: nosniff\r\nContent-Length: {}\r\nConnection: close\r\n\r\n\
+             {phrase}\n",
+            self.status,
+            phrase.len() + 1
+        )
+        .into_bytes()
+    }
+}
+
+fn bad(reason: impl Into<String>) -> Refusal {
+    Refusal::new("400 Bad Request", reason)
+}
+
+/// Credentials that a browser keeps for the page, and the page cannot read.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Cookies {
+    jwt: String,
+    user: String,
+    password: String,
+    token: String,
+}
+
+impl std::fmt::Debug for Cookies {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Cookies(..)")
+    }
+}
+
+impl Cookies {
+    /// Adds them to a CONNECT where it does not say anything itself.
+    pub fn fill_in(&self, options: &mut ConnectOptions) {
+        for (field, cookie) in [
+            (&mut options.jwt, &self.jwt),
+            (&mut options.user, &self.user),
+            (&mut options.pass, &self.password),
+            (&mut options.auth_token, &self.token),
+        ] {
+            if field.is_empty() {
+                field.clone_from(cookie);
+            }
+        }
+    }
+}
+
+/// A request that is accepted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Upgrade {
+    /// What the client wants to speak.
+    pub protocol: Protocol,
+    /// The answer.
+    pub response: Vec<u8>,
+    /// How frames are exchanged.
+    pub framing: Framing,
+    /// Where an HTTP proxy says that the client is. Good for the log and nothing else: anybody can
+    /// say so.
+    pub forwarded_for: Option<IpAddr>,
+    /// Credentials, if there are any.
+    pub cookies: Option<Box<Cookies>>,
+}
+
+/// What a listener accepts.
+#[derive(Clone, Debug, Default)]
+pub struct Rules {
+    /// The listener does TLS.
+    secure: bool,
+    origins: Origins,
+    compression: bool,
+    mqtt: bool,
+    /// Names of cookies: of the user JWT, the user, the password, the token.
+    cookies: [String; 4],
+    /// Configured headers of the answer, each with its line end.
+    headers: String,
+}
+
+/// What a server answers to a client's key.
+pub(super) fn accept_key(key: &str) -> String {
+    let accept = digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{ACCEPT_GUID}").as_bytes());
+    BASE64.encode(accept.as_ref())
+}
+
+/// The headers of a request, looked up by name.
+struct Headers<'a>(&'a [httparse::Header<'a>]);
+
+impl<'a> Headers<'a> {
+    fn all(&self, name: &'static str) -> impl Iterator<Item = &'a str> {
+        let named = self.0.iter().filter(move |header| header.name.eq_ignore_ascii_case(name));
+        named.filter_map(|header| std::str::from_utf8(header.value).ok().map(str::trim))
+    }
+
+    fn get(&self, name: &'static str) -> Option<&'a str> {
+        self.all(name).next()
+    }
+
+    /// Whether a list has that word.
+    fn lists(&self, name: &'static str, word: &str) -> bool {
+        let words = self.all(name).flat_map(|value| value.split(','));
+        words.map(str::trim).any(|found| found.eq_ignore_ascii_case(word))
+    }
+}
+
+impl Rules {
+    /// From validated options.
+    pub fn new(o: &Options) -> Rules {
+        let WebsocketOptions { jwt_cookie, user_cookie, pass_cookie, token_cookie, .. } =
+            &o.websocket;
+        let headers = o.websocket.headers.iter();
+        Rules {
+            secure: o.websocket.tls.is_some(),
+            origins: Origins::new(&o.websocket),
+            compression: o.websocket.compression,
+            mqtt: o.mqtt.port.is_set(),
+            cookies: [jwt_cookie, user_cookie, pass_cookie, token_cookie].map(Clone::clone),
+            headers: headers.map(|(name, value)| format!("{name}: {value}\r\n")).collect(),
+        }
+    }
+
+    /// Decides about a request; `head` is all of it, up to the empty line.
+    ///
+    /// # Errors
+    /// Why it is refused.
+    pub fn judge(&self, head: &[u8]) -> Result<Upgrade, Refusal> {
+        let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
+        let mut request = httparse::Request::new(&mut headers);
+        match request.parse(head) {
+            Ok(httparse::Status::Complete(_)) => {}
+            Err(httparse::Error::TooManyHeaders) => return Err(Refusal::too_large()),
+            Ok(httparse::Status::Partial) => return Err(bad("malformed HTTP request")),
+            Err(error) => return Err(bad(format!("malformed HTTP request: {error}"))),
+        }
+        let target = request.path.unwrap_or_default();
+        let path = target.split(['?', '#']).next().unwrap_or_default();
+        let protocol = if path.ends_with("/leafnode") {
+            Protocol::Leafnode
+        } else if path.ends_with("/mqtt") {
+            Protocol::Mqtt
+        } else {
+            Protocol::Nats
+        };
+        if protocol == Protocol::Mqtt && !self.mqtt {
+            return Err(Refusal::new("404 Not Found", "mqtt websocket endpoint not enabled"));
+        }
+        if request.method != Some("GET") {
+            let status = "405 Method Not Allowed";
+            return Err(Refusal::new(status, "request method must be GET"));
+        }
+        let headers = Headers(request.headers);
+        let host = headers.get("Host").filter(|host| !host.is_empty());
+        let host = host.ok_or_else(|| bad("'Host' missing in request"))?;
+        if !headers.lists("Upgrade", "websocket") {
+            return Err(bad("invalid value for header 'Upgrade'"));
+        }
+        if !headers.lists("Connection", "Upgrade") {
+            return Err(bad("invalid value for header 'Connection'"));
+        }
+        let key = headers.get("Sec-WebSocket-Key").filter(|key| !key.is_empty());
+        let key = key.ok_or_else(|| bad("key missing"))?;
+        if BASE64.decode(key.as_bytes()).map_or(0, |key| key.len()) != KEY_BYTES {
+            return Err(bad("invalid websocket key"));
+        }
+        if !headers.lists("Sec-WebSocket-Version", "13") {
+            return Err(bad("invalid version"));
+        }
+        let named = |name| headers.get(name).filter(|origin| !origin.is_empty());
+        let origin = named("Origin").or_else(|| named("Sec-WebSocket-Origin"));
+        self.origins.check(origin, host, self.secure).map_err(|error| {
+            Refusal::new("403 Forbidden", format!("origin not allowed: {error}"))
+        })?;
+        Ok(self.accept(protocol, key, &headers))
+    }
+
+    fn accept(&self, protocol: Protocol, key: &str, headers: &Headers<'_>) -> Upgrade {
+        let offers =
+            headers.all("Sec-WebSocket-Extensions").flat_map(|list| list.split([',', ';']));
+        let deflate = self.compression
+            && offers.map(str::trim).any(|offer| offer.eq_ignore_ascii_case(DEFLATE));
+        let masked = headers.get(NO_MASKING) != Some("true");
+        let mut response = format!(
+            "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+             Sec-WebSocket-Accept: {}\r\n",
+            accept_key(key)
+        );
+        if deflate {
+            response.push_str(TAKES_DEFLATE);
+        }
+        if !masked {
+            response.push_str(NO_MASKING);
+            response.push_str(": true\r\n");
+        }
+        if protocol == Protocol::Mqtt {
+            response.push_str("Sec-Websocket-Protocol: mqtt\r\n");
+        }
+        response.push_str(&self.headers);
+        response.push_str("\r\n");
+        let agent = headers.get("User-Agent").unwrap_or_default();
+        let browser = protocol != Protocol::Leafnode && agent.starts_with("Mozilla/");
+        // Others claim to be Safari too, but have no version of their own.
+        let safari = browser && agent.contains("Version/") && agent.contains("Safari/");
+        Upgrade {
+            protocol,
+            response: response.into_bytes(),
+            framing: Framing {
+                masked,
+                masks: false,
+                deflate,
+                browser,
+                whole_when_compressed: safari,
+                max_message_bytes: 0,
+            },
+            forwarded_for: headers.get("X-Forwarded-For").and_then(|address| address.parse().ok()),
+            cookies: if protocol == Protocol::Nats { self.cookies(headers) } else { None },
+        }
+    }
+
+    fn cookies(&self, headers: &Headers<'_>) -> Option<Box<Cookies>> {
+        let mut found = Cookies::default();
+        let cookies = headers.all("Cookie").flat_map(|line| line.split(';'));
+        for (name, value) in cookies.filter_map(|cookie| cookie.trim().split_once('=')) {
+            let Some(value) = cookie_value(value) else { continue };
+            let at = self.cookies.iter().position(|known| !known.is_empty() && known == name);
+            let field = match at {
+                Some(0) => &mut found.jwt,
+                Some(1) => &mut found.user,
+                Some(2) => &mut found.password,
+                Some(_) => &mut found.token,
+                None => continue,
+            };
+            value.clone_into(field);
+        }
+        (found != Cookies::default()).then(|| Box::new(found))
+    }
+}
+
+/// The value without the quotes it may have; `None` if it has a character that none may have.
+fn cookie_value(value: &str) -> Option<&str> {
+    let bare = value.strip_prefix('"').and_then(|value| value.strip_suffix('"')).unwrap_or(value);
+    let valid = |b: u8| (0x20..0x7f).contains(&b) && !matches!(b, b'"' | b';' | b'\\');
+    bare.bytes().all(valid).then_some(bare)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,707 @@
+//! What runs on a reactor: the connections of all kinds, and the thread's delivery context.
+
+use crate::base::closed::ClosedState;
+use crate::base::config::options::auth::ConnectionType;
+use crate::base::logging::{ConnectionKind, ConnectionLabel};
+use crate::base::tls::verifier::{self, Refusal};
+use crate::connections::client::{Client, ClientShared};
+use crate::connections::links::cluster::Dialed;
+use crate::connections::links::gateway::Gateway;
+use crate::connections::links::gateways::DialedGateway;
+use crate::connections::links::leaf::{Leaf, Upgraded};
+use crate::connections::links::leafnodes::DialedLeaf;
+use crate::connections::links::route::Route;
+use crate::connections::mqtt::{self, Tools};
+use crate::connections::websocket::frames::Frames;
+use crate::connections::websocket::opening::Opening;
+use crate::connections::websocket::upgrade::{Protocol, Upgrade};
+use crate::core::account::TrafficBatch;
+use crate::core::delivery::Fanout;
+use crate::server::{
+    CLIENT_LISTENER, GATEWAY_LISTENER, LEAF_LISTENER, MQTT_LISTENER, ROUTE_LISTENER, Reloaded,
+    Server, WEBSOCKET_LISTENER,
+};
+use crate::services::callout::Outcome;
+use eventloop::{
+    Cause, Core, DeadlineAction, Egress, Handshake, Input, Io, Limits, ListenerId, Recovery,
+    Service, Stall, Taken, TcpStream, Token,
+};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+/// Input of at least this size is timed.
+const TIMED_INPUT_BYTES: usize = 4 * 1024;
+/// Input that takes this long is told of in the log (spec 01 §1, read-loop slow warning).
+const SLOW_INPUT: Duration = Duration::from_secs(2);
+
+/// What other threads send to a reactor.
+pub enum Message {
+    /// Take over a socket that this listener accepted.
+    Adopt(ListenerId, TcpStream, SocketAddr),
+    /// Take over a route that was dialed.
+    AdoptRoute(Box<Dialed>, TcpStream, SocketAddr),
+    /// Take over a connection to a server that this one is a leafnode of.
+    AdoptLeaf(Box<DialedLeaf>, TcpStream, SocketAddr),
+    /// Take over a connection to another cluster.
+    AdoptGateway(Box<DialedGateway>, TcpStream, SocketAddr),
+    /// The cluster has orders for a route.
+    FollowOrders(Token),
+    /// There are subscriptions that another server is to be told of.
+    TellInterest(Token),
+    /// What the server tells clients of itself has changed.
+    InfoChanged,
+    /// Accounts have come or gone.
+    AccountsChanged,
+    /// Close a connection.
+    Close(Token, ClosedState),
+    /// Whether the password of a connection matches its hash.
+    PasswordChecked(Token, bool),
+    /// A handshake was taken a step further, and what was refused in it.
+    HandshakeStepped(Token, Handshake, Refusal),
+    /// Close a connection that is beyond the limit.
+    Refuse(Token),
+    /// The options have changed; the other end is dropped when all connections were looked at.
+    Reloaded(Arc<Reloaded>, mpsc::Sender<()>),
+    /// The account that a connection waits for is there, or the reason why it is not.
+    AccountFetched(Token, Result<(), String>),
+    /// What the authorization service has decided about a connection.
+    CalloutAnswered(Token, Box<Outcome>),
+    /// Close a connection after telling it why.
+    Expel(Token, ClosedState, &'static str),
+    /// The account of a connection has changed.
+    AccountChanged(Token),
+    /// Something that a connection with MQTT waits for.
+    Mqtt(Token, Box<mqtt::Event>),
+    /// Tell a client that it should go elsewhere.
+    TellLameDuck(Token),
+    /// Stop accepting, and tell the clients.
+    LameDuck,
+    /// Close everything and end.
+    Shutdown,
+}
+
+/// A connection of any kind.
+pub enum Connection {
+    /// A client.
+    Client(Box<Client>),
+    /// A client that speaks MQTT.
+    Mqtt(Box<mqtt::Connection>),
+    /// One that is to become a client over WebSocket.
+    Opening(Box<Opening>),
+    /// A server of the same cluster.
+    Route(Box<Route>),
+    /// A leafnode, or the server that this one is a leafnode of.
+    Leaf(Box<Leaf>),
+    /// A server of another cluster.
+    Gateway(Box<Gateway>),
+}
+
+impl Connection {
+    /// Does something with the client, if it is one yet.
+    fn with_client(&mut self, io: &mut Io<'_>, act: impl FnOnce(&mut Client, &mut Io<'_>)) {
+        match self {
+            Connection::Client(client) => act(client, io),
+            Connection::Mqtt(connection) => connection.with_client(io, act),
+            Connection::Opening(_)
+            | Connection::Route(_)
+            | Connection::Leaf(_)
+            | Connection::Gateway(_) => {}
+        }
+    }
+
+    /// The client, if it is one yet, for what does not change it.
+    fn client(&mut self) -> Option<&mut Client> {
+        match self {
+            Connection::Client(client) => Some(client),
+            Connection::Mqtt(connection) => Some(connection.client()),
+            Connection::Opening(_)
+            | Connection::Route(_)
+            | Connection::Leaf(_)
+            | Connection::Gateway(_) => None,
+        }
+    }
+}
+
+/// Limits of what may wait for another server: one that has fallen this far behind begins anew. `own` is the
+/// write deadline of its block, zero for that of the server.
+fn link_limits(server: &Server, own: Duration) -> Limits {
+    const MAX_PENDING_BYTES: usize = 256 * 1024 * 1024;
+    let deadline = if own.is_zero() { server.options().write_deadline } else { own };
+    let write_deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX / 4);
+    Limits { max_pending_bytes: MAX_PENDING_BYTES, write_deadline_ms }
+}
+
+/// A reactor's part of the server.
+pub struct Worker {
+    server: Arc<Server>,
+    index: usize,
+    fanout: Fanout,
+    traffic: TrafficBatch,
+    holds_producers: bool,
+    /// A message of an MQTT client while it is delivered.
+    message: Vec<u8>,
+}
+
+/// A buffer for messages that has grown larger than this is not kept.
+const KEPT_MESSAGE_BYTES: usize = 64 * 1024;
+
+impl Worker {
+    /// The worker of reactor `index`.
+    pub fn new(server: Arc<Server>, index: usize) -> Worker {
+        let drop_when_gated = server.settings().drop_when_gated;
+        let seed = server.random_below(u64::MAX);
+        Worker {
+            server,
+            index,
+            fanout: Fanout::new(seed, drop_when_gated),
+            traffic: TrafficBatch::default(),
+            holds_producers: !drop_when_gated,
+            message: Vec::new(),
+        }
+    }
+
+    /// What a connection with MQTT works with.
+    fn tools(&mut self) -> Tools<'_> {
+        if self.message.capacity() > KEPT_MESSAGE_BYTES {
+            self.message = Vec::new();
+        }
+        let Worker { fanout, traffic, message, .. } = self;
+        Tools { fanout, traffic, message }
+    }
+
+    fn adopt(
+        &mut self,
+        core: &mut Core<Worker>,
+        listener: ListenerId,
+        stream: TcpStream,
+        peer: SocketAddr,
+    ) {
+        let server = self.server.clone();
+        if server.is_shutting_down() {
+            return server.release_reactor(self.index);
+        }
+        // Small messages must not wait for more; failing to say so is no reason to refuse.
+        let _ = stream.set_nodelay(true);
+        let settings = server.settings();
+        let limits = Limits {
+            max_pending_bytes: settings.max_pending_bytes,
+            write_deadline_ms: settings.write_deadline_ms,
+        };
+        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+        let index = self.index;
+        let websocket = server.websocket().filter(|_| listener == WEBSOCKET_LISTENER).cloned();
+        let made = core.adopt(stream, limits, |io| {
+            if let Some(port) = websocket {
+                let opening = Opening::accepted(server.clone(), port, index, peer, io);
+                return Connection::Opening(Box::new(opening));
+            }
+            let hub = server.mqtt().filter(|_| listener == MQTT_LISTENER);
+            let kind = if hub.is_some() { ConnectionKind::Mqtt } else { ConnectionKind::Client };
+            let cid = server.next_cid();
+            let label = ConnectionLabel::new(kind, peer, None, cid);
+            let egress = io.egress().clone();
+            let shared = ClientShared::new(server.clone(), cid, peer, egress, index, label);
+            if let Some(hub) = hub {
+                let shared = Arc::new(shared.connected_by(ConnectionType::Mqtt));
+                let room = server.client_opened(&shared);
+                let hub = hub.clone();
+                let made = mqtt::Connection::accepted(hub, shared, &settings, room, io);
+                return Connection::Mqtt(Box::new(made));
+            }
+            let shared = Arc::new(shared);
+            let room = server.client_opened(&shared);
+            Connection::Client(Box::new(Client::accepted(shared, &settings, room, None, io)))
+        });
+        if let Err(e) = made {
+            self.server.release_reactor(self.index);
+            self.server.log.errorf(format_args!("Client connection could not be registered: {e}"));
+        }
+    }
+
+    fn adopt_route(
+        &mut self,
+        core: &mut Core<Worker>,
+        dialed: Option<Box<Dialed>>,
+        stream: TcpStream,
+        peer: SocketAddr,
+    ) {
+        let server = self.server.clone();
+        let Some(cluster) = server.cluster().filter(|_| !server.is_shutting_down()).cloned() else {
+            return server.release_reactor(self.index);
+        };
+        let _ = stream.set_nodelay(true);
+        let limits = link_limits(&server, server.options().cluster.write_deadline);
+        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+        let index = self.index;
+        let made = core.adopt(stream, limits, |io| {
+            let route = Route::new(server.clone(), cluster, index, peer, dialed, io);
+            Connection::Route(Box::new(route))
+        });
+        if let Err(e) = made {
+            self.server.release_reactor(self.index);
+            self.server.log.errorf(format_args!("Route connection could not be registered: {e}"));
+        }
+    }
+
+    fn adopt_leaf(
+        &mut self,
+        core: &mut Core<Worker>,
+        dialed: Option<Box<DialedLeaf>>,
+        stream: TcpStream,
+        peer: SocketAddr,
+    ) {
+        let server = self.server.clone();
+        let leafnodes = server.leafnodes().filter(|_| !server.is_shutting_down()).cloned();
+        let Some(leafnodes) = leafnodes else {
+            return server.release_reactor(self.index);
+        };
+        let _ = stream.set_nodelay(true);
+        let limits = link_limits(&server, server.options().leafnode.write_deadline);
+        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+        let index = self.index;
+        let made = core.adopt(stream, limits, |io| {
+            let leaf = Leaf::new(server.clone(), leafnodes, index, peer, dialed, None, io);
+            Connection::Leaf(Box::new(leaf))
+        });
+        if let Err(e) = made {
+            self.server.release_reactor(self.index);
+            self.server.log.errorf(format_args!("Leafnode could not be registered: {e}"));
+        }
+    }
+
+    fn adopt_gateway(
+        &mut self,
+        core: &mut Core<Worker>,
+        dialed: Option<Box<DialedGateway>>,
+        stream: TcpStream,
+        peer: SocketAddr,
+    ) {
+        let server = self.server.clone();
+        let gateways = server.gateways().filter(|_| !server.is_shutting_down()).cloned();
+        let Some(gateways) = gateways else {
+            return server.release_reactor(self.index);
+        };
+        let _ = stream.set_nodelay(true);
+        let limits = link_limits(&server, server.options().gateway.write_deadline);
+        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+        let index = self.index;
+        let made = core.adopt(stream, limits, |io| {
+            let gateway = Gateway::new(server.clone(), gateways, index, peer, dialed, io);
+            Connection::Gateway(Box::new(gateway))
+        });
+        if let Err(e) = made {
+            self.server.release_reactor(self.index);
+            self.server.log.errorf(format_args!("Gateway could not be registered: {e}"));
+        }
+    }
+
+    /// Runs `act` on that route, if it is still there.
+    fn with_route(
+        &mut self,
+        core: &mut Core<Worker>,
+        token: Token,
+        act: impl FnOnce(&mut Route, &mut Io<'_>),
+    ) {
+        core.with(self, token, |_, conn, io| {
+            if let Connection::Route(route) = conn {
+                act(route, io);
+            }
+        });
+    }
+
+    /// Accepts no clients any more.
+    fn stop_listening(&self, core: &mut Core<Worker>) {
+        core.unlisten(CLIENT_LISTENER);
+        core.unlisten(WEBSOCKET_LISTENER);
+        core.unlisten(MQTT_LISTENER);
+    }
+
+    /// Runs `act` on that client, if it is still there.
+    fn with_client(
+        &mut self,
+        core: &mut Core<Worker>,
+        token: Token,
+        act: impl FnOnce(&mut Client, &mut Io<'_>),
+    ) {
+        core.with(self, token, |_, conn, io| conn.with_client(io, act));
+    }
+
+    /// Makes a client of a connection whose upgrade to WebSocket was accepted.
+    fn upgraded(&self, opening: &mut Opening, io: &mut Io<'_>, upgrade: Upgrade) -> Connection {
+        let server = self.server.clone();
+        io.add_layer(Box::new(Frames::new(upgrade.framing, upgrade.response)));
+        let leafnodes = server.leafnodes().filter(|_| upgrade.protocol == Protocol::Leafnode);
+        if let Some(leafnodes) = leafnodes.cloned() {
+            io.egress().set_limits(link_limits(&server, server.options().leafnode.write_deadline));
+            let upgraded = Upgraded {
+                deflates: upgrade.framing.deflate,
+                tls: opening.tls.take(),
+                proxied: opening.proxied,
+            };
+            let (index, peer) = (self.index, opening.peer);
+            let leaf = Leaf::new(server, leafnodes, index, peer, None, Some(upgraded), io);
+            return Connection::Leaf(Box::new(leaf));
+        }
+        let (cid, peer) = (server.next_cid(), opening.peer);
+        let hub = server.mqtt().filter(|_| upgrade.protocol == Protocol::Mqtt).cloned();
+        let (kind, connected_by) = match hub {
+            Some(_) => (ConnectionKind::MqttWebSocket, ConnectionType::MqttWs),
+            None => (ConnectionKind::WebSocket, ConnectionType::Websocket),
+        };
+        let label = ConnectionLabel::new(kind, peer, upgrade.forwarded_for, cid);
+        let egress = io.egress().clone();
+        let shared = ClientShared::new(server.clone(), cid, peer, egress, self.index, label);
+        let shared = Arc::new(shared.connected_by(connected_by));
+        if let Some(address) = opening.proxied {
+            shared.set_proxied(address);
+        }
+        if let Some(tls) = opening.tls.take() {
+            shared.set_tls(tls);
+        }
+        let room = server.client_opened(&shared);
+        let settings = server.settings();
+        if let Some(hub) = hub {
+            let made = mqtt::Connection::accepted(hub, shared, &settings, room, io);
+            return Connection::Mqtt(Box::new(made));
+        }
+        let client = Client::accepted(shared, &settings, room, upgrade.cookies, io);
+        Connection::Client(Box::new(client))
+    }
+}
+
+impl Service for Worker {
+    type Conn = Connection;
+    type Message = Message;
+
+    fn accepted(
+        &mut self,
+        core: &mut Core<Worker>,
+        listener: ListenerId,
+        stream: TcpStream,
+        peer: SocketAddr,
+    ) {
+        let index = self.server.choose_reactor();
+        if index == self.index {
+            return self.message(core, Message::Adopt(listener, stream, peer));
+        }
+        match self.server.reactor(index) {
+            Some(reactor) => reactor.send(Message::Adopt(listener, stream, peer)),
+            None => self.server.release_reactor(index),
+        }
+    }
+
+    fn accept_failed(&mut self, listener: ListenerId, error: &io::Error, pause: Duration) {
+        let websocket = self.server.websocket().filter(|_| listener == WEBSOCKET_LISTENER);
+        let address = websocket.map_or(self.server.address(), |port| port.address());
+        let address = address.map(|a| a.to_string()).unwrap_or_default();
+        let text = crate::base::process::errno::error_text(error);
+        if websocket.is_some() {
+            return self.server.log.errorf(format_args!(
+                "websocket: Accept error: accept tcp {address}: accept4: {text}; retrying in {}ms",
+                pause.as_millis()
+            ));
+        }
+        self.server.log.errorf(format_args!(
+            "Temporary Client Accept Error(accept tcp {address}: accept4: {text}), sleeping {}ms",
+            pause.as_millis()
+        ));
+    }
+
+    fn input(&mut self, conn: &mut Connection, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
+        match conn {
+            Connection::Client(c) => {
+                // Little input takes little time, and a clock costs more than a small command.
+                let long = input.bytes().len() >= TIMED_INPUT_BYTES;
+                let began = long.then(Instant::now);
+                let taken = c.input(&mut self.fanout, &mut self.traffic, io, input);
+                if let Some(took) = began.map(|began| began.elapsed())
+                    && took >= SLOW_INPUT
+                {
+                    c.slow_read(took);
+                }
+                taken
+            }
+            Connection::Route(route) => route.input(&mut self.fanout, io, input),
+            Connection::Leaf(leaf) => leaf.input(&mut self.fanout, io, input),
+            Connection::Gateway(gateway) => gateway.input(&mut self.fanout, io, input),
+            Connection::Mqtt(connection) => connection.input(&mut self.tools(), io, input),
+            Connection::Opening(opening) => {
+                let (taken, upgrade) = opening.input(io, input.bytes());
+                if let Some(upgrade) = upgrade {
+                    let client = self.upgraded(opening, io, upgrade);
+                    *conn = client;
+                }
+                taken
+            }
+        }
+    }
+
+    fn handshake(&mut self, token: Token, handshake: Handshake) {
+        let (server, index) = (self.server.clone(), self.index);
+        let stepped = self.server.ocsp.step_handshake(handshake, move |handshake, refusal| {
+            if let Some(reactor) = server.reactor(index) {
+                reactor.send(Message::HandshakeStepped(token, handshake, refusal));
+            }
+        });
+        if let Err(e) = stepped {
+            self.server.log.errorf(format_args!("No thread for handshakes: {e}"));
+        }
+    }
+
+    fn secured(
+        &mut self,
+        conn: &mut Connection,
+        io: &mut Io<'_>,
+        session: &eventloop::rustls::CommonState,
+    ) {
+        match conn {
+            Connection::Client(c) => c.secured(io, session),
+            Connection::Mqtt(connection) => {
+                connection.with_client(io, |client, io| client.secured(io, session));
+            }
+            Connection::Opening(opening) => opening.secured(session),
+            Connection::Route(route) => route.secured(io, session),
+            Connection::Leaf(leaf) => leaf.secured(io, session),
+            Connection::Gateway(gateway) => gateway.secured(io, session),
+        }
+    }
+
+    fn timer(&mut self, conn: &mut Connection, io: &mut Io<'_>, kind: u8) {
+        match conn {
+            Connection::Client(c) => c.timer(io, kind),
+            Connection::Mqtt(connection) => connection.timer(io, kind),
+            Connection::Opening(opening) => opening.timer(io, kind),
+            Connection::Route(route) => route.timer(io, kind),
+            Connection::Leaf(leaf) => leaf.timer(io, kind),
+            Connection::Gateway(gateway) => gateway.timer(io, kind),
+        }
+    }
+
+    fn hung_up(&mut self, conn: &mut Connection, io: &mut Io<'_>, left: &[u8], gone: bool) {
+        match conn {
+            Connection::Client(c) => c.hung_up(io, left, gone),
+            Connection::Mqtt(connection) => connection.hung_up(io, left, gone),
+            // Only logins pause a connection, and this one has not come to its login.
+            Connection::Opening(_) => {}
+            Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_) => {}
+        }
+    }
+
+    fn write_deadline(
+        &mut self,
+        conn: &mut Connection,
+        bytes: usize,
+        chunks: usize,
+        progress: bool,
+    ) -> DeadlineAction {
+        match conn {
+            Connection::Client(c) => c.write_deadline(bytes, chunks, progress),
+            Connection::Mqtt(connection) => {
+                connection.client().write_deadline(bytes, chunks, progress)
+            }
+            Connection::Opening(_) => DeadlineAction::Close,
+            Connection::Route(route) => route.write_deadline(bytes, chunks, progress),
+            Connection::Leaf(leaf) => leaf.write_deadline(bytes, chunks, progress),
+            Connection::Gateway(gateway) => gateway.write_deadline(bytes, chunks, progress),
+        }
+    }
+
+    fn stalled(&mut self, conn: &mut Connection, _destination: &Arc<Egress>) {
+        if let Some(c) = conn.client() {
+            c.stalled();
+        }
+    }
+
+    fn unstalled(&mut self, conn: &mut Connection, stall: Stall) {
+        if let Some(c) = conn.client() {
+            c.unstalled(stall);
+        }
+    }
+
+    fn recovered(&mut self, conn: &mut Connection, recovery: Recovery) {
+        match conn {
+            Connection::Client(c) => c.recovered(recovery),
+            Connection::Mqtt(connection) => connection.client().recovered(recovery),
+            Connection::Opening(_) => {}
+            Connection::Route(route) => route.recovered(recovery),
+            Connection::Leaf(leaf) => leaf.recovered(recovery),
+            Connection::Gateway(gateway) => gateway.recovered(recovery),
+        }
+    }
+
+    fn holds_producer(&self, conn: &Connection) -> bool {
+        // Connections to other servers carry everybody's traffic.
+        self.holds_producers
+            && !matches!(conn, Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_))
+    }
+
+    fn closed(&mut self, conn: Connection, io: &mut Io<'_>, cause: Cause) {
+        match conn {
+            Connection::Client(c) => c.closed(io, &cause),
+            Connection::Mqtt(connection) => connection.closed(&mut self.tools(), io, &cause),
+            Connection::Opening(opening) => opening.closed(io, &cause),
+            Connection::Route(route) => route.closed(io, &cause),
+            Connection::Leaf(leaf) => leaf.closed(io, &cause),
+            Connection::Gateway(gateway) => gateway.closed(io, &cause),
+        }
+    }
+
+    fn message(&mut self, core: &mut Core<Worker>, message: Message) {
+        match message {
+            Message::Adopt(ROUTE_LISTENER, stream, peer) => {
+                self.adopt_route(core, None, stream, peer);
+            }
+            Message::Adopt(GATEWAY_LISTENER, stream, peer) => {
+                self.adopt_gateway(core, None, stream, peer);
+            }
+            Message::Adopt(LEAF_LISTENER, stream, peer) => {
+                self.adopt_leaf(core, None, stream, peer);
+            }
+            Message::Adopt(listener, stream, peer) => self.adopt(core, listener, stream, peer),
+            Message::AdoptGateway(dialed, stream, peer) => {
+                self.adopt_gateway(core, Some(dialed), stream, peer);
+            }
+            Message::AdoptLeaf(dialed, stream, peer) => {
+                self.adopt_leaf(core, Some(dialed), stream, peer);
+            }
+            Message::AdoptRoute(dialed, stream, peer) => {
+                self.adopt_route(core, Some(dialed), stream, peer);
+            }
+            Message::FollowOrders(token) => {
+                self.with_route(core, token, |route, io| route.follow_orders(io));
+            }
+            Message::TellInterest(token) => {
+                core.with(self, token, |_, conn, io| match conn {
+                    Connection::Route(route) => route.tell(io),
+                    Connection::Leaf(leaf) => leaf.tell(io),
+                    Connection::Gateway(gateway) => gateway.tell(io),
+                    Connection::Client(_) | Connection::Mqtt(_) | Connection::Opening(_) => {}
+                });
+            }
+            Message::InfoChanged => core.for_each(self, |_, conn, io| match conn {
+                Connection::Client(c) => c.info_changed(io),
+                Connection::Gateway(gateway) => gateway.info_changed(io),
+                Connection::Mqtt(_)
+                | Connection::Opening(_)
+                | Connection::Route(_)
+                | Connection::Leaf(_) => {}
+            }),
+            Message::AccountsChanged => {
+                // What changes from now on is told again.
+                self.server.accounts_told.store(false, Ordering::Release);
+                core.for_each(self, |_, conn, io| match conn {
+                    Connection::Route(route) => route.accounts_changed(),
+                    Connection::Leaf(leaf) => leaf.accounts_changed(io),
+                    Connection::Gateway(gateway) => gateway.accounts_changed(io),
+                    Connection::Client(_) | Connection::Mqtt(_) | Connection::Opening(_) => {}
+                });
+            }
+            Message::Close(token, reason) => {
+                core.with(self, token, |_, conn, io| match conn {
+                    Connection::Leaf(leaf) => leaf.close(io, reason),
+                    client => client.with_client(io, |c, io| c.close(io, reason)),
+                });
+            }
+            Message::PasswordChecked(token, matches) => {
+                core.with(self, token, |_, conn, io| match conn {
+                    Connection::Route(route) => route.password_checked(io, matches),
+                    Connection::Leaf(leaf) => leaf.password_checked(io, matches),
+                    Connection::Gateway(gateway) => gateway.password_checked(io, matches),
+                    client => client.with_client(io, |c, io| c.password_checked(io, matches)),
+                });
+            }
+            Message::HandshakeStepped(token, handshake, refusal) => {
+                verifier::set_refusal(refusal);
+                core.resume_handshake(self, token, handshake);
+            }
+            Message::TellLameDuck(token) => {
+                core.with(self, token, |_, conn, io| {
+                    if let Connection::Client(client) = conn {
+                        client.lame_duck(io);
+                    }
+                });
+            }
+            Message::Refuse(token) => {
+                self.with_client(core, token, |c, io| c.refuse_over_limit(io));
+            }
+            Message::Reloaded(reloaded, done) => {
+                let drop_when_gated = self.server.settings().drop_when_gated;
+                self.fanout.drop_when_gated = drop_when_gated;
+                self.holds_producers = !drop_when_gated;
+                core.for_each(self, |_, conn, io| match conn {
+                    Connection::Client(c) => c.reloaded(io, &reloaded),
+                    Connection::Mqtt(connection) => connection.reloaded(io, &reloaded),
+                    Connection::Leaf(leaf) => leaf.reloaded(io),
+                    Connection::Opening(_) | Connection::Route(_) | Connection::Gateway(_) => {}
+                });
+                drop(done);
+            }
+            Message::AccountFetched(token, fetched) => {
+                core.with(self, token, |_, conn, io| match conn {
+                    Connection::Leaf(leaf) => leaf.account_fetched(io, fetched),
+                    client => client.with_client(io, |c, io| c.account_fetched(io, fetched)),
+                });
+            }
+            Message::CalloutAnswered(token, outcome) => {
+                core.with(self, token, |_, conn, io| match conn {
+                    Connection::Leaf(leaf) => leaf.callout_answered(io, *outcome),
+                    client => client.with_client(io, |c, io| c.callout_answered(io, *outcome)),
+                });
+            }
+            Message::Expel(token, reason, text) => {
+                core.with(self, token, |_, conn, io| match conn {
+                    Connection::Leaf(leaf) => leaf.expel(io, reason, text),
+                    client => client.with_client(io, |c, io| c.expel(io, reason, text)),
+                });
+            }
+            Message::AccountChanged(token) => {
+                core.with(self, token, |_, conn, io| match conn {
+                    Connection::Leaf(leaf) => leaf.account_changed(io),
+                    client => client.with_client(io, |c, io| c.account_changed(io)),
+                });
+            }
+            Message::Mqtt(token, event) => core.with(self, token, |worker, conn, io| {
+                if let Connection::Mqtt(connection) = conn {
+                    connection.event(&mut worker.tools(), io, *event);
+                }
+            }),
+            Message::LameDuck => {
+                self.stop_listening(core);
+                core.for_each(self, |_, conn, io| match conn {
+                    Connection::Client(c) => c.lame_duck(io),
+                    Connection::Mqtt(_) => {}
+                    Connection::Opening(_) => io.close(false),
+                    Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_) => {}
+                });
+            }
+            Message::Shutdown => {
+                self.stop_listening(core);
+                core.unlisten(ROUTE_LISTENER);
+                core.unlisten(LEAF_LISTENER);
+                core.unlisten(GATEWAY_LISTENER);
+                core.for_each(self, |_, conn, io| match conn {
+                    Connection::Opening(_) => io.close(false),
+                    Connection::Route(route) => route.close(io, ClosedState::ServerShutdown),
+                    Connection::Leaf(leaf) => leaf.close(io, ClosedState::ServerShutdown),
+                    Connection::Gateway(gateway) => gateway.close(io, ClosedState::ServerShutdown),
+                    client => {
+                        client.with_client(io, |c, io| c.close(io, ClosedState::ServerShutdown));
+                    }
+                });
+                core.stop_when_drained();
+            }
+        }
+    }
+
+    fn pass_ended(&mut self, took: Duration) {
+        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+        self.server.note_pass(self.index, nanos);
+        // What clients sent; connections to other servers will have a batch of their own.
+        self.server.stats.link_traffic.add(&self.fanout.take_forwarded());
+        let t = std::mem::take(&mut self.traffic);
+        self.server.stats.client_traffic.add(&t);
+    }
+}

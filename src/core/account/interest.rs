@@ -1,0 +1,298 @@
+//! The one door for subscriptions: whoever subscribes in an account, or ends it, does so here.
+//!
+//! Connections to other servers follow an account's subscriptions. From when the first one does
+//! ([`Account::follow`]), subscriptions are counted in a [`Tally`], which each of them reads at its own pace.
+//! An account that nobody follows pays one look at a flag for it.
+
+use super::Account;
+use crate::core::delivery::Kind;
+use crate::core::subscription::{Destination, Subscription};
+use ::sublist::tally::{Change, Part, Reader, Tally};
+use ::sublist::{Sublist, SublistError, Subscription as _};
+use parking_lot::Mutex;
+use slab::Slab;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Wakes a connection to another server, without waiting for it.
+pub type Wake = Arc<dyn Fn() + Send + Sync>;
+
+/// Names who follows the subscriptions of one account.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Follower(usize);
+
+#[derive(Default)]
+pub(super) struct Interest {
+    /// Once somebody does, subscriptions are counted for good.
+    is_followed: AtomicBool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    tally: Tally<Arc<Subscription>>,
+    followers: Slab<(Reader, Wake)>,
+    /// Those that have read everything, and are woken by the next change.
+    idle: Vec<usize>,
+}
+
+impl State {
+    /// Counts a subscription with its weight as it is now, or as none once it has ended. Tells whether
+    /// that is news.
+    fn count(&mut self, subscription: &Arc<Subscription>, ended: bool) -> bool {
+        let Some(part) = part(subscription) else { return false };
+        let weight = if ended { None } else { Some(subscription.weight()) };
+        let Some(before) = subscription.set_counted(weight) else { return false };
+        self.tally.change(subscription, part, before, weight.unwrap_or(0))
+    }
+
+    fn take_idle(&mut self) -> Vec<Wake> {
+        let idle = std::mem::take(&mut self.idle);
+        idle.into_iter().filter_map(|at| Some(self.followers.get(at)?.1.clone())).collect()
+    }
+}
+
+/// Where a subscription counts; services of other accounts are told of in ways of their own.
+fn part(subscription: &Subscription) -> Option<Part> {
+    match &subscription.to {
+        // Leafnodes are told all the same.
+        Destination::Internal(endpoint) if endpoint.is_everywhere() => Some(Part::Above),
+        Destination::Client(_)
+        | Destination::Mqtt(_)
+        | Destination::Internal(_)
+        | Destination::Shadow(_)
+        | Destination::Responses(_) => Some(Part::Own),
+        Destination::Service(_) => None,
+        Destination::Link(remote) => match remote.link.kind {
+            Kind::Router => Some(Part::Routed),
+            Kind::Leaf if remote.link.hub => Some(Part::Leafs),
+            // Servers of other clusters have gateways to each of this one, but leafnodes have only their hub.
+            _ => Some(Part::Above),
+        },
+    }
+}
+
+impl Interest {
+    /// Counts these subscriptions, or with `ended` does not any more, and wakes who waits for news.
+    fn changed<'a>(
+        &self,
+        subscriptions: impl IntoIterator<Item = &'a Arc<Subscription>>,
+        ended: bool,
+    ) {
+        if !self.is_followed.load(Ordering::Acquire) {
+            return;
+        }
+        let woken = {
+            let mut state = self.state.lock();
+            let mut news = false;
+            for subscription in subscriptions {
+                news |= state.count(subscription, ended);
+            }
+            if news { state.take_idle() } else { Vec::new() }
+        };
+        for wake in woken {
+            wake();
+        }
+    }
+}
+
+impl Account {
+    /// Who subscribes to what, for looking only: subscriptions come and go by the methods below.
+    #[inline]
+    pub fn sublist(&self) -> &Sublist<Arc<Subscription>> {
+        &self.sublist
+    }
+
+    /// Adds a subscription.
+    ///
+    /// # Errors
+    /// When its subject is no subject, or the sublist is full.
+    pub fn subscribe(&self, subscription: &Arc<Subscription>) -> Result<(), SublistError> {
+        self.sublist.insert(subscription.clone())?;
+        if self.interest.is_followed.load(Ordering::Relaxed) {
+            self.far.note_subscription();
+        }
+        self.interest.changed([subscription], false);
+        Ok(())
+    }
+
+    /// Adds many subscriptions. Returns the places of those that cannot be added, in order.
+    pub fn subscribe_many(&self, subscriptions: &[Arc<Subscription>]) -> Vec<usize> {
+        let refused = self.sublist.insert_batch(subscriptions);
+        let added = subscriptions.iter().enumerate();
+        let added = added.filter(|(at, _)| refused.binary_search(at).is_err());
+        self.interest.changed(added.map(|(_, subscription)| subscription), false);
+        refused
+    }
+
+    /// The weight of a subscription has changed, which stands for members of a queue group elsewhere.
+    pub fn weight_changed(&self, subscription: &Arc<Subscription>) {
+        self.sublist.update_remote_queue_sub(subscription);
+        self.interest.changed([subscription], false);
+    }
+
+    /// Removes a subscription. It may have been removed already.
+    pub fn unsubscribe(&self, subscription: &Arc<Subscription>) {
+        let _ = self.sublist.remove(subscription);
+        self.interest.changed([subscription], true);
+        self.interest_ended(subscription.subject());
+    }
+
+    /// Removes many subscriptions, of which some may have been removed already.
+    pub fn unsubscribe_many(&self, subscriptions: &[Arc<Subscription>]) {
+        let _ = self.sublist.remove_batch(subscriptions);
+        self.interest.changed(subscriptions, true);
+        for subscription in subscriptions {
+            self.interest_ended(subscription.subject());
+        }
+    }
+
+    /// Follows the account's subscriptions: `wake` is called as soon as there is something to read, and
+    /// again when there is something new after everything was read. There is something from the beginning.
+    pub fn follow(&self, wake: Wake) -> Follower {
+        let mut state = self.interest.state.lock();
+        if !self.interest.is_followed.swap(true, Ordering::AcqRel) {
+            // Whoever subscribes from now on waits for this lock, and counts what is not seen here. Who
+            // ends a subscription that is seen here does not miss it either.
+            let all = self.sublist.scan(Vec::new, |all, s| all.push(s.clone()));
+            for subscription in &all {
+                state.count(subscription, false);
+            }
+        }
+        let reader = state.tally.add_reader();
+        let at = state.followers.insert((reader, wake.clone()));
+        drop(state);
+        wake();
+        Follower(at)
+    }
+
+    /// Ends that.
+    pub fn unfollow(&self, follower: Follower) {
+        let mut state = self.interest.state.lock();
+        state.idle.retain(|idle| *idle != follower.0);
+        if let Some((reader, _)) = state.followers.try_remove(follower.0) {
+            state.tally.remove_reader(reader);
+        }
+    }
+
+    /// Shows at most `max` changes that the follower has not read yet, see [`Tally::read`]. Tells whether
+    /// there is more. `tell` must not subscribe.
+    pub fn read_interest(
+        &self,
+        follower: &Follower,
+        max: usize,
+        tell: impl FnMut(Change<'_, Arc<Subscription>>) -> bool,
+    ) -> bool {
+        let mut state = self.interest.state.lock();
+        let State { tally, followers, idle } = &mut *state;
+        let Some((reader, _)) = followers.get(follower.0) else { return false };
+        let more = tally.read(reader, max, tell);
+        if !more && !idle.contains(&follower.0) {
+            idle.push(follower.0);
+        }
+        more
+    }
+
+    /// Lets the follower read everything again: the rules for what its peer is told have changed.
+    pub fn read_interest_again(&self, follower: &Follower) {
+        let mut state = self.interest.state.lock();
+        let State { tally, followers, idle } = &mut *state;
+        if let Some((reader, _)) = followers.get(follower.0) {
+            tally.read_again(reader);
+            idle.retain(|idle| *idle != follower.0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::account::AccountLimits;
+    use std::sync::atomic::AtomicUsize;
+
+    fn account() -> Account {
+        Account::new("A", AccountLimits::default(), false)
+    }
+
+    fn subscription(account: &Account, subject: &str) -> Arc<Subscription> {
+        let to = Destination::Responses(account.responses(1).clone());
+        Arc::new(Subscription::new(subject.as_bytes(), None, b"1", to))
+    }
+
+    fn read(account: &Account, follower: &Follower) -> Vec<(String, u32)> {
+        let mut seen = Vec::new();
+        while account.read_interest(follower, 1, |change| {
+            let subject = String::from_utf8_lossy(change.like.subject()).into_owned();
+            if !subject.starts_with("_R_.") {
+                seen.push((subject, change.counts.own));
+            }
+            true
+        }) {}
+        seen
+    }
+
+    #[test]
+    fn followers_hear_of_what_was_there_and_are_woken_once_for_what_comes() {
+        let account = account();
+        let (a, b) = (subscription(&account, "a"), subscription(&account, "b"));
+        account.subscribe(&a).expect("a subject");
+        let woken = Arc::new(AtomicUsize::new(0));
+        let count = woken.clone();
+        let wake: Wake = Arc::new(move || {
+            count.fetch_add(1, Ordering::Relaxed);
+        });
+        let follower = account.follow(wake);
+        assert_eq!(read(&account, &follower), [("a".to_owned(), 1)]);
+        assert_eq!(woken.load(Ordering::Relaxed), 1);
+        account.subscribe(&b).expect("a subject");
+        account.unsubscribe(&a);
+        assert_eq!(woken.load(Ordering::Relaxed), 2);
+        assert_eq!(read(&account, &follower), [("b".to_owned(), 1), ("a".to_owned(), 0)]);
+        account.unfollow(follower);
+        account.unsubscribe(&b);
+        assert_eq!(woken.load(Ordering::Relaxed), 2);
+    }
+
+    #[test]
+    fn of_many_subscriptions_those_that_are_refused_do_not_count() {
+        let account = account();
+        let follower = account.follow(Arc::new(|| {}));
+        let many = ["a", "a..b", "c"].map(|subject| subscription(&account, subject));
+        assert_eq!(account.subscribe_many(&many), [1]);
+        assert_eq!(read(&account, &follower), [("a".to_owned(), 1), ("c".to_owned(), 1)]);
+        account.unsubscribe_many(&many);
+        assert_eq!(read(&account, &follower), [("a".to_owned(), 0), ("c".to_owned(), 0)]);
+    }
+
+    #[test]
+    fn following_begins_beside_connections_that_come_and_go() {
+        let account = Arc::new(account());
+        let subject = |n: usize| format!("s.{}", n % 64);
+        let churn: Vec<_> = (0..2)
+            .map(|start| {
+                let account = account.clone();
+                std::thread::spawn(move || {
+                    let mut kept = Vec::new();
+                    for n in 0..2000 {
+                        let s = subscription(&account, &subject(n + start));
+                        account.subscribe(&s).expect("a subject");
+                        if n % 3 == 0 { kept.push(s) } else { account.unsubscribe(&s) }
+                    }
+                    kept.split_off(kept.len() / 2).iter().for_each(|s| account.unsubscribe(s));
+                    kept
+                })
+            })
+            .collect();
+        let follower = account.follow(Arc::new(|| {}));
+        let kept: Vec<_> = churn.into_iter().flat_map(|t| t.join().expect("no panic")).collect();
+        read(&account, &follower);
+        account.read_interest_again(&follower);
+        let mut counted = 0;
+        while account.read_interest(&follower, 100, |change| {
+            counted += change.counts.own as usize;
+            true
+        }) {}
+        // The account's own one, for answers, is the one more.
+        assert_eq!(counted, kept.len() + 1);
+    }
+}

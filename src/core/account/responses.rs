@@ -1,0 +1,396 @@
+//! The answers that an account's services still owe to other accounts (spec 03 §18).
+//!
+//! A request that crosses into the account gets a reply subject `_R_.<6>.<6>`, of which the first
+//! part is the account's own: one subscription takes all answers. Here stands where each of them
+//! goes. Threads of all reactors use the table; nothing else is locked under its lock. What is in it
+//! also stands with the account of the requestor ([`super::awaited`]), so that answers are forgotten
+//! that nobody listens for.
+
+use super::expiry::Expiry;
+use super::shares::ServiceExport;
+use super::{Account, DIGITS};
+use crate::base::config::options::account::ResponseType;
+use crate::core::latency::{Failure, Tracked};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Instant;
+
+/// Random characters of each part of a reply subject.
+const PART_LEN: usize = 6;
+/// What all reply subjects begin with.
+pub const REPLY_PREFIX: &[u8] = b"_R_.";
+/// Answers that one account may owe at a time: without a bound, requests that nobody answers would
+/// pile up until their time is over. Requests are not delivered of accounts that wait for more answers
+/// than there is room for, so that there is always some for the others.
+const MAX_RESPONSES: usize = 1 << 20;
+/// Answers shown to monitoring; more would keep the reactors from the table for too long.
+const MAX_SHOWN: usize = 1 << 16;
+
+/// Where an answer goes.
+#[derive(Clone)]
+pub struct Response {
+    /// The account of the request.
+    pub requestor: Arc<Account>,
+    /// The account that answers.
+    pub responder: Arc<Account>,
+    /// Its reply subject.
+    pub reply: Arc<[u8]>,
+    /// The service.
+    pub export: Arc<ServiceExport>,
+    /// The service may know all about the requestor.
+    pub share: bool,
+    /// For measuring the service, if this request was picked.
+    pub tracked: Option<Arc<Tracked>>,
+    /// Not answers come there but traces, as many as there are servers.
+    of_traces: bool,
+    since: Instant,
+}
+
+impl Response {
+    /// An answer that is waited for from `now` on.
+    pub fn new(
+        requestor: &Arc<Account>,
+        responder: &Arc<Account>,
+        reply: &[u8],
+        export: &Arc<ServiceExport>,
+        now: Instant,
+    ) -> Response {
+        Response {
+            requestor: requestor.clone(),
+            responder: responder.clone(),
+            reply: reply.into(),
+            export: export.clone(),
+            share: false,
+            tracked: None,
+            of_traces: false,
+            since: now,
+        }
+    }
+
+    /// The same for traces of a request, of which each server may send one.
+    #[must_use]
+    pub fn of_traces(self) -> Response {
+        Response { of_traces: true, ..self }
+    }
+
+    /// The same to a request of a connection; `share` tells that the service may know all about it.
+    #[must_use]
+    pub fn to_request(mut self, share: bool, tracked: Option<Tracked>) -> Response {
+        self.share = share;
+        self.tracked = tracked.map(Arc::new);
+        self
+    }
+
+    /// Tells the service that there will be no answer, if it is being measured.
+    pub fn failed(&self, why: Failure) {
+        if let Some(tracked) = &self.tracked {
+            self.responder.results().failed(&self.responder, &self.export, tracked, why);
+        }
+    }
+
+    fn deadline(&self) -> Instant {
+        self.since + self.export.response_threshold
+    }
+}
+
+/// The answers that are waited for.
+pub struct Responses {
+    prefix: Vec<u8>,
+    max: usize,
+    expiry: Arc<Expiry>,
+    waiting: Mutex<HashMap<Box<[u8]>, Response>>,
+}
+
+/// A subject of the form of replies that no answer is waited for under.
+pub fn reply_subject(own: u64, random: u64) -> Vec<u8> {
+    let mut subject = REPLY_PREFIX.to_vec();
+    push_digits(&mut subject, own);
+    subject.push(b'.');
+    push_digits(&mut subject, random);
+    subject
+}
+
+fn push_digits(out: &mut Vec<u8>, mut random: u64) {
+    for _ in 0..PART_LEN {
+        out.push(DIGITS[(random % 62) as usize]);
+        random /= 62;
+    }
+}
+
+impl Responses {
+    /// An empty table; `random` makes the account's part of the reply subjects.
+    pub fn new(random: u64, expiry: Arc<Expiry>) -> Responses {
+        let mut prefix = REPLY_PREFIX.to_vec();
+        push_digits(&mut prefix, random);
+        prefix.push(b'.');
+        Responses { prefix, max: MAX_RESPONSES, expiry, waiting: Mutex::default() }
+    }
+
+    /// The subject that all answers match.
+    pub fn subject(&self) -> Vec<u8> {
+        [self.prefix.as_slice(), b">"].concat()
+    }
+
+    /// Notes a request. Returns its reply subject, or nothing if too many answers are owed.
+    pub fn expect(&self, response: Response, random: u64) -> Option<Vec<u8>> {
+        let mut subject = self.prefix.clone();
+        push_digits(&mut subject, random);
+        if response.tracked.is_some() {
+            subject.extend_from_slice(response.responder.results().suffix());
+        }
+        let deadline = response.deadline();
+        // Whoever finds it in the table may forget it in both places.
+        let (requestor, reply) = (response.requestor.clone(), response.reply.clone());
+        requestor.awaited.add(&response, &subject);
+        let noted = {
+            let mut waiting = self.waiting.lock();
+            // The requestor's own part counts with this one.
+            if requestor.awaited.len() > self.max.saturating_sub(waiting.len()) {
+                Err(response)
+            } else {
+                Ok(waiting.insert(subject.as_slice().into(), response))
+            }
+        };
+        match noted {
+            Ok(None) => {}
+            // The same random part again: the answer now is to the later request.
+            Ok(Some(earlier)) if earlier.reply != reply || earlier.requestor.id != requestor.id => {
+                earlier.requestor.awaited.remove(&earlier, subject.as_slice().into());
+            }
+            Ok(Some(_)) => {}
+            Err(response) => {
+                requestor.awaited.remove(&response, subject.into());
+                return None;
+            }
+        }
+        self.expiry.wake_by(deadline);
+        Some(subject)
+    }
+
+    /// Where an answer goes; one that is the only one is not waited for any longer.
+    pub fn take(&self, subject: &[u8]) -> Option<Response> {
+        {
+            let waiting = self.waiting.lock();
+            let response = waiting.get(subject)?;
+            if response.of_traces || response.export.response_type != ResponseType::Singleton {
+                return Some(response.clone());
+            }
+        }
+        self.forget(subject)
+    }
+
+    /// The account and subject that an answer would go to; `None` for one that nobody waits for.
+    fn destination(&self, subject: &[u8]) -> Option<(Arc<Account>, Arc<[u8]>)> {
+        let waiting = self.waiting.lock();
+        waiting.get(subject).map(|response| (response.requestor.clone(), response.reply.clone()))
+    }
+
+    /// Another part of the answer may come: its time begins anew.
+    pub fn renew(&self, subject: &[u8], now: Instant) {
+        if let Some(response) = self.waiting.lock().get_mut(subject) {
+            response.since = now;
+        }
+    }
+
+    /// No answer is waited for any longer. Returns the one that was.
+    pub fn forget(&self, subject: &[u8]) -> Option<Response> {
+        let (subject, response) = self.waiting.lock().remove_entry(subject)?;
+        response.requestor.awaited.remove(&response, subject);
+        Some(response)
+    }
+
+    /// Forgets the answers that took too long. Returns when the next of the others will have.
+    pub fn expire(&self, now: Instant) -> Option<Instant> {
+        let (expired, next) = {
+            let mut waiting = self.waiting.lock();
+            let expired: Vec<_> = waiting.extract_if(|_, r| r.deadline() <= now).collect();
+            if waiting.is_empty() {
+                waiting.shrink_to(0);
+            }
+            (expired, waiting.values().map(Response::deadline).min())
+        };
+        for (subject, response) in expired {
+            response.requestor.awaited.remove(&response, subject);
+            response.failed(Failure::Timeout);
+        }
+        next
+    }
+
+    /// Forgets all of them: their account is no more.
+    pub fn clear(&self) {
+        let all = std::mem::take(&mut *self.waiting.lock());
+        for (subject, response) in all {
+            response.requestor.awaited.remove(&response, subject);
+        }
+    }
+
+    /// The answers that are waited for, by their subject, as far as that many are shown.
+    pub fn shown(&self) -> BTreeMap<Box<[u8]>, Response> {
+        let waiting = self.waiting.lock();
+        waiting.iter().take(MAX_SHOWN).map(|(s, r)| (s.clone(), r.clone())).collect()
+    }
+
+    /// How many answers are waited for.
+    pub fn len(&self) -> usize {
+        self.waiting.lock().len()
+    }
+
+    /// Whether none is.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+impl Account {
+    /// Whether anybody would get a message of that subject. Where it answers another account, that is
+    /// who listens there.
+    pub fn has_interest(&self, subject: &[u8]) -> bool {
+        match self.existing_responses() {
+            Some(responses) if subject.starts_with(&responses.prefix) => responses
+                .destination(subject)
+                .is_some_and(|(requestor, reply)| requestor.has_interest(&reply)),
+            _ => self.sublist().has_interest(subject),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::account::AccountLimits;
+    use crate::core::subscription::{Destination, Subscription};
+    use std::time::Duration;
+
+    fn export(response_type: ResponseType) -> Arc<ServiceExport> {
+        Arc::new(ServiceExport {
+            subject: "req".to_owned(),
+            response_type,
+            response_threshold: Duration::from_secs(10),
+            latency: None,
+            allow_trace: false,
+            terms: crate::core::account::shares::Terms::default(),
+        })
+    }
+
+    fn account() -> Arc<Account> {
+        Arc::new(Account::new("A", AccountLimits::default(), false))
+    }
+
+    fn table() -> Responses {
+        Responses::new(12345, Arc::default())
+    }
+
+    fn expect(table: &Responses, kind: ResponseType, random: u64, now: Instant) -> Vec<u8> {
+        let response = Response::new(&account(), &account(), b"r", &export(kind), now);
+        table.expect(response, random).expect("room")
+    }
+
+    #[test]
+    fn reply_subjects_have_two_random_parts() {
+        let table = table();
+        let now = Instant::now();
+        let one = expect(&table, ResponseType::Singleton, 1, now);
+        let two = expect(&table, ResponseType::Singleton, 2, now);
+        assert_ne!(one, two);
+        for subject in [one, two] {
+            assert_eq!(subject.len(), 17);
+            assert!(subject.starts_with(b"_R_.") && subject[10] == b'.');
+            assert!(::sublist::subject::match_literal(&subject, &table.subject()));
+        }
+    }
+
+    #[test]
+    fn what_is_owed_stands_with_the_requestor_as_long_as_it_is() {
+        let (requestor, responder) = (account(), account());
+        let (table, now) = (table(), Instant::now());
+        let expect = |reply: &[u8], random| {
+            let export = export(ResponseType::Singleton);
+            let response = Response::new(&requestor, &responder, reply, &export, now);
+            table.expect(response, random).expect("room")
+        };
+        let (one, two, three) = (expect(b"a", 1), expect(b"a", 2), expect(b"b", 3));
+        assert_eq!(requestor.awaited_answers(), 3);
+        assert!(table.take(&one).is_some());
+        assert_eq!(requestor.awaited_answers(), 2);
+        assert!(table.forget(&two).is_some() && table.forget(&two).is_none());
+        assert_eq!(requestor.awaited_answers(), 1);
+        // Of two requests under one subject the later one counts.
+        assert_eq!(expect(b"c", 3), three);
+        assert_eq!((requestor.awaited_answers(), table.len()), (1, 1));
+        assert_eq!(table.expire(now + Duration::from_secs(10)), None);
+        assert_eq!(requestor.awaited_answers(), 0);
+        expect(b"d", 4);
+        table.clear();
+        assert_eq!((requestor.awaited_answers(), table.len()), (0, 0));
+    }
+
+    /// An account that asked without end took the service away from all others.
+    #[test]
+    fn an_account_that_waits_for_very_many_answers_leaves_room_for_others() {
+        let (greedy, other, responder) = (account(), account(), account());
+        let table = Responses { max: 100, ..table() };
+        let (now, export) = (Instant::now(), export(ResponseType::Singleton));
+        let mut random = 0;
+        let mut expect = |requestor: &Arc<Account>| {
+            random += 1;
+            let response = Response::new(requestor, &responder, b"r", &export, now);
+            table.expect(response, random).is_some()
+        };
+        assert_eq!((0..1000).filter(|_| expect(&greedy)).count(), 50);
+        assert_eq!((0..1000).filter(|_| expect(&other)).count(), 25);
+        assert!(!expect(&greedy) && expect(&account()));
+        assert_eq!((greedy.awaited_answers(), table.len()), (50, 76));
+    }
+
+    #[test]
+    fn interest_in_an_answer_is_that_of_who_asked_however_far_away() {
+        let (near, middle, far) = (account(), account(), account());
+        let (export, now) = (export(ResponseType::Streamed), Instant::now());
+        let to_far = Response::new(&far, &middle, b"inbox", &export, now);
+        let in_middle = middle.responses(1).expect(to_far, 1).expect("room");
+        let to_middle = Response::new(&middle, &near, &in_middle, &export, now);
+        let in_near = near.responses(2).expect(to_middle, 2).expect("room");
+        assert!(!near.has_interest(&in_near));
+        let to = Destination::Responses(middle.responses(1).clone());
+        let listener = Arc::new(Subscription::new(b"inbox", None, b"1", to));
+        far.subscribe(&listener).expect("room");
+        assert!(near.has_interest(&in_near));
+        middle.responses(1).forget(&in_middle);
+        assert!(!near.has_interest(&in_near));
+    }
+
+    #[test]
+    fn a_single_answer_is_taken_once_and_a_stream_of_them_until_its_end() {
+        let table = table();
+        let now = Instant::now();
+        let one = expect(&table, ResponseType::Singleton, 1, now);
+        assert_eq!(&*table.take(&one).unwrap().reply, b"r");
+        assert!(table.take(&one).is_none());
+        for kind in [ResponseType::Streamed, ResponseType::Chunked] {
+            let many = expect(&table, kind, 2, now);
+            for _ in 0..3 {
+                assert!(table.take(&many).is_some());
+            }
+            table.forget(&many);
+            assert!(table.take(&many).is_none());
+        }
+        assert!(table.is_empty());
+    }
+
+    #[test]
+    fn answers_that_take_too_long_are_forgotten_and_each_part_renews_the_time() {
+        let table = table();
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let one = expect(&table, ResponseType::Streamed, 1, at(0));
+        let two = expect(&table, ResponseType::Streamed, 2, at(4));
+        assert_eq!(table.expire(at(5)), Some(at(10)));
+        table.renew(&one, at(9));
+        assert_eq!(table.expire(at(13)), Some(at(14)));
+        assert_eq!(table.expire(at(14)), Some(at(19)));
+        assert!(table.take(&two).is_none() && table.take(&one).is_some());
+        assert_eq!(table.expire(at(19)), None);
+        assert!(table.is_empty());
+    }
+}

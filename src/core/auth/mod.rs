@@ -1,0 +1,711 @@
+//! Who may connect, and as whom (spec 03 §2 to §4 and §6).
+//!
+//! [`Authenticator`] is made from the options and decides about one CONNECT at a time. It opens
+//! nothing and waits for nothing: where a hash function has to be run, it says so, and the
+//! connection is parked until the [`pool`] has done it.
+//!
+//! The order in which ways to authenticate are tried is part of the protocol; see
+//! [`Authenticator::decide`].
+
+mod connect;
+pub mod login;
+pub mod password;
+pub mod permissions;
+pub mod pool;
+pub mod screen;
+pub mod verdicts;
+
+pub use connect::ConnectOptions;
+
+use crate::base::closed::ClosedState;
+use crate::base::config::options::Options;
+use crate::base::config::options::auth::{
+    AuthCallout, ConnectionType, ConnectionTypes, Permissions as Configured,
+};
+use crate::base::config::options::listen::Port;
+use crate::base::config::options::tls::TlsOptions;
+use crate::base::config::secret::Secret;
+use crate::base::config::text::quote;
+use crate::base::nkey;
+use crate::base::tls::dn::DistinguishedName;
+use crate::base::tls::peer::{Candidate, Peer};
+use crate::core::account::{Account, GLOBAL_ACCOUNT};
+use crate::services::callout::{Policy, Subjected};
+use crate::services::operator::user::{Fetched, TokenUser};
+use crate::services::operator::{self, Operators};
+use data_encoding::{BASE64, BASE64URL_NOPAD};
+use jiff::Timestamp;
+use nkeys::KeyPair;
+use password::{Check, Hashed};
+use permissions::Permissions;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// A user, known by a name and password or by an nkey.
+pub struct User {
+    /// The name or the public nkey.
+    pub name: String,
+    password: Secret,
+    /// The account its connections belong to.
+    pub account: Arc<Account>,
+    /// `None` if nothing is restricted.
+    pub permissions: Option<Arc<Permissions>>,
+    connection_types: ConnectionTypes,
+    proxy_required: bool,
+    /// What the token says, if it came with one.
+    pub token: Option<Box<TokenUser>>,
+}
+
+impl User {
+    /// A user that a token speaks of.
+    pub(crate) fn by_token(
+        name: String,
+        account: Arc<Account>,
+        permissions: Option<Arc<Permissions>>,
+        connection_types: ConnectionTypes,
+        proxy_required: bool,
+        token: TokenUser,
+    ) -> User {
+        User {
+            name,
+            password: Secret::default(),
+            account,
+            permissions,
+            connection_types,
+            proxy_required,
+            token: Some(Box::new(token)),
+        }
+    }
+}
+
+/// The credentials that are looked at where there are no users.
+#[derive(Clone)]
+enum Single {
+    None,
+    Token(Secret),
+    User { name: String, password: Secret },
+}
+
+impl Single {
+    fn new(token: &Secret, name: &str, password: &Secret) -> Single {
+        if !token.is_empty() {
+            Single::Token(token.clone())
+        } else if !name.is_empty() {
+            Single::User { name: name.to_owned(), password: password.clone() }
+        } else {
+            Single::None
+        }
+    }
+}
+
+/// What depends on the port that a client came to.
+#[derive(Clone)]
+struct Door {
+    single: Single,
+    no_auth_user: String,
+    /// Users are found by certificate (`verify_and_map`).
+    maps_certificates: bool,
+    /// Its block has credentials or a user without any of its own.
+    overrides: bool,
+    /// There is such a port.
+    exists: bool,
+}
+
+impl Door {
+    /// The door of a port with a block of its own, which says what counts there if it has any credentials.
+    fn own(
+        standard: &Door,
+        port: Port,
+        tls: &Option<TlsOptions>,
+        single: Single,
+        user: &str,
+    ) -> Door {
+        let overrides = !(matches!(single, Single::None) && user.is_empty());
+        let base = if overrides {
+            Door { single, no_auth_user: user.to_owned(), ..standard.clone() }
+        } else {
+            standard.clone()
+        };
+        // This flag is always that of the port's own block.
+        let maps_certificates = maps(tls);
+        Door { maps_certificates, overrides, exists: port.is_set(), ..base }
+    }
+}
+
+fn maps(tls: &Option<TlsOptions>) -> bool {
+    tls.as_ref().is_some_and(|tls| tls.verify_and_map)
+}
+
+/// A connection that wants to authenticate.
+pub struct Attempt<'a> {
+    /// What it sent; what it did not is filled in for users that need not authenticate.
+    pub options: &'a mut ConnectOptions,
+    /// The challenge in its INFO, empty if there was none.
+    pub nonce: &'a str,
+    /// What kind of connection it is.
+    pub kind: ConnectionType,
+    /// The names in its certificate, if it presented one.
+    pub peer: Option<&'a Peer>,
+    /// Set to what is to be logged as a warning.
+    pub warning: Option<String>,
+    /// Set to the key of the trusted proxy that vouches for the connection.
+    pub proxy: Option<String>,
+    /// Set to what is to be logged at debug level although it is let in.
+    pub debug: Option<String>,
+    /// Where it comes from.
+    pub address: IpAddr,
+    /// What time it is.
+    pub now: Timestamp,
+    /// Finds accounts by name.
+    pub find: &'a dyn Fn(&str) -> Option<Arc<Account>>,
+    /// Set to who else has a say about it.
+    pub subjected: Option<Subjected>,
+    /// What came of the [`Decision::Fetch`] for the same attempt before.
+    pub fetched: Option<Fetched>,
+}
+
+impl Attempt<'_> {
+    /// The user whom it is about has to come through a trusted proxy, or need not.
+    fn needs_proxy(&mut self, required: bool) {
+        if let Some(subjected) = &mut self.subjected {
+            subjected.proxy_required = required;
+        }
+    }
+}
+
+/// What is decided about an attempt.
+pub enum Decision {
+    /// It may connect, as that user; without one it stays in the global account.
+    Granted(Option<Arc<User>>),
+    /// It may not.
+    Denied(Denial),
+    /// It may, if the password matches the hash.
+    Pending(Option<Arc<User>>, Hashed),
+    /// That depends on an account that has to be fetched first.
+    Fetch(String),
+}
+
+/// Why an attempt was refused. The peer always gets the same text.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Denial {
+    /// The state in which the connection is closed.
+    pub reason: ClosedState,
+    /// What to log at debug level.
+    pub debug: Option<String>,
+    /// What to log at error level.
+    pub error: Option<String>,
+    /// The account is not one of the pinned ones.
+    pub unpinned: bool,
+}
+
+impl Denial {
+    /// Wrong credentials.
+    pub fn plain() -> Denial {
+        Denial {
+            reason: ClosedState::AuthenticationViolation,
+            debug: None,
+            error: None,
+            unpinned: false,
+        }
+    }
+
+    /// For another reason than the credentials.
+    pub fn of(reason: ClosedState) -> Denial {
+        Denial { reason, ..Denial::plain() }
+    }
+
+    /// With a text for the debug log.
+    pub(crate) fn because(text: impl Into<String>) -> Denial {
+        Denial { debug: Some(text.into()), ..Denial::plain() }
+    }
+
+    pub(crate) fn proxy_required() -> Denial {
+        let debug = Some("proxy connection required".to_owned());
+        Denial { debug, ..Denial::of(ClosedState::ProxyRequired) }
+    }
+}
+
+/// Decides who may connect. Immutable; a reload makes another one.
+pub struct Authenticator {
+    users: HashMap<String, Arc<User>>,
+    nkeys: HashMap<String, Arc<User>>,
+    /// The port for clients.
+    standard: Door,
+    /// The port for clients over WebSocket.
+    websocket: Door,
+    /// The port for clients of MQTT.
+    mqtt: Door,
+    /// The user without credentials was made up by the server and is not announced.
+    no_auth_user_is_internal: bool,
+    proxy_required: bool,
+    trusted_proxies: Vec<KeyPair>,
+    /// Set in operator mode: users come with tokens then.
+    operators: Option<Operators>,
+    /// Who else has a say about connections.
+    callout: Option<Arc<AuthCallout>>,
+    /// What could not be compiled, for the log.
+    errors: Vec<String>,
+}
+
+impl Authenticator {
+    /// From options whose baseline is set. `account` finds accounts by name; `None` is the global
+    /// one. `internal_user` names the user that the server added for clients without credentials.
+    pub fn new(
+        o: &Options,
+        account: impl Fn(Option<&str>) -> Arc<Account>,
+        internal_user: Option<&str>,
+    ) -> Authenticator {
+        let mut compiled = Compiled::default();
+        let mut users = HashMap::new();
+        for user in &o.users {
+            let permissions = compiled.permissions(user.permissions.as_ref());
+            let entry = Arc::new(User {
+                name: user.username.clone(),
+                password: user.password.clone(),
+                account: account(user.account.as_deref()),
+                permissions,
+                connection_types: user.allowed_connection_types,
+                proxy_required: user.proxy_required,
+                token: None,
+            });
+            users.insert(user.username.clone(), entry);
+        }
+        let mut nkeys = HashMap::new();
+        for user in &o.nkeys {
+            let permissions = compiled.permissions(user.permissions.as_ref());
+            let entry = Arc::new(User {
+                name: user.nkey.clone(),
+                password: Secret::default(),
+                account: account(user.account.as_deref()),
+                permissions,
+                connection_types: user.allowed_connection_types,
+                proxy_required: user.proxy_required,
+                token: None,
+            });
+            nkeys.insert(user.nkey.clone(), entry);
+        }
+        let single = Single::new(&o.authorization, &o.username, &o.password);
+        let trusted = o.proxies.as_ref().map(|p| p.trusted.as_slice()).unwrap_or_default();
+        let no_auth_user = internal_user.unwrap_or(&o.no_auth_user).to_owned();
+        if let Some(name) = internal_user {
+            let entry = User {
+                name: name.to_owned(),
+                // The last seven characters of the name, so that it can be used like others.
+                password: name.get(INTERNAL_USER_PASSWORD_START..).unwrap_or_default().into(),
+                account: account(None),
+                permissions: None,
+                connection_types: ConnectionTypes::default(),
+                proxy_required: false,
+                token: None,
+            };
+            users.insert(name.to_owned(), Arc::new(entry));
+        }
+        let mut errors = compiled.errors;
+        if let Some(callout) = &o.auth_callout {
+            let account = &callout.account;
+            if account != GLOBAL_ACCOUNT && !o.accounts.iter().any(|a| a.name == *account) {
+                let account = quote(account);
+                errors.push(format!("Authorization callout account {account} not valid"));
+            }
+            let known = |name: &String| users.contains_key(name) || nkeys.contains_key(name);
+            let strangers = callout.auth_users.iter().filter(|name| !known(name));
+            errors.extend(
+                strangers
+                    .map(|name| format!("Authorization callout user {} not valid", quote(name))),
+            );
+        }
+        let standard = Door {
+            single,
+            no_auth_user,
+            maps_certificates: maps(&o.tls),
+            overrides: false,
+            exists: true,
+        };
+        let (w, m) = (&o.websocket, &o.mqtt);
+        let single = Single::new(&w.token, &w.username, &w.password);
+        let websocket = Door::own(&standard, w.port, &w.tls, single, &w.no_auth_user);
+        let single = Single::new(&m.token, &m.username, &m.password);
+        let mqtt = Door::own(&standard, m.port, &m.tls, single, &m.no_auth_user);
+        Authenticator {
+            users,
+            nkeys,
+            standard,
+            websocket,
+            mqtt,
+            no_auth_user_is_internal: internal_user.is_some(),
+            proxy_required: o.proxy_required,
+            trusted_proxies: trusted.iter().filter_map(|key| nkey::verifier(key)).collect(),
+            operators: Operators::of(o),
+            callout: o.auth_callout.clone().map(Arc::new),
+            errors,
+        }
+    }
+
+    /// The account in which a configured service decides about connections.
+    pub fn callout_account(&self) -> Option<&str> {
+        self.callout.as_ref().map(|callout| callout.account.as_str())
+    }
+
+    /// Whose signatures count, in operator mode.
+    pub fn operators(&self) -> Option<&Operators> {
+        self.operators.as_ref()
+    }
+
+    /// Whether a connection must authenticate.
+    pub fn required(&self) -> bool {
+        self.operators.is_some()
+            || !self.users.is_empty()
+            || !self.nkeys.is_empty()
+            || !matches!(self.standard.single, Single::None)
+    }
+
+    /// Whether a client of that kind must authenticate.
+    pub fn required_for(&self, kind: ConnectionType) -> bool {
+        self.required() || self.door(kind).overrides
+    }
+
+    fn door(&self, kind: ConnectionType) -> &Door {
+        match kind {
+            ConnectionType::Websocket => &self.websocket,
+            ConnectionType::Mqtt | ConnectionType::MqttWs => &self.mqtt,
+            _ => &self.standard,
+        }
+    }
+
+    /// Whether there are users, by name or by nkey.
+    pub fn has_users(&self) -> bool {
+        !self.users.is_empty() || !self.nkeys.is_empty()
+    }
+
+    /// The account of the user of that name.
+    pub fn account_of_user(&self, name: &str) -> Option<&Arc<Account>> {
+        self.users.get(name).map(|user| &user.account)
+    }
+
+    /// Whether the user of that name is there, and may publish to a subject.
+    pub fn may_user_publish(&self, name: &str, subject: &[u8]) -> bool {
+        self.users.get(name).is_some_and(|user| {
+            user.permissions.as_ref().is_none_or(|permissions| permissions.may_publish(subject))
+        })
+    }
+
+    /// The account of the user with that nkey.
+    pub fn account_of_nkey(&self, nkey: &str) -> Option<&Arc<Account>> {
+        self.nkeys.get(nkey).map(|user| &user.account)
+    }
+
+    /// Whether INFO says so: not if there is a user for those without credentials.
+    pub fn announced(&self) -> bool {
+        self.required() && (self.standard.no_auth_user.is_empty() || self.no_auth_user_is_internal)
+    }
+
+    /// Whether connections get a challenge to sign.
+    pub fn needs_nonce(&self) -> bool {
+        self.operators.is_some() || !self.nkeys.is_empty() || !self.trusted_proxies.is_empty()
+    }
+
+    /// Texts to log at error level: permissions that make no sense.
+    pub fn errors(&self) -> &[String] {
+        &self.errors
+    }
+
+    /// Whether a connection of that kind may go on without CONNECT: then [`decide`](Self::decide)
+    /// is asked with the default options (spec 01 §2.9).
+    pub fn may_skip_connect(&self, kind: ConnectionType) -> bool {
+        self.users
+            .get(&self.door(kind).no_auth_user)
+            .is_some_and(|user| !user.proxy_required && user.connection_types.allows(kind))
+    }
+
+    /// Decides about an attempt. The first rule that applies is the only one: a signature of a
+    /// proxy, nkeys, users, then the single token or user.
+    pub fn decide(&self, attempt: &mut Attempt<'_>) -> Decision {
+        let trusted_proxy = match self.proxy(attempt) {
+            Ok(trusted) => trusted,
+            Err(denial) => return Decision::Denied(denial),
+        };
+        if let Some(callout) = &self.callout {
+            attempt.subjected = Some(Subjected {
+                policy: Policy::Configured(callout.clone()),
+                single_user: None,
+                kind: attempt.kind,
+                proxy_required: false,
+                trusted_proxy,
+            });
+        }
+        if !self.required_for(attempt.kind) {
+            return Decision::Granted(None);
+        }
+        if let Some(operators) = &self.operators {
+            return operator::user::decide(operators, attempt, trusted_proxy);
+        }
+        let anonymous = attempt.options.user.is_empty()
+            && attempt.options.pass.is_empty()
+            && attempt.options.auth_token.is_empty();
+        match self.nkey_user(attempt, anonymous) {
+            Ok(Some(user)) => return self.decide_nkey(attempt, user, trusted_proxy),
+            Ok(None) => {}
+            Err(denial) => return Decision::Denied(denial),
+        }
+        if !self.users.is_empty() {
+            let door = self.door(attempt.kind);
+            if door.maps_certificates {
+                return self.decide_by_certificate(attempt, trusted_proxy);
+            }
+            if anonymous && let Some(user) = self.users.get(&door.no_auth_user) {
+                attempt.options.user.clone_from(&user.name);
+                user.password.expose().clone_into(&mut attempt.options.pass);
+            }
+            if !attempt.options.user.is_empty() {
+                if let Some(denial) = self.needs_certificate(attempt) {
+                    return Decision::Denied(denial);
+                }
+                return self.decide_user(attempt, trusted_proxy);
+            }
+        }
+        self.decide_single(attempt, trusted_proxy)
+    }
+
+    /// Refuses a user without a password who is known by a certificate on another port: an empty
+    /// password proves nothing. The user for clients without credentials needs no proof.
+    fn needs_certificate(&self, attempt: &Attempt<'_>) -> Option<Denial> {
+        let user = self.users.get(&attempt.options.user)?;
+        let types = &user.connection_types;
+        let kinds = [
+            ConnectionType::Standard,
+            ConnectionType::Websocket,
+            ConnectionType::Mqtt,
+            ConnectionType::MqttWs,
+        ];
+        let mapped = kinds.into_iter().any(|kind| {
+            let door = self.door(kind);
+            door.exists && door.maps_certificates && types.allows(kind)
+        });
+        let certificate_only = user.password.is_empty()
+            && user.name != self.door(attempt.kind).no_auth_user
+            && types.allows(attempt.kind)
+            && mapped;
+        let name = quote(&user.name);
+        certificate_only
+            .then(|| Denial::because(format!("User {name} requires a client certificate")))
+    }
+
+    /// The key of the trusted proxy that vouches for a connection with rules of its own.
+    ///
+    /// # Errors
+    /// Another proxy does.
+    pub fn vouched_for(&self, login: &login::Login) -> Result<Option<String>, Denial> {
+        self.trusted(&login.options.proxy_sig, login.nonce())
+    }
+
+    /// Whether a trusted proxy vouches for the connection.
+    fn proxy(&self, attempt: &mut Attempt<'_>) -> Result<bool, Denial> {
+        attempt.proxy = self.trusted(&attempt.options.proxy_sig, attempt.nonce)?;
+        Ok(attempt.proxy.is_some())
+    }
+
+    fn trusted(&self, signature: &str, nonce: &str) -> Result<Option<String>, Denial> {
+        if signature.is_empty() || self.trusted_proxies.is_empty() {
+            return Ok(None);
+        }
+        let untrusted = |text: &str| Denial {
+            debug: Some(text.to_owned()),
+            ..Denial::of(ClosedState::ProxyNotTrusted)
+        };
+        let Ok(signature) = BASE64URL_NOPAD.decode(signature.as_bytes()) else {
+            return Err(untrusted("Proxy signature not valid base64"));
+        };
+        let nonce = nonce.as_bytes();
+        let mut trusted = self.trusted_proxies.iter();
+        match trusted.find(|key| key.verify(nonce, &signature).is_ok()) {
+            Some(key) => Ok(Some(key.public_key())),
+            None => Err(untrusted("proxy is not trusted")),
+        }
+    }
+
+    /// The nkey user that the attempt is about, if it is about one.
+    fn nkey_user(
+        &self,
+        attempt: &mut Attempt<'_>,
+        anonymous: bool,
+    ) -> Result<Option<&Arc<User>>, Denial> {
+        if self.nkeys.is_empty() {
+            return Ok(None);
+        }
+        let no_auth_user = &self.door(attempt.kind).no_auth_user;
+        if anonymous && attempt.options.nkey.is_empty() && self.nkeys.contains_key(no_auth_user) {
+            attempt.options.nkey.clone_from(no_auth_user);
+        }
+        if attempt.options.nkey.is_empty() {
+            return Ok(None);
+        }
+        let user = self.nkeys.get(&attempt.options.nkey);
+        let user = user.filter(|user| user.connection_types.allows(attempt.kind));
+        user.map(Some).ok_or_else(Denial::plain)
+    }
+
+    fn decide_nkey(&self, attempt: &mut Attempt<'_>, user: &Arc<User>, trusted: bool) -> Decision {
+        attempt.needs_proxy(user.proxy_required);
+        if user.proxy_required && !trusted {
+            return Decision::Denied(Denial::proxy_required());
+        }
+        if user.name == self.door(attempt.kind).no_auth_user {
+            return Decision::Granted(Some(user.clone()));
+        }
+        match verify_signature(&user.name, attempt.nonce, &attempt.options.sig) {
+            Ok(()) => Decision::Granted(Some(user.clone())),
+            Err(text) => Decision::Denied(Denial::because(text)),
+        }
+    }
+
+    /// The certificate names the user; a password that the user has is still asked for.
+    fn decide_by_certificate(&self, attempt: &mut Attempt<'_>, trusted: bool) -> Decision {
+        let kind = attempt.kind;
+        let peer = attempt.peer.filter(|peer| !peer.is_nameless());
+        let found = peer.and_then(|peer| {
+            peer.candidates().find_map(|candidate| match candidate {
+                Candidate::Email(name)
+                | Candidate::Dns(name)
+                | Candidate::Uri(name)
+                | Candidate::Subject(name) => {
+                    self.users.get(name).filter(|user| user.connection_types.allows(kind))
+                }
+                Candidate::Name(name) => self.user_of_name(name, kind),
+            })
+        });
+        let Some(user) = found else {
+            let text = match peer {
+                Some(peer) => format!("User in cert [{}], not found", quote(&peer.subject)),
+                None => "User required in cert, none found".to_owned(),
+            };
+            return Decision::Denied(Denial::because(text));
+        };
+        if !attempt.options.user.is_empty() {
+            let sent = quote(&attempt.options.user);
+            attempt.warning =
+                Some(format!("User {sent} found in connect proto, but user required from cert"));
+        }
+        attempt.options.user.clone_from(&user.name);
+        self.decide_user(attempt, trusted)
+    }
+
+    /// The user whose name is that distinguished name; with its parts in the same places, or else
+    /// in any order, of several the first by name.
+    fn user_of_name(&self, name: &DistinguishedName, kind: ConnectionType) -> Option<&Arc<User>> {
+        let mut in_any_order: Option<&Arc<User>> = None;
+        for user in self.users.values().filter(|user| user.connection_types.allows(kind)) {
+            let Some(own) = DistinguishedName::parse(&user.name) else { continue };
+            if own.equals(name) {
+                return Some(user);
+            }
+            if own.equals_in_any_order(name)
+                && in_any_order.is_none_or(|other| user.name < other.name)
+            {
+                in_any_order = Some(user);
+            }
+        }
+        in_any_order
+    }
+
+    fn decide_user(&self, attempt: &mut Attempt<'_>, trusted: bool) -> Decision {
+        let user = self.users.get(&attempt.options.user);
+        let Some(user) = user.filter(|user| user.connection_types.allows(attempt.kind)) else {
+            return Decision::Denied(Denial::plain());
+        };
+        attempt.needs_proxy(user.proxy_required);
+        if user.proxy_required && !trusted {
+            return Decision::Denied(Denial::proxy_required());
+        }
+        compare(&user.password, &attempt.options.pass, Some(user.clone()))
+    }
+
+    fn decide_single(&self, attempt: &mut Attempt<'_>, trusted: bool) -> Decision {
+        attempt.needs_proxy(self.proxy_required);
+        if self.proxy_required && !trusted {
+            return Decision::Denied(Denial::proxy_required());
+        }
+        match &self.door(attempt.kind).single {
+            Single::None => Decision::Denied(Denial::plain()),
+            Single::Token(token) => compare(token, &attempt.options.auth_token, None),
+            Single::User { name, password } => {
+                if *name == attempt.options.user {
+                    if let Some(subjected) = &mut attempt.subjected {
+                        subjected.single_user = Some(name.clone());
+                    }
+                    compare(password, &attempt.options.pass, None)
+                } else {
+                    Decision::Denied(Denial::plain())
+                }
+            }
+        }
+    }
+}
+
+/// Where the password begins in the name of the user made up by the server (spec 03 §2.3).
+const INTERNAL_USER_PASSWORD_START: usize = 6;
+
+fn compare(configured: &Secret, presented: &str, user: Option<Arc<User>>) -> Decision {
+    match password::check(configured, presented) {
+        Check::Done(true) => Decision::Granted(user),
+        Check::Done(false) => Decision::Denied(Denial::plain()),
+        Check::Slow(hashed) => Decision::Pending(user, hashed),
+    }
+}
+
+/// Whether `signature` is that of the nonce by the nkey. The error is for the debug log.
+pub fn verify_signature(nkey: &str, nonce: &str, signature: &str) -> Result<(), String> {
+    // Without a challenge a signature would prove nothing.
+    if signature.is_empty() || nonce.is_empty() {
+        return Err("Signature missing".to_owned());
+    }
+    let decoded = BASE64URL_NOPAD.decode(signature.as_bytes());
+    let Ok(signature) = decoded.or_else(|_| BASE64.decode(signature.as_bytes())) else {
+        return Err("Signature not valid base64".to_owned());
+    };
+    let Some(key) = nkey::verifier(nkey) else {
+        return Err("User nkey not valid: nkeys: invalid public key".to_owned());
+    };
+    key.verify(nonce.as_bytes(), &signature).map_err(|_| "Signature not verified".to_owned())
+}
+
+/// Compiles permissions, once where several users share them.
+#[derive(Default)]
+struct Compiled {
+    known: Vec<(Arc<Configured>, Arc<Permissions>)>,
+    errors: Vec<String>,
+}
+
+impl Compiled {
+    fn permissions(&mut self, configured: Option<&Arc<Configured>>) -> Option<Arc<Permissions>> {
+        let configured = configured?;
+        if let Some((_, same)) = self.known.iter().find(|(c, _)| Arc::ptr_eq(c, configured)) {
+            return Some(same.clone());
+        }
+        let (permissions, errors) = Permissions::compile(configured);
+        self.errors.extend(errors);
+        let permissions = Arc::new(permissions);
+        self.known.push((configured.clone(), permissions.clone()));
+        Some(permissions)
+    }
+}
+
+/// How a connection is named where its authentication failed: ` - User "x"`, or nothing.
+///
+/// `jwt_user` is the public key of the user of an accepted token.
+pub fn who(o: &ConnectOptions, jwt_user: &str) -> String {
+    if !o.nkey.is_empty() {
+        format!(" - Nkey {}", quote(&o.nkey))
+    } else if !o.user.is_empty() {
+        format!(" - User {}", quote(&o.user))
+    } else if !jwt_user.is_empty() {
+        format!(" - JWT User {}", quote(jwt_user))
+    } else if !o.auth_token.is_empty() {
+        " - Token \"[REDACTED]\"".to_owned()
+    } else {
+        String::new()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,229 @@
+//! The threads that check hashed passwords, so that no reactor waits for a hash function.
+//!
+//! A connection whose password is being checked is not read meanwhile, so the queue holds at most
+//! one job per connection. The answer goes back to the connection's reactor as a message.
+//!
+//! Anybody can ask for a hash, which takes a tenth of a second and more. So addresses take turns, a
+//! connection that ends takes its job along, and one whose client has hung up is served when no other
+//! waits (see [`Turns`]).
+
+use super::password::Hashed;
+use crate::connections::client::ClientShared;
+use crate::connections::worker::Message;
+use parking_lot::{Condvar, Mutex};
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::io;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
+
+/// Threads: a flood of logins must leave processors to the reactors.
+const THREADS: usize = 2;
+
+struct Job {
+    client: Arc<ClientShared>,
+    hashed: Hashed,
+}
+
+/// Jobs by connection id, and whose turn it is.
+///
+/// Of one address, the latest connection comes first: the others have waited longer, and clients give
+/// up after some seconds. Served in the order in which they came, all of them could be too late.
+struct Turns<J> {
+    /// Never empty for an address of `order`, unless its jobs were taken back.
+    waiting: HashMap<IpAddr, BTreeMap<u64, J>>,
+    /// Each address of `waiting` once.
+    order: VecDeque<IpAddr>,
+    /// Jobs of clients that have hung up.
+    deferred: BTreeMap<u64, J>,
+}
+
+impl<J> Default for Turns<J> {
+    fn default() -> Turns<J> {
+        Turns { waiting: HashMap::new(), order: VecDeque::new(), deferred: BTreeMap::new() }
+    }
+}
+
+/// What takes turns: an IPv4 address, or the network that an IPv6 customer has for itself.
+fn network(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(v6) => {
+            let [a, b, c, d, ..] = v6.segments();
+            IpAddr::V6(Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0))
+        }
+        v4 => v4,
+    }
+}
+
+impl<J> Turns<J> {
+    fn push(&mut self, address: IpAddr, id: u64, job: J) {
+        let address = network(address);
+        let order = &mut self.order;
+        let jobs = self.waiting.entry(address).or_insert_with(|| {
+            order.push_back(address);
+            BTreeMap::new()
+        });
+        jobs.insert(id, job);
+    }
+
+    fn next(&mut self) -> Option<J> {
+        while let Some(address) = self.order.pop_front() {
+            let job = self.waiting.get_mut(&address).and_then(BTreeMap::pop_last);
+            if self.waiting.get(&address).is_some_and(|jobs| !jobs.is_empty()) {
+                self.order.push_back(address);
+            } else {
+                self.waiting.remove(&address);
+            }
+            if let Some((_, job)) = job {
+                return Some(job);
+            }
+        }
+        self.deferred.pop_last().map(|(_, job)| job)
+    }
+
+    /// Takes a job back.
+    fn remove(&mut self, address: IpAddr, id: u64) -> Option<J> {
+        let jobs = self.waiting.get_mut(&network(address));
+        jobs.and_then(|jobs| jobs.remove(&id)).or_else(|| self.deferred.remove(&id))
+    }
+
+    /// Lets a job wait until there is no other.
+    fn defer(&mut self, address: IpAddr, id: u64) {
+        if let Some(job) = self.remove(address, id) {
+            self.deferred.insert(id, job);
+        }
+    }
+}
+
+#[derive(Default)]
+struct Queue {
+    jobs: Turns<Job>,
+    ended: bool,
+}
+
+/// The pool. Without a thread until it is started.
+#[derive(Default)]
+pub struct HashPool {
+    queue: Mutex<Queue>,
+    changed: Condvar,
+}
+
+impl HashPool {
+    /// Starts the threads.
+    ///
+    /// # Errors
+    /// When the system refuses a thread.
+    pub fn start(self: &Arc<Self>) -> io::Result<()> {
+        for number in 0..THREADS {
+            let pool = self.clone();
+            std::thread::Builder::new()
+                .name(format!("login-{number}"))
+                .spawn(move || pool.run())?;
+        }
+        Ok(())
+    }
+
+    /// Checks the password of a connection; its reactor gets [`Message::PasswordChecked`].
+    pub fn check(&self, client: Arc<ClientShared>, hashed: Hashed) {
+        let (address, id) = (client.peer().ip(), client.cid);
+        self.queue.lock().jobs.push(address, id, Job { client, hashed });
+        self.changed.notify_one();
+    }
+
+    /// The client has hung up, but what it sent may still count: its password is checked when no
+    /// other connection waits.
+    pub fn defer(&self, client: &ClientShared) {
+        self.queue.lock().jobs.defer(client.peer().ip(), client.cid);
+    }
+
+    /// The connection has ended: its password is not checked, unless that is under way.
+    pub fn forget(&self, client: &ClientShared) {
+        self.queue.lock().jobs.remove(client.peer().ip(), client.cid);
+    }
+
+    /// Ends the threads after the jobs they are at. They are not waited for: a hash may cost
+    /// minutes, and nobody wants to know any more.
+    pub fn stop(&self) {
+        let mut queue = self.queue.lock();
+        queue.ended = true;
+        queue.jobs = Turns::default();
+        self.changed.notify_all();
+    }
+
+    fn next(&self) -> Option<Job> {
+        let mut queue = self.queue.lock();
+        loop {
+            if queue.ended {
+                return None;
+            }
+            if let Some(job) = queue.jobs.next() {
+                return Some(job);
+            }
+            self.changed.wait(&mut queue);
+        }
+    }
+
+    fn run(&self) {
+        while let Some(Job { client, hashed }) = self.next() {
+            if client.egress.is_closed() {
+                continue;
+            }
+            let matches = hashed.verify();
+            if let Some(reactor) = client.server.reactor(client.reactor) {
+                reactor.send(Message::PasswordChecked(client.token(), matches));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(text: &str) -> IpAddr {
+        text.parse().expect("an address")
+    }
+
+    fn all(turns: &mut Turns<u64>) -> Vec<u64> {
+        std::iter::from_fn(|| turns.next()).collect()
+    }
+
+    #[test]
+    fn addresses_take_turns_and_the_latest_connection_comes_first() {
+        let mut turns = Turns::default();
+        for id in 0..300 {
+            turns.push(address("10.0.0.1"), id, id);
+        }
+        turns.push(address("10.0.0.2"), 300, 300);
+        turns.push(address("::ffff:10.0.0.2"), 301, 301);
+        let order = all(&mut turns);
+        assert_eq!(order[..5], [299, 301, 298, 300, 297]);
+        assert_eq!(order.len(), 302);
+    }
+
+    #[test]
+    fn an_ipv6_network_has_one_turn() {
+        let mut turns = Turns::default();
+        turns.push(address("2001:db8::1"), 1, 1);
+        turns.push(address("2001:db8::2"), 2, 2);
+        turns.push(address("2001:db8:0:1::1"), 3, 3);
+        assert_eq!(all(&mut turns), [2, 3, 1]);
+    }
+
+    #[test]
+    fn who_has_gone_is_not_served_and_who_has_hung_up_comes_last() {
+        let mut turns = Turns::default();
+        let (one, other) = (address("10.0.0.1"), address("10.0.0.2"));
+        for id in 0..4 {
+            turns.push(one, id, id);
+        }
+        turns.push(other, 4, 4);
+        turns.defer(one, 3);
+        turns.defer(one, 2);
+        turns.remove(one, 1);
+        turns.remove(one, 3);
+        turns.remove(other, 4);
+        turns.push(other, 5, 5);
+        assert_eq!(all(&mut turns), [0, 5, 2]);
+        assert!(turns.waiting.is_empty() && turns.order.is_empty() && turns.deferred.is_empty());
+    }
+}

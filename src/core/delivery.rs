@@ -1,0 +1,816 @@
+//! The delivery path: from a message and its matches to bytes staged for every destination.
+//!
+//! One [`Fanout`] per delivering thread. It finds the matches through a cache of its own (valid
+//! while the account's sublist has not changed), picks members of queue groups, and stages; no lock
+//! is taken per message. Implements spec 01 §5.5–5.9 for messages of any origin, and the rules of
+//! spec 05 §4 for which of them go to which kind of connection.
+
+mod imports;
+mod owned;
+
+pub use owned::OwnedMessage;
+
+use crate::connections::client::ClientShared;
+use crate::connections::links::Link;
+use crate::connections::mqtt::receiver::Receiver;
+use crate::core::account::{Account, TrafficBatch};
+use crate::core::internal::Endpoint;
+use crate::core::latency::Requests;
+use crate::core::message_trace::{HOP, Tracer, Undelivered};
+use crate::core::subscription::{Destination, Subscription};
+use ::sublist::{Matches, SubjectHash, Subscription as _};
+use bytes::Bytes;
+use cluster::links::forwarding::{Served, Side, Source, Target, serve_group, takes};
+use eventloop::Stager;
+use parser::encode::Decimal;
+use parser::headers;
+use smallvec::SmallVec;
+use std::sync::Arc;
+
+/// A result of matching.
+pub type Matched = Arc<Matches<Arc<Subscription>>>;
+
+/// Payloads above this are staged as slices of the read block instead of being copied.
+/// Up to here one contiguous chunk makes fewer and larger writes than slices would.
+pub const SHARE_ABOVE_BYTES: usize = 8 * 1024;
+/// A request with a longer reply subject asks for the round-trip time of a client that has none:
+/// services are measured with it (spec 01 §9.3).
+const MEASURED_REPLY_BYTES: usize = 15;
+/// Entries of a reactor's match cache; a power of two.
+const CACHE_ENTRIES: usize = 4096;
+
+/// What kind of connection (or part of the server) a message comes from or goes to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// An application.
+    Client,
+    /// The system account's internal client.
+    System,
+    /// JetStream.
+    JetStream,
+    /// An account's internal client.
+    Account,
+    /// A route.
+    Router,
+    /// A gateway.
+    Gateway,
+    /// A leafnode.
+    Leaf,
+}
+
+impl Kind {
+    /// Whether it has a socket, from which reading can pause.
+    pub fn is_connection(self) -> bool {
+        match self {
+            Kind::Client | Kind::Router | Kind::Gateway | Kind::Leaf => true,
+            Kind::System | Kind::JetStream | Kind::Account => false,
+        }
+    }
+}
+
+/// Where a message comes from.
+#[derive(Clone, Copy, Debug)]
+pub struct Origin<'a> {
+    /// The kind of connection.
+    pub kind: Kind,
+    /// Its id.
+    pub id: u64,
+    /// Whether it wants its own messages back.
+    pub echo: bool,
+    /// For a leafnode: this server is the spoke on that link.
+    pub spoke: bool,
+    /// The leaf cluster that the message comes from, or empty.
+    pub cluster: &'a [u8],
+    /// The queue groups chosen by the server that sent it; only for links.
+    pub queues: &'a [&'a [u8]],
+    /// The message has another subject here than it was sent with: all groups count, whatever was chosen, and
+    /// it may cross one more route.
+    pub redirected: bool,
+    /// The client that sent it, if it was one: services of other accounts are told about it.
+    pub client: Option<&'a Arc<ClientShared>>,
+}
+
+impl Origin<'_> {
+    /// The same, as the rules of forwarding see it.
+    fn source(&self) -> Source<'_> {
+        let side = match self.kind {
+            Kind::Client | Kind::System | Kind::JetStream | Kind::Account => Side::Local,
+            Kind::Router => Side::Route,
+            Kind::Gateway => Side::Gateway,
+            Kind::Leaf => Side::Leaf { id: self.id, hub: !self.spoke },
+        };
+        Source { side, cluster: self.cluster, any_route: self.redirected }
+    }
+
+    /// The origin of a client's message.
+    pub fn client(id: u64, echo: bool) -> Origin<'static> {
+        Origin {
+            kind: Kind::Client,
+            id,
+            echo,
+            spoke: false,
+            cluster: b"",
+            queues: &[],
+            redirected: false,
+            client: None,
+        }
+    }
+}
+
+/// A message on its way.
+pub struct Message<'a> {
+    /// Subject shown to the receivers.
+    pub subject: &'a [u8],
+    /// The subject that decides who gets it, where they are shown another one: consumers of streams
+    /// deliver that way.
+    pub route: Option<&'a [u8]>,
+    /// Reply subject, or empty.
+    pub reply: &'a [u8],
+    /// The same as the other servers of the cluster are told it, where that is different.
+    pub far_reply: Option<&'a [u8]>,
+    /// Bytes of headers at the start of the payload.
+    pub header_len: usize,
+    /// Digits of the header length, as written by the publisher.
+    pub header_digits: &'a [u8],
+    /// Digits of the total length, as written by the publisher.
+    pub size_digits: &'a [u8],
+    /// Headers, body, CR LF.
+    pub payload_crlf: &'a [u8],
+    /// `[reply ][header digits ]digits CRLF payload CRLF` in one piece, when the input has it so.
+    pub tail: Option<&'a [u8]>,
+}
+
+impl<'a> Message<'a> {
+    /// The subject that decides who gets it.
+    #[inline]
+    pub fn routed_by(&self) -> &'a [u8] {
+        self.route.unwrap_or(self.subject)
+    }
+
+    /// The same message for those who would get one of that subject. They are shown it too, unless
+    /// they are shown another one in any case.
+    #[must_use]
+    pub fn routed_to(&self, subject: &'a [u8]) -> Message<'a> {
+        match self.route {
+            Some(_) => Message { route: Some(subject), ..*self },
+            None => Message { subject, ..*self },
+        }
+    }
+
+    /// A message without headers and reply subject. `payload_crlf` is its body with the line end.
+    pub fn plain(subject: &'a [u8], payload_crlf: &'a [u8]) -> Message<'a> {
+        Message {
+            subject,
+            route: None,
+            reply: b"",
+            far_reply: None,
+            header_len: 0,
+            header_digits: b"",
+            size_digits: b"",
+            payload_crlf,
+            tail: None,
+        }
+    }
+
+    /// Bytes of headers and body.
+    pub fn len(&self) -> usize {
+        self.payload_crlf.len() - 2
+    }
+
+    /// Whether there are neither headers nor body.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+/// Gives a refcounted slice of a message's payload and line end, so that it need not be copied.
+pub type Share<'a> = &'a mut dyn FnMut() -> Bytes;
+
+/// What came of a message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Delivered {
+    /// Whether anyone got it.
+    pub any: bool,
+}
+
+/// Who holds a place of the match cache, looked at before anything else of it: a miss, which is what
+/// scattered subjects have, touches nothing larger. Tags are bits of the subject's hash; zero is none.
+#[derive(Clone, Copy, Default)]
+struct Place {
+    cached: u32,
+    /// The last one that found the place taken: a subject displaces another one only when it comes
+    /// twice, so that scattered subjects do not pay for storing results.
+    knocked: u32,
+}
+
+struct CacheEntry {
+    account: u32,
+    generation: u64,
+    subject: Box<[u8]>,
+    matched: Matched,
+}
+
+/// A connection to another server that gets the message, once, with the queue groups chosen for it.
+struct LinkTarget<'m> {
+    link: &'m Arc<Link>,
+    queues: SmallVec<[&'m [u8]; 2]>,
+}
+
+type LinkTargets<'m> = SmallVec<[LinkTarget<'m>; 2]>;
+
+fn add_link<'m>(targets: &mut LinkTargets<'m>, link: &'m Arc<Link>, queue: Option<&'m [u8]>) {
+    match targets.iter_mut().find(|target| Arc::ptr_eq(target.link, link)) {
+        Some(target) => target.queues.extend(queue),
+        None => targets.push(LinkTarget { link, queues: queue.into_iter().collect() }),
+    }
+}
+
+/// A subscription, as the rules of forwarding see it.
+fn target(subscription: &Subscription) -> Target<'_> {
+    match &subscription.to {
+        Destination::Link(remote) => {
+            let link = &remote.link;
+            let distance = if link.kind == Kind::Gateway { link.shown.distance() } else { 0 };
+            Target { side: link.side(), cluster: subscription.origin(), distance }
+        }
+        _ => Target { side: Side::Local, cluster: b"", distance: 0 },
+    }
+}
+
+/// Sends the answer to a request from another cluster the way that the request came, if it is one.
+#[cold]
+fn send_back(
+    stager: &mut Stager,
+    account: &Account,
+    origin: &Origin<'_>,
+    message: &Message<'_>,
+    share: Share<'_>,
+) -> bool {
+    let Some(far) = account.far.get(message.routed_by()) else { return false };
+    let message = message.routed_to(&far.subject);
+    far.link.send(stager, account, origin, &message, &[], share).is_some()
+}
+
+/// A thread's delivery context.
+pub struct Fanout {
+    places: Vec<Place>,
+    cache: Vec<Option<CacheEntry>>,
+    random: u64,
+    scratch: Matches<Arc<Subscription>>,
+    /// The services of other accounts that the message has come through.
+    hops: Vec<imports::Hop>,
+    /// How often it has gone on from there to another account.
+    crossings: u32,
+    /// It is a message of a stream that another account imports.
+    is_imported: bool,
+    /// Drop messages for destinations that are nearly full, instead of holding the publisher back.
+    pub drop_when_gated: bool,
+    /// Trace what is delivered; set for each read batch.
+    pub trace: bool,
+    /// The trace of the message being delivered, if it is traced.
+    pub tracer: Option<Box<Tracer>>,
+    /// Delivered by this thread since it was last taken, in the accounts of the publishers.
+    traffic: TrafficBatch,
+    /// The same in other accounts, by way of services; they have counted it.
+    elsewhere: TrafficBatch,
+    /// Sent to other servers by this thread since it was last taken.
+    forwarded: TrafficBatch,
+}
+
+impl Fanout {
+    /// A context; `seed` starts its choice of queue members.
+    pub fn new(seed: u64, drop_when_gated: bool) -> Fanout {
+        Fanout {
+            places: vec![Place::default(); CACHE_ENTRIES],
+            cache: std::iter::repeat_with(|| None).take(CACHE_ENTRIES).collect(),
+            random: seed | 1,
+            scratch: Matches::new(),
+            hops: Vec::new(),
+            crossings: 0,
+            is_imported: false,
+            drop_when_gated,
+            trace: false,
+            tracer: None,
+            traffic: TrafficBatch::default(),
+            elsewhere: TrafficBatch::default(),
+            forwarded: TrafficBatch::default(),
+        }
+    }
+
+    /// A random number, not fit for secrets.
+    fn random_number(&mut self) -> u64 {
+        // xorshift64*
+        self.random ^= self.random >> 12;
+        self.random ^= self.random << 25;
+        self.random ^= self.random >> 27;
+        self.random.wrapping_mul(0x2545_f491_4f6c_dd1d)
+    }
+
+    /// 32 random bits, not fit for secrets.
+    pub fn random_bits(&mut self) -> u32 {
+        (self.random_number() >> 32) as u32
+    }
+
+    /// A number below `n`, evenly distributed.
+    fn pick(&mut self, n: usize) -> usize {
+        // Multiplying instead of dividing.
+        ((u64::from(self.random_bits()) * n as u64) >> 32) as usize
+    }
+
+    /// The cached matches of a subject, or its hash if it is not worth caching yet.
+    #[inline]
+    pub fn matches(&mut self, account: &Account, subject: &[u8]) -> Result<Matched, SubjectHash> {
+        // Sublists hash by keys of their own, so a subject has another place for every account.
+        let hash = account.sublist().subject_hash(subject);
+        let at = hash.bits() as usize & (CACHE_ENTRIES - 1);
+        let tag = (hash.bits() >> 32) as u32 | 1;
+        let place = &mut self.places[at];
+        if place.cached != tag && place.cached != 0 && place.knocked != tag {
+            place.knocked = tag;
+            return Err(hash);
+        }
+        Ok(self.matches_at(at, tag, account, hash, subject))
+    }
+
+    fn matches_at(
+        &mut self,
+        at: usize,
+        tag: u32,
+        account: &Account,
+        hash: SubjectHash,
+        subject: &[u8],
+    ) -> Matched {
+        // Read before matching: a change that comes after makes the entry stale, never wrong.
+        let generation = account.sublist().generation();
+        if let Some(e) = &self.cache[at]
+            && e.generation == generation
+            && e.account == account.id
+            && *e.subject == *subject
+        {
+            return e.matched.clone();
+        }
+        let matched = account.sublist().match_hashed(hash, subject);
+        self.places[at] = Place { cached: tag, knocked: tag };
+        self.cache[at] = Some(CacheEntry {
+            account: account.id,
+            generation,
+            subject: subject.into(),
+            matched: matched.clone(),
+        });
+        matched
+    }
+
+    /// Delivers to everyone who matches in the account.
+    pub fn deliver(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> Delivered {
+        match self.matches(account, message.routed_by()) {
+            Ok(matched) => self.deliver_to(stager, account, &matched, origin, message, share),
+            Err(hash) => self.deliver_uncached(stager, account, hash, origin, message, share),
+        }
+    }
+
+    /// Delivers to everyone who matches in the account, past the caches: for a subject that
+    /// [`Fanout::matches`] did not find worth caching.
+    pub fn deliver_uncached(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        hash: SubjectHash,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> Delivered {
+        let mut scratch = std::mem::take(&mut self.scratch);
+        account.sublist().match_hashed_into(hash, message.routed_by(), &mut scratch);
+        let delivered = self.deliver_to(stager, account, &scratch, origin, message, share);
+        // Clearing also lets go of subscriptions that may end meanwhile.
+        scratch.clear();
+        self.scratch = scratch;
+        delivered
+    }
+
+    /// Delivers to the given matches.
+    pub fn deliver_to(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        matched: &Matches<Arc<Subscription>>,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> Delivered {
+        if account.far.any()
+            && !matches!(origin.kind, Kind::Router | Kind::Gateway)
+            && send_back(stager, account, origin, message, &mut *share)
+        {
+            return Delivered { any: true };
+        }
+        let mut any = false;
+        let mut crosses = false;
+        let mut links = LinkTargets::new();
+        for sub in matched.plain() {
+            match &sub.to {
+                Destination::Client(client) => {
+                    any |= self.serve_client(
+                        stager,
+                        account,
+                        sub,
+                        client,
+                        origin,
+                        message,
+                        &mut *share,
+                    );
+                }
+                Destination::Internal(endpoint) => {
+                    any |= self.serve_internal(stager, endpoint, sub, origin, message, &mut *share);
+                }
+                Destination::Mqtt(receiver) => {
+                    any |= self.serve_mqtt(
+                        stager,
+                        account,
+                        sub,
+                        receiver,
+                        origin,
+                        message,
+                        &mut *share,
+                    );
+                }
+                Destination::Link(remote) => {
+                    let is_response = message.routed_by().starts_with(b"_R_.");
+                    if is_response
+                        && let Some(client) = origin.client
+                        && Requests::is_measured(message.routed_by())
+                    {
+                        account.results().answers(account, message.routed_by(), client);
+                    }
+                    if takes(&origin.source(), &target(sub), is_response) {
+                        add_link(&mut links, &remote.link, None);
+                    }
+                }
+                Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => {
+                    // Counted anew for each message, without a message that stays here noticing.
+                    if !std::mem::replace(&mut crosses, true) && self.hops.is_empty() {
+                        self.crossings = 0;
+                    }
+                    any |= self.serve_import(stager, sub, origin, message, &mut *share);
+                }
+            }
+        }
+        for group in matched.queues() {
+            any |= self.serve_queue_group(
+                stager,
+                account,
+                matched,
+                group,
+                origin,
+                message,
+                &mut *share,
+                &mut links,
+            );
+        }
+        if self.tracer.is_some() {
+            // The numbers of their hops are in this order.
+            links.sort_by_key(|target| target.link.kind == Kind::Gateway);
+        }
+        for LinkTarget { link, queues } in &links {
+            let sent = if self.tracer.is_some() {
+                self.forward_traced(stager, account, origin, message, (link, queues), &mut *share)
+            } else {
+                link.send(stager, account, origin, message, queues, &mut *share)
+            };
+            if let Some(bytes) = sent {
+                any = true;
+                self.forwarded.out_messages += 1;
+                self.forwarded.out_bytes += bytes as i64;
+                account.link_traffic.of(link.kind).add(&TrafficBatch {
+                    out_messages: 1,
+                    out_bytes: bytes as i64,
+                    ..TrafficBatch::default()
+                });
+            }
+        }
+        Delivered { any }
+    }
+
+    /// Sends a message that is traced to another server, with its place on the way.
+    #[cold]
+    fn forward_traced(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        (link, queues): (&Arc<Link>, &[&[u8]]),
+        share: Share<'_>,
+    ) -> Option<usize> {
+        const NOT_SENT: &str = "Not delivered because remote does not support message tracing";
+        const NO_TRACE: &str = "Message delivered but remote does not support message tracing so \
+                                no trace event generated from there";
+        const DENIED: &str = "Not delivered because publish denied for this subject";
+        let mut tracer = self.tracer.take()?;
+        let (sent, hop, error) = if link.traces {
+            let hop = tracer.next_hop();
+            let (header, rest) = message.payload_crlf.split_at(message.header_len);
+            let header = headers::set(header, HOP.as_bytes(), hop.as_bytes());
+            let owned = OwnedMessage::with_rest(&header, rest);
+            let message = Message { far_reply: message.far_reply, ..owned.instead_of(message) };
+            let mut share = || owned.payload();
+            let sent = link.send(stager, account, origin, &message, queues, &mut share);
+            (sent, hop, if sent.is_some() { "" } else { DENIED })
+        } else if tracer.only {
+            (None, String::new(), NOT_SENT)
+        } else {
+            let sent = link.send(stager, account, origin, message, queues, share);
+            (sent, String::new(), if sent.is_some() { NO_TRACE } else { DENIED })
+        };
+        tracer.forwarded(link, account, hop, error);
+        self.tracer = Some(tracer);
+        sent
+    }
+
+    /// One member of the group gets the message (spec 01 §5.9, spec 05 §4.2).
+    #[allow(clippy::too_many_arguments)] // One hot function: a struct would only be taken apart.
+    fn serve_queue_group<'m>(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        matched: &Matches<Arc<Subscription>>,
+        group: &'m ::sublist::QueueGroup<Arc<Subscription>>,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+        links: &mut LinkTargets<'m>,
+    ) -> bool {
+        let from_link = matches!(origin.kind, Kind::Router | Kind::Gateway | Kind::Leaf);
+        // Who sent it has chosen groups of its own account, and for the subject that it had there.
+        let chosen = from_link && !origin.redirected && self.hops.is_empty();
+        if chosen && !origin.queues.contains(&group.name()) {
+            return false;
+        }
+        let members = group.members();
+        let start = self.pick(members.len());
+        let deliver = |sub: &'m Arc<Subscription>| match &sub.to {
+            Destination::Client(client) => {
+                self.serve_client(stager, account, sub, client, origin, message, &mut *share)
+            }
+            Destination::Internal(endpoint) => {
+                self.serve_internal(stager, endpoint, sub, origin, message, &mut *share)
+            }
+            Destination::Mqtt(receiver) => {
+                self.serve_mqtt(stager, account, sub, receiver, origin, message, &mut *share)
+            }
+            Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => {
+                self.serve_import(stager, sub, origin, message, &mut *share)
+            }
+            Destination::Link(_) => false,
+        };
+        let has_plain = |sub: &'m Arc<Subscription>| {
+            let Destination::Link(remote) = &sub.to else { return false };
+            let is_same = |plain: &Arc<Subscription>| matches!(&plain.to, Destination::Link(other) if Arc::ptr_eq(&other.link, &remote.link));
+            matched.plain().iter().any(is_same)
+        };
+        let source = origin.source();
+        match serve_group(&source, members, start, |sub| target(sub), deliver, has_plain) {
+            Served::Here => true,
+            Served::Nobody => false,
+            Served::There(sub) => {
+                if let Destination::Link(remote) = &sub.to {
+                    // Whether it goes out is known when the links are served; one that is in the sublist
+                    // takes messages.
+                    add_link(links, &remote.link, Some(group.name()));
+                }
+                true
+            }
+        }
+    }
+
+    /// Stages the message for a client of MQTT, in its own protocol.
+    #[expect(clippy::too_many_arguments)] // As for other clients.
+    #[inline]
+    fn serve_mqtt(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        sub: &Arc<Subscription>,
+        receiver: &Receiver,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        let Some(mut tracer) = self.tracer.take() else {
+            return receiver.serve(self, stager, account, sub, origin, message, share);
+        };
+        let sent =
+            tracer.only || receiver.serve(self, stager, account, sub, origin, message, share);
+        if let Some(session) = receiver.session() {
+            let undelivered = (!sent).then_some(Undelivered::Denied);
+            tracer.reached(&session.client, account, sub, undelivered);
+        }
+        self.tracer = Some(tracer);
+        sent
+    }
+
+    /// Whether the message being delivered was published in another account, and is not stored in this one.
+    #[inline]
+    pub(crate) fn comes_from_another_account(&self) -> bool {
+        self.is_imported || self.hops.last().is_some_and(|hop| !hop.is_stored)
+    }
+
+    /// Counts a message that was staged for a client.
+    #[inline]
+    pub(crate) fn count_delivered(&mut self, bytes: usize) {
+        self.traffic.out_messages += 1;
+        self.traffic.out_bytes += bytes as i64;
+    }
+
+    /// Stages the message for a part of this server.
+    #[inline]
+    fn serve_internal(
+        &mut self,
+        stager: &mut Stager,
+        endpoint: &Endpoint,
+        sub: &Arc<Subscription>,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        match &mut self.tracer {
+            None => endpoint.serve(stager, sub, origin, message, share),
+            Some(tracer) => endpoint.serve_traced(stager, sub, origin, message, share, tracer),
+        }
+    }
+
+    /// Stages the message for a client, unless the subscription does not take it.
+    #[allow(clippy::too_many_arguments)] // One hot function: a struct would only be taken apart.
+    #[inline]
+    fn serve_client(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        sub: &Arc<Subscription>,
+        client: &Arc<ClientShared>,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        if self.tracer.is_some() {
+            return self.serve_client_traced(stager, account, sub, client, origin, message, share);
+        }
+        if sub.is_closed() || (!origin.echo && client.cid == origin.id) {
+            return false;
+        }
+        if self.drop_when_gated && client.egress.is_gated() {
+            return false;
+        }
+        let traits = client.traits();
+        if traits.holds_denied()
+            && !client.passes_screen(message.subject, sub.queue().unwrap_or_default())
+        {
+            return false;
+        }
+        let count = sub.count();
+        let max = sub.max();
+        let last = max > 0 && count >= max;
+        if last {
+            client.reached_max(sub, count > max);
+            if count > max {
+                self.end_subscription(account, sub, client);
+                return false;
+            }
+        }
+        let headers = traits.takes_headers();
+        let size = if message.header_len > 0 && !headers {
+            message.len() - message.header_len
+        } else {
+            message.len()
+        };
+        let (stage, pool) = stager.stage(&client.egress);
+        stage.count(size);
+        let out = stage.buffer();
+        if !traits.knows_rtt() && message.reply.len() > MEASURED_REPLY_BYTES {
+            client.ping_for_rtt(out);
+        }
+        let before = out.len();
+        let framed_sid = sub.framed_sid();
+        out.reserve(
+            message.subject.len() + framed_sid.len() + message.reply.len() + size.min(4096) + 64,
+        );
+        let with_headers = message.header_len > 0 && headers;
+        out.extend_from_slice(if with_headers { b"HMSG " } else { b"MSG " });
+        out.extend_from_slice(message.subject);
+        out.extend_from_slice(framed_sid);
+        let large = message.payload_crlf.len() > SHARE_ABOVE_BYTES;
+        if let Some(tail) = message.tail
+            && !large
+            && (headers || message.header_len == 0)
+        {
+            out.extend_from_slice(tail);
+            let staged = out.len() - before;
+            stager.account(staged);
+        } else {
+            if !message.reply.is_empty() {
+                out.extend_from_slice(message.reply);
+                out.push(b' ');
+            }
+            let skip = if with_headers {
+                out.extend_from_slice(message.header_digits);
+                out.push(b' ');
+                out.extend_from_slice(message.size_digits);
+                0
+            } else if message.header_len > 0 {
+                out.extend_from_slice(Decimal::new(size as u64).as_bytes());
+                message.header_len
+            } else {
+                out.extend_from_slice(message.size_digits);
+                0
+            };
+            out.extend_from_slice(b"\r\n");
+            if large {
+                stage.append_shared(share().slice(skip..), pool);
+            } else {
+                out.extend_from_slice(&message.payload_crlf[skip..]);
+            }
+            stager.account(framed_sid.len() + message.payload_crlf.len());
+        }
+        self.traffic.out_messages += 1;
+        self.traffic.out_bytes += size as i64;
+        if origin.client.is_none() && Requests::is_measured(message.reply) {
+            account.results().requests.delivered(message.reply);
+        }
+        if traits.tracks_replies() && !message.reply.is_empty() {
+            client.delivered_reply(message.reply);
+        }
+        if self.trace {
+            client.trace_delivery(sub, message);
+        }
+        if last {
+            self.end_subscription(account, sub, client);
+        }
+        true
+    }
+
+    /// The same for a message that is traced: notes what comes of it, and stages nothing if it is
+    /// only traced.
+    #[allow(clippy::too_many_arguments)] // Those of the function it stands for.
+    #[cold]
+    fn serve_client_traced(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        sub: &Arc<Subscription>,
+        client: &Arc<ClientShared>,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        let Some(mut tracer) = self.tracer.take() else { return false };
+        let queue = sub.queue().unwrap_or_default();
+        let undelivered = if !origin.echo && client.cid == origin.id {
+            Some(Undelivered::NoEcho)
+        } else if client.traits().holds_denied() && !client.passes_screen(message.subject, queue) {
+            Some(Undelivered::Denied)
+        } else if sub.is_closed() {
+            Some(Undelivered::Closed)
+        } else if tracer.only {
+            None
+        } else if self.serve_client(stager, account, sub, client, origin, message, share) {
+            client.egress.is_closed().then_some(Undelivered::ClientClosed)
+        } else if self.drop_when_gated && client.egress.is_gated() {
+            Some(Undelivered::Slow)
+        } else {
+            Some(Undelivered::AutoUnsubscribe)
+        };
+        tracer.reached(client, account, sub, undelivered);
+        self.tracer = Some(tracer);
+        undelivered.is_none()
+    }
+
+    /// Removes a subscription that has had all its messages.
+    #[cold]
+    fn end_subscription(&self, account: &Account, sub: &Arc<Subscription>, client: &ClientShared) {
+        if sub.close() {
+            if self.trace {
+                client.trace_removal(sub);
+            }
+            client.forget(sub);
+            account.unsubscribe(sub);
+        }
+    }
+
+    /// What was sent to other servers since the last call.
+    pub fn take_forwarded(&mut self) -> TrafficBatch {
+        std::mem::take(&mut self.forwarded)
+    }
+
+    /// What was delivered since the last call: in the account of the publisher, and in others, which
+    /// have counted it.
+    pub fn take_traffic(&mut self) -> (TrafficBatch, TrafficBatch) {
+        (std::mem::take(&mut self.traffic), std::mem::take(&mut self.elsewhere))
+    }
+}

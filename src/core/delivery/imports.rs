@@ -1,0 +1,485 @@
+//! Messages that cross from one account into another (spec 03 §17 and §18).
+//!
+//! All of it happens on the thread of the publisher, as part of the delivery of its message: a
+//! subscription that stands for an import is found like any other, and delivers again in the other
+//! account. [`Hop`]s remember through which services a message has come, so that imports that lead
+//! back do not go round for ever.
+
+use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
+use crate::connections::client::ClientInfo;
+use crate::connections::mqtt::message::published;
+use crate::connections::mqtt::names::MESSAGES_PREFIX;
+use crate::core::account::responses::{Response, reply_subject};
+use crate::core::account::{Account, Mapped, Responses, ServiceExport, ServiceImport};
+use crate::core::latency::{Failure, Tracked, sampling};
+use crate::core::message_trace::{DESTINATION, DISABLED, Tracer};
+use crate::core::subscription::{Destination, Shadow, Subscription};
+use ::sublist::Subscription as _;
+use eventloop::Stager;
+use parser::headers;
+use parser::mqtt::QoS;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// The header that tells a service who asks.
+const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
+/// What the reply subject of a batch that is published fast ends with: it says what to do.
+const FAST_BATCH_SUFFIX: &[u8] = b".$FI";
+/// Replies of this kind keep their subject, for the sake of pull consumers in other accounts.
+const ACK_PREFIX: &[u8] = b"$JS.ACK.";
+
+/// Services that a message may come through, one behind the other. Each is a delivery within that of
+/// the one before, so what accounts import from each other must not decide how deep that goes.
+const MAX_HOPS: usize = 64;
+
+/// Times that one message may go on from a service's account to another one. Accounts that each
+/// import a service from two others would double it with every layer, on the publisher's reactor.
+const MAX_CROSSINGS: u32 = 1024;
+
+/// A service that the message being delivered has come through.
+pub(super) struct Hop {
+    export: Arc<ServiceExport>,
+    share: bool,
+    info: Option<ClientInfo>,
+    /// It was stored there for devices.
+    pub(super) is_stored: bool,
+}
+
+impl Fanout {
+    /// A subscription that leads into another account. Returns whether anyone got the message.
+    #[cold]
+    pub(super) fn serve_import(
+        &mut self,
+        stager: &mut Stager,
+        sub: &Subscription,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        match &sub.to {
+            Destination::Shadow(shadow) => {
+                self.serve_shadow(stager, sub, shadow, origin, message, share)
+            }
+            Destination::Service(import) => {
+                self.serve_request(stager, import, origin, message, share)
+            }
+            Destination::Responses(responses) => {
+                self.serve_response(stager, responses, origin, message, share)
+            }
+            Destination::Client(_)
+            | Destination::Mqtt(_)
+            | Destination::Internal(_)
+            | Destination::Link(_) => false,
+        }
+    }
+
+    /// A message of a stream that another account imports.
+    fn serve_shadow(
+        &mut self,
+        stager: &mut Stager,
+        sub: &Subscription,
+        shadow: &Shadow,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        // What came through a service import is not exported again.
+        if !self.hops.is_empty() {
+            return false;
+        }
+        let subject = shadow.import.delivered_subject(message.routed_by());
+        let message = message.routed_to(&subject);
+        let (importer, parent) = (&shadow.importer, &shadow.parent);
+        let mut untraced = None;
+        if let Some(tracer) = &mut self.tracer {
+            tracer.exported(&importer.name, &subject, sub.subject());
+            if !shadow.import.wanted.allow_trace {
+                if tracer.only {
+                    tracer.left_export();
+                    // As far as the publisher may know, somebody got it.
+                    return true;
+                }
+                untraced = self.tracer.take();
+            }
+        }
+        let taken = match &parent.to {
+            Destination::Client(client) => {
+                self.serve_client(stager, importer, parent, client, origin, &message, share)
+            }
+            Destination::Mqtt(receiver) => {
+                self.is_imported = true;
+                let taken =
+                    self.serve_mqtt(stager, importer, parent, receiver, origin, &message, share);
+                self.is_imported = false;
+                taken
+            }
+            Destination::Internal(endpoint) => {
+                self.serve_internal(stager, endpoint, parent, origin, &message, share)
+            }
+            Destination::Link(_)
+            | Destination::Shadow(_)
+            | Destination::Service(_)
+            | Destination::Responses(_) => false,
+        };
+        if untraced.is_some() {
+            self.tracer = untraced;
+        }
+        if let Some(tracer) = &mut self.tracer {
+            tracer.left_export();
+        }
+        taken
+    }
+
+    /// A request to a service of another account. Returns whether anyone got it.
+    fn serve_request(
+        &mut self,
+        stager: &mut Stager,
+        import: &ServiceImport,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        let original = message;
+        // The server that a request came in at does the import.
+        if matches!(origin.kind, Kind::Router | Kind::Gateway) || self.went_through(&import.export)
+        {
+            return false;
+        }
+        let Some(importer) = import.importer() else { return false };
+        let exporter = &import.exporter;
+        let tracked = self.track(stager, import, origin, message);
+        let keeps_reply = message.reply.is_empty() || message.reply.starts_with(ACK_PREFIX);
+        let expected = if keeps_reply {
+            if let Some(tracked) = tracked.filter(|_| message.reply.is_empty()) {
+                exporter.results().failed(exporter, &import.export, &tracked, Failure::NoReply);
+            }
+            None
+        } else {
+            let (export, now) = (&import.export, Instant::now());
+            let response = Response::new(&importer, exporter, message.reply, export, now);
+            let reply = self.expect(response.to_request(import.share, tracked));
+            if reply.is_none() {
+                return false;
+            }
+            reply
+        };
+        let mut subject = import.target(message.routed_by());
+        if let Some(mappings) = exporter.mappings() {
+            let mut mapped = Vec::new();
+            match mappings.map_into(&subject, || self.random_bits(), &mut mapped) {
+                Mapped::Unchanged => {}
+                // Without a subject it reaches nobody.
+                Mapped::Changed | Mapped::Dropped => subject = mapped,
+            }
+        }
+        let hops = self.tracer.as_ref().map_or(0, |tracer| tracer.hops());
+        let (message, (untraced, traces)) = match self.trace_request(import, message, &subject) {
+            Traced::Not => (None, (None, None)),
+            Traced::Stops => {
+                if let Some(reply) = expected
+                    && let Some(response) = exporter.responses(0).forget(&reply)
+                {
+                    response.failed(Failure::NoDelivery);
+                }
+                // Unlike a stream, a service that is not asked has no responder.
+                return false;
+            }
+            Traced::Goes { owned, untraced, answers } => (Some(owned), (untraced, answers)),
+        };
+        let replaced = message;
+        let message = original;
+        let traced_message;
+        let mut own_share;
+        let (message, share): (&Message<'_>, Share<'_>) = match &replaced {
+            None => (message, share),
+            Some(owned) => {
+                traced_message = owned.instead_of(message);
+                own_share = || owned.payload();
+                (&traced_message, &mut own_share)
+            }
+        };
+        let mut info = self.request_info(import, origin);
+        if let Some(info) = &mut info
+            && self.hops.is_empty()
+            && message.reply.ends_with(FAST_BATCH_SUFFIX)
+        {
+            info.reply = String::from_utf8_lossy(message.reply).into_owned();
+        }
+        let is_stored =
+            self.store_for_devices(stager, exporter, origin, message, &subject, &mut *share);
+        let hop = Hop {
+            export: import.export.clone(),
+            share: self.hops.first().map_or(import.share, |first| first.share),
+            info: info.clone(),
+            is_stored,
+        };
+        let reply = expected.as_deref().unwrap_or(message.reply);
+        let any = match info {
+            Some(info) => {
+                let owned = with_info(message, &info);
+                let message = Message { reply, ..owned.instead_of(message) }.routed_to(&subject);
+                self.cross(stager, exporter, hop, origin, &message, &mut || owned.payload())
+            }
+            None => {
+                let far_reply = message.far_reply.filter(|_| expected.is_none());
+                let message = Message { reply, far_reply, tail: None, ..*message };
+                let message = message.routed_to(&subject);
+                self.cross(stager, exporter, hop, origin, &message, share)
+            }
+        };
+        if untraced.is_some() {
+            self.tracer = untraced;
+        }
+        if let Some(traces) = traces
+            && self.tracer.as_ref().is_none_or(|tracer| tracer.hops() == hops)
+        {
+            // No other server has the request.
+            exporter.responses(0).forget(&traces);
+        }
+        // Nobody has a message that is only traced, so nobody will answer it.
+        let unheard = !any || self.tracer.as_ref().is_some_and(|tracer| tracer.only);
+        if unheard
+            && let Some(reply) = expected
+            && let Some(response) = exporter.responses(0).forget(&reply)
+            && !any
+        {
+            response.failed(Failure::NoDelivery);
+        }
+        any
+    }
+
+    /// What a device publishes with QoS 1 or 2 is stored for those that subscribe so, in every account that it
+    /// comes to as a request. Whether it was.
+    fn store_for_devices(
+        &mut self,
+        stager: &mut Stager,
+        exporter: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        subject: &[u8],
+        share: Share<'_>,
+    ) -> bool {
+        let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
+        let is_device = origin.client.is_some_and(|client| !client.speaks_nats());
+        if !is_device || published(header).is_none_or(|published| published.qos == QoS::AtMostOnce)
+        {
+            return false;
+        }
+        let subject = [MESSAGES_PREFIX.as_bytes(), subject].concat();
+        let origin = Origin::client(0, true);
+        let message =
+            Message { subject: &subject, route: None, reply: b"", tail: None, ..*message };
+        self.deliver(stager, exporter, &origin, &message, share).any
+    }
+
+    /// Picks the request to be measured, or not.
+    fn track(
+        &mut self,
+        stager: &mut Stager,
+        import: &ServiceImport,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+    ) -> Option<Tracked> {
+        let latency = import.export.latency.as_ref()?;
+        if let Some(client) = origin.client
+            && !client.traits().knows_rtt()
+            && !message.reply.is_empty()
+        {
+            client.ping_for_rtt(stager.stage(&client.egress).0.buffer());
+        }
+        let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
+        // One of a hundred numbers.
+        let random = self.pick(100) as u64;
+        let header = sampling::sample(latency.sampling, random, header)?;
+        Some(Tracked::new(origin.client, import.share, header))
+    }
+
+    /// What a trace of the message makes of a request to another account.
+    fn trace_request(
+        &mut self,
+        import: &ServiceImport,
+        message: &Message<'_>,
+        to: &[u8],
+    ) -> Traced {
+        if self.tracer.is_none() {
+            return Traced::Not;
+        }
+        let (own, random) = (self.random_number(), self.random_number());
+        let Some(tracer) = &mut self.tracer else { return Traced::Not };
+        tracer.requested(&import.exporter.name, message.routed_by(), to);
+        let mut answers = None;
+        let destination = if import.export.allow_trace {
+            // Other servers tell in the account of the service what becomes of the request.
+            let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
+            let told = headers::get(header, DESTINATION.as_bytes());
+            let wanted = told.map_or_else(|| tracer.destination().as_bytes(), |told| told);
+            let exporter = &import.exporter;
+            let (export, now) = (&import.export, Instant::now());
+            answers = import.importer().and_then(|importer| {
+                let response = Response::new(&importer, exporter, wanted, export, now).of_traces();
+                exporter.responses(own).expect(response, random)
+            });
+            answers.clone().unwrap_or_else(|| reply_subject(own, random))
+        } else if tracer.only {
+            return Traced::Stops;
+        } else {
+            DISABLED.as_bytes().to_vec()
+        };
+        let untraced = if import.export.allow_trace { None } else { self.tracer.take() };
+        let (header, rest) = message.payload_crlf.split_at(message.header_len);
+        let header = headers::set(header, DESTINATION.as_bytes(), &destination);
+        Traced::Goes { owned: OwnedMessage::with_rest(&header, rest), untraced, answers }
+    }
+
+    /// An answer of a service to a request from another account.
+    fn serve_response(
+        &mut self,
+        stager: &mut Stager,
+        responses: &Responses,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        let subject = message.routed_by();
+        let Some(response) = responses.take(subject) else { return false };
+        let Response { requestor, responder, reply, export, .. } = &response;
+        if self.went_through(export) {
+            return false;
+        }
+        if let Some(tracked) = &response.tracked {
+            let results = responder.results();
+            match origin.client {
+                Some(client) => results.answered(responder, export, tracked, client),
+                None if origin.kind.is_connection() => {
+                    results.answered_elsewhere(responder, export, tracked, subject);
+                }
+                None => {}
+            }
+        }
+        // The answer may itself ask for one, which then goes the other way.
+        let keeps_reply = message.reply.is_empty() || message.reply.starts_with(ACK_PREFIX);
+        let expected = if keeps_reply {
+            None
+        } else {
+            let now = Instant::now();
+            self.expect(Response::new(responder, requestor, message.reply, export, now))
+        };
+        let answer = Message {
+            reply: expected.as_deref().unwrap_or(if keeps_reply { message.reply } else { b"" }),
+            far_reply: message.far_reply.filter(|_| keeps_reply),
+            tail: message.tail.filter(|_| keeps_reply),
+            ..*message
+        };
+        let answer = answer.routed_to(reply);
+        let hop = Hop { export: export.clone(), share: false, info: None, is_stored: false };
+        let any = self.cross(stager, requestor, hop, origin, &answer, share);
+        if !any && let Some(reply) = expected {
+            requestor.responses(0).forget(&reply);
+        }
+        // An empty answer is the last one, but not an empty message out of a stream.
+        let is_last = message.is_empty() && message.route.is_none();
+        if !any || is_last {
+            responses.forget(subject);
+        } else {
+            responses.renew(subject, Instant::now());
+        }
+        any
+    }
+
+    fn went_through(&self, export: &Arc<ServiceExport>) -> bool {
+        self.hops.iter().any(|hop| Arc::ptr_eq(&hop.export, export))
+    }
+
+    /// Makes the reply subject under which a request is answered.
+    fn expect(&mut self, response: Response) -> Option<Vec<u8>> {
+        let (own, random) = (self.random_number(), self.random_number());
+        let account = response.responder.clone();
+        account.responses(own).expect(response, random)
+    }
+
+    /// Delivers in another account.
+    fn cross(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        hop: Hop,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        if !self.hops.is_empty() {
+            self.crossings += 1;
+            if self.crossings > MAX_CROSSINGS {
+                tell_too_many(origin);
+                return false;
+            }
+        }
+        if self.hops.len() >= MAX_HOPS {
+            return false;
+        }
+        let here = std::mem::take(&mut self.traffic);
+        self.hops.push(hop);
+        let delivered = self.deliver(stager, account, origin, message, share);
+        self.hops.pop();
+        let there = std::mem::replace(&mut self.traffic, here);
+        account.traffic.add(&there);
+        self.elsewhere.add(&there);
+        delivered.any
+    }
+
+    /// What the service is told of who asks: in a chain of imports, of the first one to ask.
+    fn request_info(&self, import: &ServiceImport, origin: &Origin<'_>) -> Option<ClientInfo> {
+        let Some(client) = origin.client else {
+            if origin.kind.is_connection() {
+                return None;
+            }
+            let Some(last) = self.hops.last() else {
+                return Some(ClientInfo::in_account(&import.importer_name));
+            };
+            let mut info = last.info.clone()?;
+            info.set_service(&import.importer_name);
+            return Some(info);
+        };
+        let to_system = client.server.is_system_account(&import.exporter);
+        let Some(last) = self.hops.last() else {
+            let mut info = ClientInfo::shown(client, import.share);
+            if !import.share && to_system {
+                info.add_server(client);
+            }
+            return Some(info);
+        };
+        let mut info = last.info.clone().unwrap_or_else(|| ClientInfo::shown(client, last.share));
+        info.set_service(&import.importer_name);
+        if !last.share && (import.share || to_system) {
+            info.add_server(client);
+        }
+        Some(info)
+    }
+}
+
+#[cold]
+fn tell_too_many(origin: &Origin<'_>) {
+    if let Some(client) = origin.client {
+        let text = "Message not delivered to all accounts: imports lead it through too many";
+        client.limited_warn(text, format_args!("{text}"));
+    }
+}
+
+/// What becomes of a request to another account that may be traced.
+enum Traced {
+    /// It is not traced.
+    Not,
+    /// It is traced up to here, and not delivered.
+    Stops,
+    /// It goes on with another header; the trace that ends here is put aside.
+    /// `answers` is where other servers send theirs.
+    Goes { owned: OwnedMessage, untraced: Option<Box<Tracer>>, answers: Option<Vec<u8>> },
+}
+
+/// The request with a header that tells who asks.
+fn with_info(message: &Message<'_>, info: &ClientInfo) -> OwnedMessage {
+    // Serialising a plain structure into memory cannot fail.
+    let json = crate::base::json::to_vec(info).unwrap_or_default();
+    let (header, rest) = message.payload_crlf.split_at(message.header_len);
+    OwnedMessage::with_rest(&headers::replace(header, REQUEST_INFO, &json), rest)
+}

@@ -1,0 +1,205 @@
+//! An internal client: who a part of this server is in one account.
+
+use super::inbox::Inbox;
+use crate::core::account::Account;
+use crate::core::delivery::{Kind, Message, Origin, Share};
+use crate::core::message_trace::Tracer;
+use crate::core::subscription::{Destination, Subscription};
+use crate::server::Server;
+use ::sublist::SublistError;
+use eventloop::Stager;
+use std::sync::Arc;
+
+/// A part of this server as publisher and subscriber in one account. It never gets its own messages.
+pub struct Client {
+    id: u64,
+    kind: Kind,
+    account: Arc<Account>,
+    inbox: Arc<Inbox>,
+}
+
+/// Where messages of an internal subscription go.
+pub struct Endpoint {
+    /// Who subscribed.
+    pub client: Arc<Client>,
+    /// What the owner of the inbox knows the subscription by.
+    pub tag: u64,
+    manner: Manner,
+}
+
+/// What is special about a subscription.
+#[derive(Clone, Copy, Default)]
+pub struct Manner {
+    /// Tells subjects it does not serve although they match, so that they find no responder.
+    pub refuses: Option<fn(&[u8]) -> bool>,
+    /// Its messages are stored: whoever does so tells traces about it.
+    pub stores: bool,
+    /// It stands for a service of the system account, which messages that are only traced do not
+    /// reach.
+    pub is_service: bool,
+    /// Every server of the cluster has the like for its own clients: the others are not told of it.
+    pub is_everywhere: bool,
+}
+
+/// A subscription of an internal client, with what it has in other accounts. It lasts until it is
+/// ended.
+pub struct Interest(Arc<Subscription>);
+
+impl Interest {
+    /// The subscription in the client's own account.
+    pub fn subscription(&self) -> &Arc<Subscription> {
+        &self.0
+    }
+
+    fn endpoint(&self) -> &Endpoint {
+        match &self.0.to {
+            Destination::Internal(endpoint) => endpoint,
+            _ => unreachable!("a client subscribes for itself"),
+        }
+    }
+
+    /// The client's account.
+    pub fn account(&self) -> &Arc<Account> {
+        &self.endpoint().client.account
+    }
+
+    /// What the owner of the inbox knows the subscription by.
+    pub fn tag(&self) -> u64 {
+        self.endpoint().tag
+    }
+
+    /// Ends the subscription. What is queued already still arrives.
+    pub fn end(self) {
+        self.account().unsubscribed_internally(&self.0);
+    }
+}
+
+impl Client {
+    /// A client of that kind, whose messages arrive in `inbox`.
+    pub fn new(
+        server: &Server,
+        kind: Kind,
+        account: &Arc<Account>,
+        inbox: &Arc<Inbox>,
+    ) -> Arc<Client> {
+        let id = server.next_cid();
+        Arc::new(Client { id, kind, account: account.clone(), inbox: inbox.clone() })
+    }
+
+    /// Its id, of the series of connection ids.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// What it is.
+    pub fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// The account it is in.
+    pub fn account(&self) -> &Arc<Account> {
+        &self.account
+    }
+
+    /// Where its messages arrive.
+    pub fn inbox(&self) -> &Arc<Inbox> {
+        &self.inbox
+    }
+
+    /// What its messages say of where they come from.
+    pub fn origin(&self) -> Origin<'static> {
+        Origin { kind: self.kind, ..Origin::client(self.id, false) }
+    }
+
+    /// Subscribes, also to what the account imports.
+    ///
+    /// # Errors
+    /// When the subject is no subject, or the account's sublist is full.
+    pub fn subscribe(
+        self: &Arc<Client>,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+        tag: u64,
+    ) -> Result<Interest, SublistError> {
+        self.subscribe_as(subject, queue, tag, Manner::default())
+    }
+
+    /// Subscribes in that manner.
+    ///
+    /// # Errors
+    /// See [`Client::subscribe`].
+    pub fn subscribe_as(
+        self: &Arc<Client>,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+        tag: u64,
+        manner: Manner,
+    ) -> Result<Interest, SublistError> {
+        let to = Destination::Internal(Endpoint { client: self.clone(), tag, manner });
+        let sid = tag.to_string();
+        let subscription = Arc::new(Subscription::new(subject, queue, sid.as_bytes(), to));
+        self.account.subscribe(&subscription)?;
+        self.account.subscribed_internally(&subscription);
+        Ok(Interest(subscription))
+    }
+}
+
+impl Endpoint {
+    /// Whether every server of the cluster has the same subscription for its own clients.
+    pub fn is_everywhere(&self) -> bool {
+        self.manner.is_everywhere
+    }
+
+    /// Stages a message for the inbox. Whether it takes it.
+    #[inline]
+    pub(crate) fn serve(
+        &self,
+        stager: &mut Stager,
+        subscription: &Arc<Subscription>,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        let client = &self.client;
+        let own = !origin.echo && origin.id == client.id;
+        if self.manner.refuses.is_some_and(|refuses| refuses(message.subject)) {
+            return false;
+        }
+        if own || subscription.is_closed() || !client.inbox.takes(origin.kind.is_connection()) {
+            return false;
+        }
+        let batch = stager.parcel(&client.inbox);
+        let Some(batch) = batch.downcast_mut::<super::Batch>() else { return false };
+        batch.push(subscription, origin, message, share);
+        stager.account(message.subject.len() + message.payload_crlf.len());
+        true
+    }
+
+    /// The same for a message that is traced.
+    #[cold]
+    pub(crate) fn serve_traced(
+        &self,
+        stager: &mut Stager,
+        subscription: &Arc<Subscription>,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+        tracer: &mut Tracer,
+    ) -> bool {
+        if self.manner.is_service && tracer.requested_of_system(message.subject) {
+            return false;
+        }
+        if !self.manner.stores {
+            return self.serve(stager, subscription, origin, message, share);
+        }
+        let storage = tracer.stored();
+        if !self.serve(stager, subscription, origin, message, share) {
+            tracer.not_stored(&storage);
+            return false;
+        }
+        if let Some(batch) = stager.parcel(&self.client.inbox).downcast_mut::<super::Batch>() {
+            batch.trace_last(storage);
+        }
+        true
+    }
+}

@@ -1,0 +1,402 @@
+//! Message tracing: the way of one message, told to whoever asked for it in a header (spec 04 §10).
+//!
+//! [`trigger`] reads the headers; [`Tracer`] goes along with the message through the delivery path
+//! and notes what becomes of it; [`events`] is what is told. A message without the headers costs a
+//! look at the names of its headers, and one without headers nothing.
+
+pub mod events;
+pub mod storing;
+pub mod trigger;
+
+use crate::base::config::text::quote;
+use crate::connections::client::ClientShared;
+use crate::connections::links::Link;
+use crate::core::account::Account;
+use crate::core::delivery::{Kind, Origin};
+use crate::core::internal::{Outgoing, Publisher};
+use crate::core::subscription::Subscription;
+use crate::server::Server;
+use crate::services::system::encoding::Encoding;
+use crate::services::system::events::ServerInfo;
+use ::sublist::Subscription as _;
+use events::{Detail, Event, Message, Request};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use storing::{Storage, Storing};
+use trigger::Headers;
+
+/// Traces of messages go there.
+pub const DESTINATION: &str = "Nats-Trace-Dest";
+/// The way of a message from server to server.
+pub const HOP: &str = "Nats-Trace-Hop";
+/// The value of that header with which a message is not traced any further.
+pub const DISABLED: &str = "trace disabled";
+
+/// Where an account wants traces of messages that others ask to be traced.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AccountDestination {
+    /// The subject; empty if it wants none.
+    pub subject: String,
+    /// The percentage of such messages that are traced.
+    pub sampling: u8,
+}
+
+impl AccountDestination {
+    /// Whether a message is among those traced; `random` is below 100. One percent too many is, as
+    /// in the reference.
+    pub fn samples(&self, random: u64) -> bool {
+        matches!(self.sampling, 0 | 100..) || random <= u64::from(self.sampling)
+    }
+}
+
+/// Why a message did not reach somebody.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Undelivered {
+    /// It was the publisher's own.
+    NoEcho,
+    /// The subscription's permissions.
+    Denied,
+    /// The subscription has ended.
+    Closed,
+    /// The connection has.
+    ClientClosed,
+    /// The subscription had all it wanted.
+    AutoUnsubscribe,
+    /// The connection is too slow.
+    Slow,
+}
+
+impl Undelivered {
+    fn text(self) -> &'static str {
+        match self {
+            Undelivered::NoEcho => "Not delivered because of no echo",
+            Undelivered::Denied => "Not delivered because subscription denies this subject",
+            Undelivered::Closed => "Not delivered because subscription is closed",
+            Undelivered::ClientClosed => "Not delivered because client is closed",
+            Undelivered::AutoUnsubscribe => "Not delivered because auto-unsubscribe exceeded",
+            Undelivered::Slow => {
+                "Not delivered because fast producer not stalled and consumer is slow"
+            }
+        }
+    }
+}
+
+/// What a client's message with the trigger comes to.
+pub enum Begun {
+    /// It is not traced.
+    Untraced,
+    /// It is not traced, here and behind: the header has to say so.
+    Disabled,
+    /// It goes nowhere, and there is nothing to tell.
+    Dropped,
+    /// The publisher may not publish traces there; it goes nowhere.
+    Forbidden(String),
+    /// It is traced.
+    Traced(Box<Tracer>),
+}
+
+/// Where a message comes in that may be traced.
+pub struct Ingress<'a> {
+    /// The kind of connection.
+    pub kind: Kind,
+    /// Its id.
+    pub cid: u64,
+    /// The name of the client, or of the server at the other end.
+    pub name: String,
+    /// The name of the system account.
+    pub system: String,
+    /// Writes an error about the connection to the log.
+    pub error: &'a dyn Fn(fmt::Arguments<'_>),
+}
+
+/// The trace of one message.
+pub struct Tracer {
+    /// Nothing is delivered to applications.
+    pub only: bool,
+    destination: String,
+    account: Arc<Account>,
+    /// The name of the system account.
+    system: String,
+    encoding: Encoding,
+    request: Request,
+    events: Vec<Event>,
+    /// The subject of the subscription in the exporter's account, while the message is in one that
+    /// imports it.
+    imported: Option<String>,
+    /// The way of the message so far, as numbers of the servers that it went to.
+    hop: String,
+    /// Servers that it went on to from here.
+    hops: u32,
+    /// What is known of the streams that store the message.
+    storing: Option<Arc<Storing>>,
+}
+
+impl Tracer {
+    /// Begins the trace of a message, if its headers ask for one. `may_publish` tells whether its sender
+    /// may publish to a subject; `random` is below 100.
+    pub fn begin(
+        from: Ingress<'_>,
+        account: &Arc<Account>,
+        header: &[u8],
+        subject: &[u8],
+        size: usize,
+        may_publish: impl FnOnce(&str) -> bool,
+        random: u64,
+    ) -> Begun {
+        let Some(headers) = Headers::parse(header) else { return Begun::Untraced };
+        let only = !headers.external && headers.asks_for_trace_only();
+        let give_up = if only { Begun::Dropped } else { Begun::Untraced };
+        if let Some(value) = headers.first("Nats-Trace-Origin-Account") {
+            (from.error)(format_args!(
+                "Message tracing disabled because of header \"Nats-Trace-Origin-Account\" with value={}",
+                quote(value)
+            ));
+            return if only { Begun::Dropped } else { Begun::Disabled };
+        }
+        let destination = if headers.external {
+            let wanted = account.trace_destination();
+            if wanted.subject.is_empty() {
+                return Begun::Untraced;
+            }
+            if !wanted.samples(random) {
+                return Begun::Disabled;
+            }
+            wanted.subject
+        } else {
+            headers.first(DESTINATION).unwrap_or_default().to_owned()
+        };
+        if !::sublist::subject::is_valid_publish_subject(destination.as_bytes()) {
+            (from.error)(format_args!(
+                "Destination {} is not valid, won't be able to trace events",
+                quote(&destination)
+            ));
+            return give_up;
+        }
+        if !may_publish(&destination) {
+            return Begun::Forbidden(destination);
+        }
+        let encoding = Encoding::of(header);
+        let ingress = Detail::Ingress {
+            kind: kind_number(from.kind),
+            cid: from.cid,
+            name: from.name,
+            acc: account.name.clone(),
+            subj: text(subject),
+            error: String::new(),
+        };
+        // What a client says of hops is its own affair.
+        let hop = headers.first(HOP).filter(|_| from.kind != Kind::Client).unwrap_or_default();
+        Begun::Traced(Box::new(Tracer {
+            hop: hop.to_owned(),
+            hops: 0,
+            only,
+            destination,
+            account: account.clone(),
+            system: from.system,
+            encoding,
+            request: Request { header: headers.into_map(), msgsize: size },
+            events: vec![Event::now(ingress)],
+            imported: None,
+            storing: None,
+        }))
+    }
+
+    /// The message was refused.
+    pub fn refused(&mut self, why: &str) {
+        if let Some(Event { detail: Detail::Ingress { error, .. }, .. }) = self.events.first_mut() {
+            why.clone_into(error);
+        }
+    }
+
+    /// The account maps the subject.
+    pub fn mapped(&mut self, to: &[u8]) {
+        self.events.push(Event::now(Detail::SubjectMapping { to: text(to) }));
+    }
+
+    /// The message crosses into an account that imports it, by a subscription to `of`.
+    pub fn exported(&mut self, importer: &str, to: &[u8], of: &[u8]) {
+        let acc = importer.to_owned();
+        self.imported = Some(text(of));
+        self.events.push(Event::now(Detail::StreamExport { acc, to: text(to) }));
+    }
+
+    /// The message is back in the account of the exporter.
+    pub fn left_export(&mut self) {
+        self.imported = None;
+    }
+
+    /// The message is a request to another account.
+    pub fn requested(&mut self, exporter: &str, from: &[u8], to: &[u8]) {
+        let (acc, from, to) = (exporter.to_owned(), text(from), text(to));
+        self.events.push(Event::now(Detail::ServiceImport { acc, from, to }));
+    }
+
+    /// The message is a request to a service of the system account that does not let traces in.
+    /// Whether it ends here.
+    pub fn requested_of_system(&mut self, subject: &[u8]) -> bool {
+        let system = self.system.clone();
+        self.requested(&system, subject, subject);
+        self.only
+    }
+
+    /// The message reached a client in that account, or not.
+    pub fn reached(
+        &mut self,
+        client: &ClientShared,
+        account: &Account,
+        subscription: &Subscription,
+        undelivered: Option<Undelivered>,
+    ) {
+        let other = account.id != self.account.id;
+        self.events.push(Event::now(Detail::Egress {
+            kind: kind_number(Kind::Client),
+            cid: client.cid,
+            name: client.with_details(|d| d.name.clone()),
+            hop: String::new(),
+            acc: if other { account.name.clone() } else { String::new() },
+            sub: self.imported.clone().unwrap_or_else(|| text(subscription.subject())),
+            queue: subscription.queue().map(text).unwrap_or_default(),
+            error: undelivered.map_or("", Undelivered::text),
+        }));
+    }
+
+    /// Where the next server that gets the message stands on its way.
+    pub fn next_hop(&mut self) -> String {
+        self.hops += 1;
+        if self.hop.is_empty() {
+            self.hops.to_string()
+        } else {
+            format!("{}.{}", self.hop, self.hops)
+        }
+    }
+
+    /// Where the trace goes.
+    pub fn destination(&self) -> &str {
+        &self.destination
+    }
+
+    /// Servers that the message went on to from here.
+    pub fn hops(&self) -> u32 {
+        self.hops
+    }
+
+    /// The message goes on to another server, or not.
+    pub fn forwarded(&mut self, link: &Link, account: &Account, hop: String, error: &'static str) {
+        let other = link.kind == Kind::Leaf && account.id != self.account.id;
+        self.events.push(Event::now(Detail::Egress {
+            kind: kind_number(link.kind),
+            cid: link.id,
+            name: link.shown.server_name.clone(),
+            hop,
+            acc: if other { account.name.clone() } else { String::new() },
+            sub: String::new(),
+            queue: String::new(),
+            error,
+        }));
+    }
+
+    /// The message comes to a stream, which will tell [`Storage`] what becomes of it.
+    pub fn stored(&mut self) -> Storage {
+        let storing = self.storing.get_or_insert_default();
+        let event = self.events.len();
+        self.events.push(Event::now(Detail::JetStream {
+            stream: String::new(),
+            subject: String::new(),
+            nointerest: false,
+            error: String::new(),
+        }));
+        storing.expect(event, self.only)
+    }
+
+    /// The stream did not take it after all.
+    pub fn not_stored(&mut self, storage: &Storage) {
+        if let Some(storing) = &self.storing {
+            storing.forget(storage);
+            self.events.truncate(storage.event());
+        }
+    }
+
+    /// The message has been to everyone who matched. The trace, if no stream has it any more;
+    /// otherwise the last of these will get it.
+    pub fn delivered(mut self: Box<Tracer>) -> Option<Box<Tracer>> {
+        match self.storing.take() {
+            None => Some(self),
+            Some(storing) => storing.park(self),
+        }
+    }
+
+    /// What is to be published, by the account's own client. Nothing without a system account:
+    /// then there is nobody to send it.
+    pub fn finish(self, server: &Server) -> Option<Trace> {
+        let stamp = ServerInfo::stamp(server, server.system()?.next_seq());
+        let message =
+            Message { server: stamp, request: self.request, hops: self.hops, events: self.events };
+        // Plain structures in memory always serialise.
+        let body = crate::base::json::to_vec(&message).unwrap_or_default();
+        let (header, body) = self.encoding.encode(body);
+        Some(Trace { account: self.account, destination: self.destination, header, body })
+    }
+}
+
+/// A trace as it is published.
+pub struct Trace {
+    /// The account.
+    pub account: Arc<Account>,
+    /// The subject.
+    pub destination: String,
+    /// The header; empty if it needs none.
+    pub header: Vec<u8>,
+    /// The body.
+    pub body: Vec<u8>,
+}
+
+impl Trace {
+    /// Where it comes from, for the delivery.
+    pub fn origin() -> Origin<'static> {
+        Origin { kind: Kind::Account, ..Origin::client(0, false) }
+    }
+}
+
+/// Publishes a trace from a thread of this server.
+pub fn publish(publisher: &mut Publisher, tracer: Tracer) {
+    let Some(trace) = tracer.finish(publisher.server()) else { return };
+    let subject = trace.destination.as_bytes();
+    let message =
+        Outgoing { subject, header: &trace.header, body: &trace.body, ..Outgoing::default() };
+    publisher.publish_in(&trace.account, &Trace::origin(), &message);
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// The number of a kind of connection in traces.
+fn kind_number(kind: Kind) -> u8 {
+    match kind {
+        Kind::Client => 0,
+        Kind::Router => 1,
+        Kind::Gateway => 2,
+        Kind::System => 3,
+        Kind::Leaf => 4,
+        Kind::JetStream => 5,
+        Kind::Account => 6,
+    }
+}
+
+/// Headers by name, in the order of the names.
+type HeaderMap = BTreeMap<String, Vec<String>>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sampling_takes_one_percent_more_than_it_says() {
+        let samples = |sampling: u8, random: u64| {
+            AccountDestination { subject: "d".to_owned(), sampling }.samples(random)
+        };
+        assert!(samples(100, 99) && samples(0, 99));
+        assert!(samples(10, 0) && samples(10, 10) && !samples(10, 11));
+    }
+}

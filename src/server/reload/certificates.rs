@@ -1,0 +1,84 @@
+//! New certificates are in use as soon as their files have changed: whoever renews them need not ask
+//! for a reload, as the reference wants it.
+
+use super::{made_mqtt_tls, made_websocket_tls, make_tls, restart_ocsp};
+use crate::base::config::environment::ProcessEnvironment;
+use crate::base::config::options::Options;
+use crate::base::config::options::tls::TlsOptions;
+use crate::server::{Replacement, Server};
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+
+/// What tells one state of a file from another, without its content: device, inode, size and time of
+/// the last change in seconds and nanoseconds. `None` if it is not there.
+type Stamp = Option<(u64, u64, u64, i64, i64)>;
+
+/// Looks at the files of the `tls {}` blocks for clients.
+#[derive(Debug, Default)]
+pub struct CertificateFiles {
+    seen: Vec<Stamp>,
+}
+
+impl CertificateFiles {
+    /// Takes new certificates, keys and authorities, if the files have changed since the last call.
+    /// What cannot be used is told of once, and the old ones stay.
+    pub fn follow(&mut self, server: &Arc<Server>) {
+        let now: Vec<Stamp> = blocks(&server.options()).flat_map(files).map(stamp).collect();
+        if now == self.seen {
+            return;
+        }
+        self.seen = now;
+        match renew(server) {
+            Ok(false) => {}
+            Ok(true) => server.log.noticef(format_args!("Reloaded: certificates have changed")),
+            Err(error) => server.log.warnf(format_args!(
+                "Certificates have changed but cannot be used, the old ones stay: {error}"
+            )),
+        }
+    }
+}
+
+/// The blocks whose certificates are for clients.
+fn blocks(options: &Options) -> impl Iterator<Item = &TlsOptions> {
+    [&options.tls, &options.websocket.tls, &options.mqtt.tls].into_iter().flatten()
+}
+
+fn files(tls: &TlsOptions) -> impl Iterator<Item = &str> {
+    let pairs = tls.certificates.iter().flat_map(|pair| [&pair.cert_file, &pair.key_file]);
+    pairs.chain([&tls.ca_file]).map(String::as_str).filter(|file| !file.is_empty())
+}
+
+fn stamp(file: &str) -> Stamp {
+    let found = std::fs::metadata(file).ok()?;
+    Some((found.dev(), found.ino(), found.size(), found.mtime(), found.mtime_nsec()))
+}
+
+/// Reads the files again. Tells whether they say anything new.
+fn renew(server: &Arc<Server>) -> Result<bool, String> {
+    let _one_at_a_time = server.begin_reload();
+    let old = server.options();
+    let mut new = Options::clone(&old);
+    for tls in [&mut new.tls, &mut new.websocket.tls, &mut new.mqtt.tls].into_iter().flatten() {
+        tls.read_files(&ProcessEnvironment)?;
+    }
+    if blocks(&old).eq(blocks(&new)) {
+        return Ok(false);
+    }
+    // What did not change stays, so that sessions can be resumed.
+    let tls = match new.tls == old.tls {
+        true => server.tls(),
+        false => make_tls(server, new.tls.as_ref(), &new)?,
+    };
+    let websocket_tls = made_websocket_tls(server, &old, &new)?;
+    let mqtt_tls = made_mqtt_tls(server, &old, &new)?;
+    let before = server.all_tls();
+    server.replace(Replacement {
+        options: Arc::new(new),
+        tls,
+        websocket_tls,
+        mqtt_tls,
+        authenticator: server.authenticator(),
+    });
+    restart_ocsp(server, &before);
+    Ok(true)
+}

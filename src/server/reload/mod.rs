@@ -1,0 +1,316 @@
+//! Reloading the configuration of a running server (spec 02 §11).
+//!
+//! * [`compare`]: which options changed, and whether they can;
+//! * [`change`]: one of them, and what the log says of it;
+//! * [`certificates`]: those whose files have changed, without a reload;
+//! * this file: the sequence. Everything that can fail is made before anything is changed, so that
+//!   a file that cannot be used changes nothing.
+//!
+//! What a reload means for one connection stands in `client::reload`.
+//!
+//! Where this differs from the reference:
+//! * The file is laid under the whole command line again, as at the start. The reference forgets
+//!   most flags here: one that was started with `-n` or `-tls` refuses every reload.
+//! * A log file that cannot be opened is an error of the reload; the reference exits.
+
+pub mod certificates;
+pub mod change;
+pub mod compare;
+
+use crate::base::config::cli;
+use crate::base::config::environment::ProcessEnvironment;
+use crate::base::config::options::Options;
+use crate::base::config::options::ocsp::OcspMode;
+use crate::base::config::options::tls::TlsOptions;
+use crate::base::config::validate::validate;
+use crate::base::jwt::VerifiedClaims;
+use crate::base::process::{banner, pid_file};
+use crate::base::tls::ServerTls;
+use crate::connections::links::gateways::GatewayTls;
+use crate::connections::links::leafnodes::LeafTls;
+use crate::connections::links::tls::LinkTls;
+use crate::core::auth::Authenticator;
+use crate::server::startup::{log_options, missing_features};
+use crate::server::{Reloaded, Replacement, Server};
+use crate::services::operator::resolver::Resolver;
+use ::jetstream::config::StorageType;
+use change::Change;
+use compare::{Running, compare};
+use jiff::Timestamp;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+/// Reads the configuration file again and puts it in force. Returns when all connections have been
+/// looked at. Only one reload is made at a time.
+///
+/// # Errors
+/// The text for the operator; nothing has changed then.
+pub fn reload(server: &Arc<Server>) -> Result<(), String> {
+    let _one_at_a_time = server.begin_reload();
+    let old = server.options();
+    let mut new = load(server)?;
+    if !new.jetstream.enabled {
+        // What cannot be changed is as it was when JetStream comes back.
+        new.jetstream.max_concurrent_io = old.jetstream.max_concurrent_io;
+    }
+    let running = Running {
+        port: server.address().map_or(0, |a| a.port()),
+        jetstream: server.jetstream().is_some(),
+    };
+    let changes = compare(&old, &new, running)?;
+    if let Some(feature) = missing_features(&new).first() {
+        return Err(format!("configured but not supported by this build: {}", feature.name));
+    }
+    let log = if changes.iter().any(Change::concerns_log) {
+        Some(server.log.open(&log_options(&new)).map_err(|e| e.to_string())?)
+    } else {
+        None
+    };
+    let tls = made_tls(server, &old, &new, &changes)?;
+    let websocket_tls = made_websocket_tls(server, &old, &new)?;
+    let cluster_tls = match (server.cluster(), &new.cluster.tls) {
+        (Some(cluster), tls) if *tls == old.cluster.tls => cluster.tls(),
+        (Some(_), Some(tls)) => Some(Arc::new(LinkTls::new(server, tls, &new, &new.routes)?)),
+        _ => None,
+    };
+    let mqtt_tls = made_mqtt_tls(server, &old, &new)?;
+    let gateway_tls = server.gateways().map(|_| GatewayTls::new(server, &new)).transpose()?;
+    let leaf_tls = server.leafnodes().map(|_| LeafTls::new(server, &new)).transpose()?;
+    let resolver = if old.account_resolver != new.account_resolver
+        || old.account_resolver_tls != new.account_resolver_tls
+    {
+        Resolver::configured(&new, Timestamp::now().as_second())?
+    } else {
+        None
+    };
+    server.configure_accounts(&new)?;
+    let new = Arc::new(new);
+    let authenticator = {
+        let account = |name: Option<&str>| server.account_or_global(name);
+        Authenticator::new(&new, account, server.internal_user())
+    };
+    // From here on nothing fails.
+    let before = server.all_tls();
+    server.replace(Replacement {
+        options: new.clone(),
+        tls,
+        websocket_tls,
+        mqtt_tls,
+        authenticator: Arc::new(authenticator),
+    });
+    restart_ocsp(server, &before);
+    for change in &changes {
+        apply(server, change, &old, &new);
+    }
+    if let (Some(gateways), Some(tls)) = (server.gateways(), gateway_tls) {
+        gateways.set_tls(tls);
+    }
+    if let (Some(leafnodes), Some(tls)) = (server.leafnodes(), leaf_tls) {
+        leafnodes.reconfigure(server, &new, tls);
+    } else if !new.leafnode.remotes.is_empty()
+        && let Err(error) = server.become_leafnode(&new)
+    {
+        server.log.errorf(format_args!("{error}"));
+    }
+    if let Some(cluster) = server.cluster()
+        && changes.iter().any(|change| matches!(change, Change::Cluster | Change::Routes))
+    {
+        cluster.reconfigure(server, &new, cluster_tls);
+    }
+    if let Some(log) = log {
+        server.log.install_opened(log);
+    }
+    for change in &changes {
+        match change {
+            Change::JetStream(true) => {
+                server.log.noticef(format_args!("Restarting JetStream"));
+                if let Err(e) = server.start_jetstream() {
+                    server.log.warnf(format_args!("{e}"));
+                }
+            }
+            Change::JetStream(false) => server.stop_jetstream(),
+            _ => {}
+        }
+    }
+    for error in server.authenticator().errors() {
+        server.log.errorf(format_args!("{error}"));
+    }
+    let untrusted = changes.iter().find_map(|change| match change {
+        Change::Proxies { removed, .. } => Some(removed.clone()),
+        _ => None,
+    });
+    let untrusted_proxies = untrusted.unwrap_or_default();
+    server.reload_claims(&new.resolver_preload, resolver);
+    server.reload_connections(Reloaded { untrusted_proxies });
+    for account in server.accounts() {
+        server.expel_over_limit(&account);
+    }
+    if changes.iter().any(|c| matches!(c, Change::Tags | Change::Metadata))
+        && let Some(system) = server.system()
+    {
+        system.send_stats();
+    }
+    server.set_configured(SystemTime::now());
+    let digest = if new.config_digest.is_empty() {
+        String::new()
+    } else {
+        format!("({})", new.config_digest)
+    };
+    server.log.noticef(format_args!("Reloaded server configuration {digest}"));
+    Ok(())
+}
+
+/// The options that the server would start with now.
+fn load(server: &Server) -> Result<Options, String> {
+    let without_file = "can only reload config when a file is provided using -c or --config";
+    if server.options().config_file.is_empty() {
+        return Err(without_file.to_owned());
+    }
+    let launch = server.launch().ok_or(without_file)?;
+    let mut options = cli::load_again(&launch.arguments, &ProcessEnvironment, &VerifiedClaims)?;
+    options.set_baseline();
+    validate(&mut options, &VerifiedClaims)?;
+    Ok(options)
+}
+
+/// Asks for the status of certificates anew: of the server's own, where TLS was made anew, and of
+/// clients'.
+fn restart_ocsp(server: &Arc<Server>, before: &[Arc<ServerTls>]) {
+    let without = |all: &[Arc<ServerTls>], known: &[Arc<ServerTls>]| -> Vec<Arc<ServerTls>> {
+        let is_new = |tls: &&Arc<ServerTls>| !known.iter().any(|other| Arc::ptr_eq(other, tls));
+        all.iter().filter(is_new).cloned().collect()
+    };
+    let now = server.all_tls();
+    for staple in without(before, &now).iter().filter_map(|tls| tls.staple.as_ref()) {
+        staple.stop();
+    }
+    let new = without(&now, before);
+    for error in new.iter().filter_map(|tls| tls.staple_error.as_ref()) {
+        server.log.warnf(format_args!("Can't restart OCSP features: {error}"));
+    }
+    server.start_staples(&new);
+    server.restart_ocsp_cache();
+}
+
+/// TLS as it is to be from now on. What did not change stays, so that sessions can be resumed; what
+/// has to do with the status of certificates is always made anew.
+fn made_tls(
+    server: &Server,
+    old: &Options,
+    new: &Options,
+    changes: &[Change],
+) -> Result<Option<Arc<ServerTls>>, String> {
+    let changed = |c: &Change| {
+        matches!(
+            c,
+            Change::Tls
+                | Change::TlsPinnedCerts
+                | Change::TlsHandshakeFirst
+                | Change::TlsHandshakeFirstFallback
+        )
+    };
+    let stapled = is_stapled(server.tls(), old, new);
+    if old.tls.is_some() == new.tls.is_some() && !changes.iter().any(changed) && !stapled {
+        return Ok(server.tls());
+    }
+    make_tls(server, new.tls.as_ref(), new)
+}
+
+/// The same for clients over WebSocket.
+fn made_websocket_tls(
+    server: &Server,
+    old: &Options,
+    new: &Options,
+) -> Result<Option<Arc<ServerTls>>, String> {
+    let Some(port) = server.websocket() else { return Ok(None) };
+    if old.websocket.tls == new.websocket.tls && !is_stapled(port.tls(), old, new) {
+        return Ok(port.tls());
+    }
+    make_tls(server, new.websocket.tls.as_ref(), new)
+}
+
+/// The same for clients of MQTT.
+fn made_mqtt_tls(
+    server: &Server,
+    old: &Options,
+    new: &Options,
+) -> Result<Option<Arc<ServerTls>>, String> {
+    let Some(hub) = server.mqtt() else { return Ok(None) };
+    if old.mqtt.tls == new.mqtt.tls && !is_stapled(hub.tls(), old, new) {
+        return Ok(hub.tls());
+    }
+    make_tls(server, new.mqtt.tls.as_ref(), new)
+}
+
+/// Whether the status of the certificate is handed out, or was.
+fn is_stapled(tls: Option<Arc<ServerTls>>, old: &Options, new: &Options) -> bool {
+    old.ocsp != new.ocsp
+        || new.ocsp.as_ref().is_some_and(|ocsp| ocsp.mode != OcspMode::Never)
+        || tls.is_some_and(|tls| tls.staple.is_some())
+}
+
+fn make_tls(
+    server: &Server,
+    options: Option<&TlsOptions>,
+    all: &Options,
+) -> Result<Option<Arc<ServerTls>>, String> {
+    let make = |tls: &TlsOptions| ServerTls::new(tls, all, &server.ocsp).map(Arc::new);
+    let made = options.map(make).transpose()?;
+    for warning in made.iter().flat_map(|tls| &tls.warnings) {
+        server.log.warnf(format_args!("{warning}"));
+    }
+    Ok(made)
+}
+
+/// What a change asks for besides the new options being there, and its lines in the log.
+fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
+    match change {
+        Change::MaxConnections => {
+            let closed = server.close_over_limit(new.max_connections);
+            if closed > 0 {
+                server.log.noticef(format_args!(
+                    "Closed {closed} connections to fall within max_connections"
+                ));
+            }
+        }
+        Change::Users => {
+            if let Some(hub) = server.mqtt() {
+                hub.review();
+            }
+        }
+        Change::PidFile if !new.pid_file.is_empty() => {
+            if let Err(e) = pid_file::write(Path::new(&new.pid_file), std::process::id()) {
+                server.log.errorf(format_args!("Failed to write pidfile: {e}"));
+            }
+        }
+        Change::PortsFileDir if old.ports_file_dir != new.ports_file_dir => {
+            server.remove_ports_file();
+            server.write_ports_file();
+        }
+        Change::ProfBlockRate => {
+            if let Some(warning) = banner::block_profile_warning(new.prof_block_rate) {
+                server.log.warnf(format_args!("{warning}"));
+            }
+        }
+        Change::Accounts => crate::services::jetstream::follow_accounts(server),
+        Change::JetStreamDefaultMaxConsumers => {
+            if let Some(jetstream) = server.jetstream() {
+                jetstream.usage().set_max_consumers(new.jetstream.limits.default_max_consumers);
+            }
+        }
+        Change::JetStreamMaxMemory | Change::JetStreamMaxStore => {
+            if let Some(jetstream) = server.jetstream() {
+                let (o, usage) = (&new.jetstream, jetstream.usage());
+                // What is not configured stays what the machine gave.
+                let memory = o.memory_limit().unwrap_or_else(|| usage.max(StorageType::Memory));
+                let store = o.store_limit().unwrap_or_else(|| usage.max(StorageType::File));
+                usage.set_max(memory, store);
+            }
+        }
+        _ => {}
+    }
+    for line in change.lines(new) {
+        server.log.noticef(format_args!("{line}"));
+    }
+}

@@ -1,0 +1,186 @@
+//! `-t`: everything that a start checks, all at once, and without leaving a trace (spec 02 §7).
+//!
+//! What only a start can tell is left to it: whether ports are free, which a running server holds,
+//! and whether servers that are asked at start (resolvers, OCSP responders) answer.
+
+use super::missing_features;
+use crate::base::advertise::parse_host_port;
+use crate::base::config::cli::{Exit, PROGRAM, Startup};
+use crate::base::config::options::Options;
+use crate::base::config::options::listen::Port;
+use crate::base::config::options::operator::AccountResolver;
+use crate::base::config::report::{Diagnostic, Report};
+use crate::base::config::validate::{Finding, findings};
+use crate::base::jwt::VerifiedClaims;
+use crate::base::logging::Logger;
+use crate::base::ocsp::Ocsp;
+use crate::base::tls::ServerTls;
+use crate::core::account::Accounts;
+use crate::server::{StartError, listen};
+use crate::services::monitor::service::MonitorError;
+use crate::services::operator::resolver::Resolver;
+use nix::unistd::{AccessFlags, access};
+use std::collections::BTreeMap;
+use std::path::{Path, absolute};
+use std::sync::Arc;
+
+/// Whether a server would start like that.
+pub fn check(startup: Startup) -> Exit {
+    let Startup { mut options, mut report } = startup;
+    options.set_baseline();
+    let mut found = findings(&mut options, &VerifiedClaims);
+    for feature in missing_features(&options) {
+        let text = format!("configured but not supported by this build: {}", feature.name);
+        found.push(Finding::new(feature.keys, text));
+    }
+    found.extend(addresses(&options));
+    found.extend(parts(&options));
+    found.extend(files(&options));
+    for Finding { about, text } in found {
+        let place = report.places.find(about).cloned();
+        report.errors.push(Diagnostic::placed(place, text));
+    }
+    report.errors.sort_by_key(|error| error.position().map(|place| (place.line, place.column)));
+    conclude(&options, &report)
+}
+
+fn conclude(options: &Options, report: &Report) -> Exit {
+    if !report.is_empty() {
+        return Exit::failure(report.to_string().trim_end());
+    }
+    let (path, digest) = (&options.config_file, &options.config_digest);
+    let stderr = format!("{PROGRAM}: configuration file {path} is valid ({digest})\n");
+    Exit { stderr, ..Exit::default() }
+}
+
+/// Where the server would listen, and what it would tell of that.
+fn addresses(options: &Options) -> Vec<Finding> {
+    const WEBSOCKET: &str = "websocket.port|websocket.listen|websocket|ws";
+    const MONITOR: &str = "http_port|monitor_port|http|https_port|https";
+    let monitor = if options.https_port.is_set() { options.https_port } else { options.http_port };
+    let listeners = [
+        ("port|listen|host|net", "clients", &options.host, options.port),
+        (MONITOR, "monitoring", &options.http_host, monitor),
+        ("prof_port", "profiles", &options.host, options.prof_port),
+        (WEBSOCKET, "WebSocket", &options.websocket.host, options.websocket.port),
+        ("mqtt.port|mqtt.listen|mqtt", "MQTT", &options.mqtt.host, options.mqtt.port),
+    ];
+    let mut found = Vec::new();
+    let is_any = |host: &str| matches!(host, "" | "0.0.0.0" | "::" | "[::]");
+    for (n, (about, _, host, port)) in listeners.into_iter().enumerate() {
+        if !port.is_set() {
+            continue;
+        }
+        // Any port tells whether the host is this machine; the configured one may be in use by the
+        // server that is to be replaced.
+        let possible = match port.to_bind() {
+            Some(_) => listen(host, Port::RANDOM).err(),
+            None => listen(host, port).err(),
+        };
+        if let Some(error) = possible {
+            let error = StartError::Listen(error);
+            found.push(Finding::new(about, error));
+        }
+        let taken = listeners.iter().take(n).find(|(_, _, other, same)| {
+            *same == port && (*other == host || is_any(other) || is_any(host))
+        });
+        if let Some((_, other, ..)) = taken.filter(|_| !port.is_random()) {
+            found.push(Finding::new(about, format!("port {port} is that for {other} already")));
+        }
+    }
+    if options.http_port.is_set() && options.https_port.is_set() {
+        let (http, https) = (options.http_port.configured(), options.https_port.configured());
+        found.push(Finding::new(MONITOR, MonitorError::BothPorts(http, https)));
+    } else if options.https_port.is_set() && options.tls.is_none() {
+        found.push(Finding::new(MONITOR, MonitorError::NoCertificate));
+    }
+    let advertised = &options.client_advertise;
+    if !advertised.is_empty()
+        && let Err(error) = parse_host_port(advertised, 0)
+    {
+        let error = StartError::Advertise(advertised.clone(), error);
+        found.push(Finding::new("client_advertise", error));
+    }
+    found
+}
+
+/// Parts that are made from the options alone.
+fn parts(options: &Options) -> Vec<Finding> {
+    let mut found = Vec::new();
+    // Without stapling nobody is asked.
+    let alone = Options { ocsp: None, ..options.clone() };
+    let ocsp = Ocsp::new(Arc::new(Logger::new()));
+    for (about, tls) in [
+        ("tls", &options.tls),
+        ("websocket.tls|ws.tls", &options.websocket.tls),
+        ("mqtt.tls", &options.mqtt.tls),
+    ] {
+        if let Some(tls) = tls
+            && let Err(error) = ServerTls::new(tls, &alone, &ocsp)
+        {
+            found.push(Finding::new(about, error));
+        }
+    }
+    match Accounts::new(options, 0) {
+        Ok(accounts) => {
+            let system = accounts.system().map(|account| account.name.as_str());
+            let storing = options.accounts.iter().filter(|account| account.jetstream.is_some());
+            if options.jetstream.enabled
+                && storing.into_iter().any(|account| Some(account.name.as_str()) == system)
+            {
+                found.push(Finding::new("accounts", crate::services::jetstream::NOT_FOR_SYSTEM));
+            }
+        }
+        Err(error) => found.push(Finding::new("system_account|system|accounts", error)),
+    }
+    let tokens = &options.resolver_preload;
+    let now = jiff::Timestamp::now().as_second();
+    // Whatever the resolver, what is preloaded has to be claims.
+    let resolver = match &options.account_resolver {
+        Some(AccountResolver::Url(_)) => Resolver::configured(options, now),
+        _ => Ok(Some(Resolver::Memory(BTreeMap::new()))),
+    };
+    let preload = |resolver: Option<Resolver>| match resolver {
+        Some(mut resolver) => resolver.preload(tokens, now),
+        None => Ok(()),
+    };
+    if let Err(error) = resolver.and_then(preload) {
+        found.push(Finding::new("resolver_preload|resolver", error));
+    }
+    found
+}
+
+/// Files that the server would write.
+fn files(options: &Options) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let written =
+        [("log_file|logfile", &options.log_file), ("pid_file|pidfile", &options.pid_file)];
+    for (about, path) in written {
+        if !path.is_empty()
+            && let Err(error) = can_write(Path::new(path))
+        {
+            found.push(Finding::new(about, format!("open {path}: {error}")));
+        }
+    }
+    if options.jetstream.enabled {
+        let about = "jetstream.store_dir|store_dir|storedir|jetstream";
+        if let Err(error) = crate::services::jetstream::check_options(options) {
+            found.push(Finding::new(about, format!("Can't start JetStream: {error}")));
+        }
+    }
+    found
+}
+
+/// Whether a file can be written, or made where none is.
+fn can_write(path: &Path) -> Result<(), String> {
+    let refused = |error: nix::Error| crate::base::process::errno::error_text(&error.into());
+    if path.is_dir() {
+        return Err("is a directory".to_owned());
+    }
+    if path.exists() {
+        return access(path, AccessFlags::W_OK).map_err(refused);
+    }
+    let path = absolute(path).map_err(|error| crate::base::process::errno::error_text(&error))?;
+    let directory = path.parent().unwrap_or(Path::new("/"));
+    access(directory, AccessFlags::W_OK | AccessFlags::X_OK).map_err(refused)
+}

@@ -1,0 +1,112 @@
+//! Which connections are delegated to an authorization service (spec 03 §26.2).
+
+use crate::base::config::options::auth::{AuthCallout, ConnectionType};
+use crate::base::jwt::account::ExternalAuthorization;
+use crate::core::account::Account;
+use crate::server::Server;
+use std::sync::Arc;
+
+/// Who is asked about a connection.
+#[derive(Clone)]
+pub enum Policy {
+    /// The service of the configuration.
+    Configured(Arc<AuthCallout>),
+    /// The service that the claims of the user's account name.
+    Account(Arc<Account>, ExternalAuthorization),
+}
+
+/// What a connection is subjected to after the login that the server itself decides.
+pub struct Subjected {
+    /// Who is asked.
+    pub policy: Policy,
+    /// The name of the single user that is configured, if the login is about it.
+    pub single_user: Option<String>,
+    /// What kind of connection it is.
+    pub kind: ConnectionType,
+    /// The user may connect through a trusted proxy only.
+    pub proxy_required: bool,
+    /// It did.
+    pub trusted_proxy: bool,
+}
+
+impl Policy {
+    /// Whether the service decides about a connection. `user` is the one as whom the server itself
+    /// lets it in, or, if it does not, the one that the connection says it is. `account` is where it
+    /// would be let in; `None` if it would not, or into the global account.
+    #[must_use]
+    pub fn delegates(&self, user: &str, account: Option<&str>) -> bool {
+        match self {
+            Policy::Configured(callout) => {
+                let bound = account.is_some_and(|account| {
+                    let allowed = &callout.allowed_accounts;
+                    !allowed.is_empty() && !allowed.iter().any(|name| name == account)
+                });
+                !bound && !callout.auth_users.iter().any(|name| name == user)
+            }
+            Policy::Account(_, external) => !external.auth_users.iter().any(|key| key == user),
+        }
+    }
+
+    /// The account of the service, unless it is gone.
+    #[must_use]
+    pub fn account(&self, server: &Server) -> Option<Arc<Account>> {
+        match self {
+            Policy::Configured(callout) => server.account(&callout.account),
+            Policy::Account(account, _) => Some(account.clone()),
+        }
+    }
+
+    /// The key that requests are sealed for, if they are.
+    #[must_use]
+    pub fn xkey(&self) -> &str {
+        match self {
+            Policy::Configured(callout) => &callout.xkey,
+            Policy::Account(_, external) => &external.xkey,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn configured(allowed: &[&str]) -> Policy {
+        let list = |names: &[&str]| names.iter().map(|&n| n.to_owned()).collect();
+        Policy::Configured(Arc::new(AuthCallout {
+            auth_users: list(&["auth"]),
+            allowed_accounts: list(allowed),
+            ..AuthCallout::default()
+        }))
+    }
+
+    #[test]
+    fn the_service_decides_about_all_but_its_own_users_and_accounts_that_are_not_its() {
+        // allowed accounts, user, account, delegated
+        for (allowed, user, account, delegated) in [
+            (&[][..], "u", None, true),
+            (&[], "", None, true),
+            (&[], "auth", None, false),
+            (&[], "auth", Some("A"), false),
+            (&[], "u", Some("A"), true),
+            (&["A"], "u", Some("A"), true),
+            (&["A"], "u", Some("B"), false),
+            (&["A"], "u", None, true),
+        ] {
+            let got = configured(allowed).delegates(user, account);
+            assert_eq!(got, delegated, "{allowed:?} {user} {account:?}");
+        }
+    }
+
+    #[test]
+    fn the_users_that_claims_name_are_not_delegated() {
+        let account =
+            Arc::new(Account::new("A", crate::core::account::AccountLimits::default(), false));
+        let external = ExternalAuthorization {
+            auth_users: vec!["UAUTH".to_owned()],
+            ..ExternalAuthorization::default()
+        };
+        let policy = Policy::Account(account, external);
+        assert!(!policy.delegates("UAUTH", Some("A")));
+        assert!(policy.delegates("UOTHER", Some("A")) && policy.delegates("", None));
+    }
+}

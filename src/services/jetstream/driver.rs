@@ -1,0 +1,359 @@
+//! The engine's outside: the server's accounts, reached through the worker's publisher.
+
+use crate::base::logging::{About, line};
+use crate::core::account::Account;
+use crate::core::delivery::Kind;
+use crate::core::internal::{
+    Client, Inbox, Interest, Manner, Outgoing as Message, Publisher, Watch,
+};
+use crate::server::Server;
+use ahash::RandomState;
+use jetstream::api::subjects::is_direct;
+use jetstream::server::{ClientId, Delivery, Level, Outgoing, Outside, Target};
+use smallvec::SmallVec;
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+use sublist::Subscription;
+
+type Map<K, V> = HashMap<K, V, RandomState>;
+type Interests = SmallVec<[Interest; 2]>;
+
+/// The lowest bits of a tag tell what its number stands for; they are zero where it has to be looked
+/// up.
+const KIND_BITS: u32 = 4;
+
+/// Subscriptions that are ended at a time.
+const ENDED_AT_ONCE: usize = 500;
+
+/// What the engine has asked for so far.
+pub(super) struct Subscriptions {
+    inbox: Arc<Inbox>,
+    accounts: Map<String, Arc<Account>>,
+    clients: Map<(String, ClientId), Arc<Client>>,
+    system: Option<Arc<Client>>,
+    /// The tags of targets that have no tag by themselves, never used twice.
+    last_tag: u64,
+    tags: Map<Target, u64>,
+    targets: Map<u64, Target>,
+    /// The subscriptions of each stream and consumer, by what their tags have in common.
+    held: Map<u64, Interests>,
+    /// Subscriptions of streams that are gone and had very many, until they are ended.
+    ending: Vec<Interest>,
+    /// The watches of consumers, with their accounts.
+    watches: Map<u64, (Arc<Account>, Arc<Watch>)>,
+    /// The client that sent last: most messages come from the same one.
+    last_sender: Option<(String, ClientId, Arc<Client>)>,
+    /// Other servers have JetStream too.
+    clustered: bool,
+}
+
+/// The tag of a target that is known by one number. Consumers are many and have several: none is
+/// kept for them.
+fn tag_of(target: Target) -> Option<u64> {
+    let (kind, id) = match target {
+        Target::Api | Target::Cluster | Target::Source(..) => return None,
+        Target::Publish(id) => (1, id),
+        Target::DirectGet(id) => (2, id),
+        Target::DirectGetLast(id) => (3, id),
+        Target::Ack(id) => (4, id),
+        Target::FlowControl(id) => (5, id),
+        Target::Next(id) => (6, id),
+        Target::StreamAck(id) => (7, id),
+        Target::SnapshotAck(id) => (8, id),
+        Target::Restore(id) => (9, id),
+        Target::Group(id) => (10, id),
+    };
+    Some(id << KIND_BITS | kind)
+}
+
+/// What a tag is for that [`tag_of`] gave.
+fn target_of(tag: u64) -> Option<Target> {
+    let id = tag >> KIND_BITS;
+    Some(match tag & ((1 << KIND_BITS) - 1) {
+        1 => Target::Publish(id),
+        2 => Target::DirectGet(id),
+        3 => Target::DirectGetLast(id),
+        4 => Target::Ack(id),
+        5 => Target::FlowControl(id),
+        6 => Target::Next(id),
+        7 => Target::StreamAck(id),
+        8 => Target::SnapshotAck(id),
+        9 => Target::Restore(id),
+        10 => Target::Group(id),
+        _ => return None,
+    })
+}
+
+impl Subscriptions {
+    pub fn new(server: &Server, inbox: &Arc<Inbox>, clustered: bool) -> Subscriptions {
+        let system = server.system_account();
+        Subscriptions {
+            inbox: inbox.clone(),
+            accounts: server.accounts().into_iter().map(|a| (a.name.clone(), a)).collect(),
+            clients: Map::default(),
+            system: system.map(|account| Client::new(server, Kind::System, account, inbox)),
+            last_tag: 0,
+            tags: Map::default(),
+            targets: Map::default(),
+            held: Map::default(),
+            ending: Vec::new(),
+            watches: Map::default(),
+            last_sender: None,
+            clustered,
+        }
+    }
+
+    /// What a message with that tag is for.
+    pub fn target(&self, tag: u64) -> Option<Target> {
+        target_of(tag).or_else(|| self.targets.get(&tag).copied())
+    }
+
+    fn known_tag(&self, target: Target) -> Option<u64> {
+        tag_of(target).or_else(|| self.tags.get(&target).copied())
+    }
+
+    fn tag(&mut self, target: Target) -> u64 {
+        if let Some(tag) = self.known_tag(target) {
+            return tag;
+        }
+        self.last_tag += 1 << KIND_BITS;
+        self.tags.insert(target, self.last_tag);
+        self.targets.insert(self.last_tag, target);
+        self.last_tag
+    }
+
+    fn client(&mut self, server: &Server, account: &str, id: ClientId) -> Option<Arc<Client>> {
+        if let Some((name, last, client)) = &self.last_sender
+            && *last == id
+            && name == account
+        {
+            return Some(client.clone());
+        }
+        let key = (account.to_owned(), id);
+        let client = match self.clients.get(&key) {
+            Some(client) => client.clone(),
+            None => {
+                let found = match self.accounts.get(account) {
+                    Some(found) => found.clone(),
+                    // It has come since.
+                    None => {
+                        let found = server.account(account)?;
+                        self.accounts.insert(account.to_owned(), found.clone());
+                        found
+                    }
+                };
+                let kind = if id == ClientId::API { Kind::System } else { Kind::JetStream };
+                let client = Client::new(server, kind, &found, &self.inbox);
+                self.clients.insert(key, client.clone());
+                client
+            }
+        };
+        self.last_sender = Some((account.to_owned(), id, client.clone()));
+        Some(client)
+    }
+
+    /// Ends subscriptions that are not wanted any more, a bounded part of them. Whether there are more.
+    pub fn end_some(&mut self) -> bool {
+        let rest = self.ending.len().saturating_sub(ENDED_AT_ONCE);
+        self.ending.drain(rest..).for_each(Interest::end);
+        if rest == 0 {
+            self.ending = Vec::new();
+        }
+        rest > 0
+    }
+
+    fn forget(&mut self, target: Target) {
+        if let Some(tag) = self.tags.remove(&target) {
+            self.targets.remove(&tag);
+        }
+        if let Target::Publish(stream) = target {
+            // The stream is gone, and with it who it was.
+            self.clients.retain(|(_, id), _| *id != ClientId(stream));
+            self.last_sender = None;
+        }
+    }
+}
+
+/// The outside during one call of the engine.
+pub(super) struct Driver<'a> {
+    pub subscriptions: &'a mut Subscriptions,
+    pub publisher: &'a mut Publisher,
+}
+
+impl Outside for Driver<'_> {
+    fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
+        let server = self.publisher.server().clone();
+        let Some(client) = self.subscriptions.client(&server, account, from) else {
+            return false;
+        };
+        let sent = Message {
+            subject: message.subject,
+            reply: message.reply,
+            header: message.header,
+            body: message.payload,
+        };
+        if message.to == message.subject {
+            self.publisher.publish(&client, &sent)
+        } else {
+            self.publisher.publish_by(&client, message.to, &sent)
+        }
+    }
+
+    fn send_system(&mut self, subject: &str, payload: &[u8]) {
+        let Some(client) = &self.subscriptions.system else { return };
+        let message = Message { subject: subject.as_bytes(), body: payload, ..Message::default() };
+        self.publisher.publish(client, &message);
+    }
+
+    fn has_interest(&self, account: &str, subject: &[u8]) -> bool {
+        let found = self.subscriptions.accounts.get(account);
+        found.is_some_and(|account| account.has_interest(subject))
+    }
+
+    fn subscribe(
+        &mut self,
+        account: &str,
+        from: ClientId,
+        subject: &str,
+        queue: Option<&str>,
+        target: Target,
+    ) {
+        let server = self.publisher.server().clone();
+        let subscriptions = &mut *self.subscriptions;
+        let Some(client) = subscriptions.client(&server, account, from) else { return };
+        let tag = subscriptions.tag(target);
+        // Requests that only a stream or consumer answers find no responder without it.
+        let is_service = target == Target::Api;
+        let is_system = subscriptions.system.as_ref().is_some_and(|c| c.account().name == account);
+        let refuses = (is_service && !is_system).then_some(is_direct as fn(&[u8]) -> bool);
+        let manner = Manner {
+            refuses,
+            stores: matches!(target, Target::Publish(_)),
+            is_service,
+            is_everywhere: is_service && !is_system && subscriptions.clustered,
+        };
+        let queue = queue.map(str::as_bytes);
+        match client.subscribe_as(subject.as_bytes(), queue, tag, manner) {
+            Ok(interest) => subscriptions.held.entry(tag >> KIND_BITS).or_default().push(interest),
+            Err(error) => server
+                .log
+                .errorf(format_args!("JetStream could not subscribe to {subject:?}: {error}")),
+        }
+    }
+
+    fn unsubscribe(&mut self, account: &str, subject: &str, target: Target) {
+        let tag = self.subscriptions.known_tag(target);
+        let Some(tag) = tag else { return };
+        let Some(held) = self.subscriptions.held.get_mut(&(tag >> KIND_BITS)) else { return };
+        let is_it = |interest: &Interest| {
+            interest.tag() == tag
+                && interest.subscription().subject() == subject.as_bytes()
+                && interest.account().name == account
+        };
+        // Of very many, those that came last go first.
+        if let Some(at) = held.iter().rposition(is_it) {
+            held.swap_remove(at).end();
+        }
+        if target == Target::Api {
+            // The account is gone. One that comes under its name is another.
+            self.subscriptions.accounts.remove(account);
+            self.subscriptions.clients.retain(|(name, _), _| name != account);
+            self.subscriptions.last_sender = None;
+        }
+    }
+
+    fn unsubscribe_all(&mut self, target: Target) {
+        let tag = self.subscriptions.known_tag(target);
+        if let Some(tag) = tag
+            && let Entry::Occupied(mut entry) = self.subscriptions.held.entry(tag >> KIND_BITS)
+        {
+            let held = entry.get_mut();
+            let (gone, rest): (Interests, Interests) =
+                std::mem::take(held).into_iter().partition(|interest| interest.tag() == tag);
+            *held = rest;
+            if gone.len() > ENDED_AT_ONCE {
+                self.subscriptions.ending.extend(gone);
+            } else {
+                gone.into_iter().for_each(Interest::end);
+            }
+            if held.is_empty() {
+                entry.remove();
+            }
+        }
+        self.subscriptions.forget(target);
+    }
+
+    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, consumer: u64) -> bool {
+        let subscriptions = &mut *self.subscriptions;
+        if let Some((account, watch)) = subscriptions.watches.remove(&consumer) {
+            subscriptions.inbox.unwatch(&account, &watch);
+        }
+        let Some(Delivery { subject, queue }) = delivery else { return false };
+        let Some(account) = subscriptions.accounts.get(account) else { return false };
+        let (subject, queue) = (subject.as_bytes(), queue.map(str::as_bytes));
+        // A deliver subject is literal, which was checked.
+        let Ok(watch) = subscriptions.inbox.watch(account, subject, queue, consumer) else {
+            return false;
+        };
+        let has_interest = watch.has_interest();
+        subscriptions.watches.insert(consumer, (account.clone(), watch));
+        has_interest
+    }
+
+    fn log(&mut self, level: Level, text: &str) {
+        let level = match level {
+            Level::Debug => line::Level::Debug,
+            Level::Info => line::Level::Notice,
+            Level::Warn => line::Level::Warn,
+            Level::Error => line::Level::Error,
+        };
+        self.publisher.server().log.about(level, &stream_in(text), format_args!("{text}"));
+    }
+}
+
+/// The stream that a line of the engine names, as `'ACCOUNT > STREAM'` or `'ACCOUNT > STREAM > …'`.
+fn stream_in(text: &str) -> About<'_> {
+    let named = text.split('\'').skip(1).step_by(2).find_map(|quoted| quoted.split_once(" > "));
+    let Some((account, rest)) = named else { return About::default() };
+    let stream = rest.split(" > ").next().unwrap_or_default();
+    About { account, stream, ..About::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_name_their_stream() {
+        for (text, account, stream) in [
+            ("Starting restore for stream '$G > S'", "$G", "S"),
+            ("Error creating consumer 'A > S > c': it's 'x > y'", "A", "S"),
+            ("Could not purge: 'x'", "", ""),
+            ("", "", ""),
+        ] {
+            assert_eq!(stream_in(text), About { account, stream, ..About::default() }, "{text}");
+        }
+    }
+
+    #[test]
+    fn targets_come_back_from_their_tags() {
+        let targets = [
+            Target::Publish,
+            Target::DirectGet,
+            Target::DirectGetLast,
+            Target::Ack,
+            Target::FlowControl,
+            Target::Next,
+            Target::StreamAck,
+            Target::SnapshotAck,
+            Target::Restore,
+            Target::Group,
+        ];
+        for target in targets.into_iter().flat_map(|target| [target(1), target(1 << 40)]) {
+            assert_eq!(tag_of(target).and_then(target_of), Some(target));
+        }
+        assert_eq!(tag_of(Target::Api), None);
+        assert_eq!(target_of(3 << KIND_BITS), None, "it is looked up");
+    }
+}

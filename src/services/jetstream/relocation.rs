@@ -1,0 +1,39 @@
+//! Stores of servers before 2.2.3, which had the accounts beside the `jetstream` directory
+//! (spec 06 §1, spec 07a §A1.1).
+
+use super::StartError;
+use crate::base::nkey::{KeyType, is_public};
+use crate::server::Server;
+use std::path::Path;
+
+/// Moves what looks like an account's directory from beside `dir` into it, if `dir` is empty.
+///
+/// # Errors
+/// When a directory cannot be moved.
+pub(super) fn relocate_accounts(server: &Server, dir: &Path) -> Result<(), StartError> {
+    let is_empty = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
+    let Some(parent) = dir.parent().filter(|_| is_empty) else { return Ok(()) };
+    let Ok(entries) = std::fs::read_dir(parent) else { return Ok(()) };
+    for entry in entries.flatten() {
+        let (old, name) = (entry.path(), entry.file_name());
+        let Some(account) = name.to_str().filter(|_| old != dir) else { continue };
+        if !is_account(server, account) {
+            continue;
+        }
+        let new = dir.join(account);
+        let (from, to) = (old.display().to_string(), new.display().to_string());
+        server.log.noticef(format_args!("JetStream relocated account {from:?} to {to:?}"));
+        std::fs::rename(&old, &new).map_err(|error| {
+            let text = crate::base::process::errno::error_text(&error);
+            StartError(format!("rename {from} {to}: {text}"))
+        })?;
+    }
+    Ok(())
+}
+
+/// Whether a directory of that name belongs to an account of this server. With a resolver, the
+/// account need not be known yet.
+fn is_account(server: &Server, name: &str) -> bool {
+    server.account(name).is_some()
+        || (server.options().account_resolver.is_some() && is_public(KeyType::Account, name))
+}

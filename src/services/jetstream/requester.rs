@@ -1,0 +1,27 @@
+//! Who sent a request, as advisories tell it (spec 07c §C8).
+
+use crate::connections::client::ClientInfo;
+use crate::core::internal::Received;
+use jetstream::server::Requester;
+use serde_json::Value;
+
+/// The sender of a message that was received.
+pub(super) struct Sender<'a>(pub Received<'a>);
+
+impl Requester for Sender<'_> {
+    fn info(&self) -> Value {
+        let mut info = match (self.0.request_info(), self.0.client) {
+            (Some(json), _) => serde_json::from_slice(json).unwrap_or(Value::Null),
+            // Serialising a plain structure into memory cannot fail.
+            (None, Some(client)) => {
+                serde_json::to_value(ClientInfo::shown(client, true)).unwrap_or_default()
+            }
+            (None, None) => Value::Null,
+        };
+        if let Some(members) = info.as_object_mut() {
+            members.remove("jwt");
+            members.remove("alts");
+        }
+        info
+    }
+}

@@ -1,0 +1,335 @@
+//! The settings of JetStream, from the options and the machine (spec 07a §A1.1, §A1.2).
+
+use crate::base::config::options::Options;
+use crate::base::config::options::jetstream::{JetStreamOptions, StoreCipher};
+use crate::base::process::limits;
+use crate::base::process::version::VERSION;
+use crate::core::account::{Account, GLOBAL_ACCOUNT};
+use crate::server::Server;
+use cluster::meta::placement::Rules;
+use cluster::server::Settings as ClusterSettings;
+use jetstream::api::responses::AccountLimits;
+use jetstream::consumers::AckFormat;
+use jetstream::filestore::encryption::Cipher;
+use jetstream::server::{AccountFacts, Commit, Keys, Settings, Tiers, usage};
+use jetstream::stream::context::BatchLimits;
+use nix::unistd::{AccessFlags, access};
+use std::fmt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// Memory that is assumed where the machine does not tell, and disk.
+const FALLBACK_MEMORY: i64 = 256 << 20;
+const FALLBACK_STORE: i64 = 1 << 40;
+
+/// Why JetStream did not start.
+#[derive(Debug)]
+pub struct StartError(pub String);
+
+impl fmt::Display for StartError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for StartError {}
+
+/// The settings of this server. The store directory is made, and checked.
+pub(super) fn of(server: &Server, options: &Options) -> Result<Settings, StartError> {
+    let o = &options.jetstream;
+    refuse_tpm(o)?;
+    let store_dir = match store_dir(options) {
+        StoreDir::Lasting(dir) => dir,
+        StoreDir::Temporary(dir) => {
+            server.log.warnf(format_args!(
+                "Temporary storage directory used, data could be lost on system reboot"
+            ));
+            dir
+        }
+    };
+    prepare_store_dir(&store_dir)?;
+    super::relocation::relocate_accounts(server, &store_dir)?;
+    let info = server.info();
+    let of_machine = || match i64::try_from(limits::usable_memory_bytes()) {
+        Ok(bytes @ 1..) => three_quarters(bytes),
+        _ => FALLBACK_MEMORY,
+    };
+    let max_memory = o.memory_limit().unwrap_or_else(of_machine);
+    let of_disk = || {
+        // What is stored already counts as free, or the limit would fall with each start.
+        let room = |free: i64| free.saturating_add(stored_bytes(&store_dir));
+        free_disk(&store_dir).map_or(FALLBACK_STORE, |free| three_quarters(room(free)))
+    };
+    let max_store = o.store_limit().unwrap_or_else(of_disk);
+    let positive = |n: i64| u64::try_from(n).unwrap_or(0);
+    let has_flag = |name: &str| options.feature_flags.get(name).copied().unwrap_or(false);
+    Ok(Settings {
+        store_dir,
+        max_memory,
+        max_store,
+        domain: (!o.domain.is_empty()).then(|| o.domain.clone()),
+        strict: !o.no_strict,
+        // Whoever asks for an interval gets the reference's way of waiting for none.
+        commit: if o.sync_set && !o.sync_always {
+            Commit::Lazy(o.sync_interval)
+        } else {
+            Commit::Durable
+        },
+        keys: keys(o),
+        server_name: info.server_name.clone(),
+        server_id: info.server_id.clone(),
+        cluster: info.cluster.clone(),
+        clustered: is_clustered(options).then(|| server.system_account_name().into()),
+        max_payload: positive(i64::from(options.max_payload)),
+        max_pending: server.settings().max_pending_bytes as u64,
+        max_duplicate_window: i64::try_from(o.limits.duplicate_window.as_nanos())
+            .unwrap_or(i64::MAX),
+        max_ack_pending: o.limits.max_ack_pending,
+        max_request_batch: o.limits.max_request_batch,
+        default_max_consumers: o.limits.default_max_consumers,
+        max_buffered_messages: positive(o.max_buffered_messages),
+        max_buffered_bytes: positive(o.max_buffered_size),
+        request_queue_limit: positive(o.request_queue_limit),
+        info_queue_limit: positive(o.info_queue_limit),
+        batches: batches(o),
+        tar_backups: has_flag("js_tar_backups"),
+        ack_format: if has_flag("js_ack_fc_v2") { AckFormat::V2 } else { AckFormat::V1 },
+    })
+}
+
+/// Whether streams are those of several servers (spec 08b §2).
+fn is_clustered(options: &Options) -> bool {
+    options.cluster.port.is_set() || options.gateway.port.is_set()
+}
+
+/// What JetStream has to know of the cluster, if there is one.
+pub(super) fn of_cluster(server: &Server, options: &Options) -> Option<ClusterSettings> {
+    if !is_clustered(options) {
+        return None;
+    }
+    let info = server.info();
+    let own = &options.gateway.name;
+    let others = options.gateway.remotes.iter().filter(|remote| remote.name != *own);
+    let known: usize = others.map(|remote| remote.urls.len()).sum::<usize>() + options.routes.len();
+    Some(ClusterSettings {
+        server_name: info.server_name.clone(),
+        server_id: info.server_id.clone(),
+        version: VERSION.to_owned(),
+        cluster: info.cluster.clone(),
+        tags: options.server_tags.clone(),
+        system_account: server.system_account_name(),
+        expected_servers: u32::try_from(known).unwrap_or(u32::MAX).max(2),
+        rules: Rules {
+            unique_tag: options.jetstream.unique_tag.clone(),
+            max_ha_assets: usize::try_from(options.jetstream.limits.max_ha_assets).unwrap_or(0),
+        },
+    })
+}
+
+fn batches(o: &JetStreamOptions) -> BatchLimits {
+    let defaults = BatchLimits::default();
+    let count = |n: i64, default: usize| match usize::try_from(n) {
+        Ok(n) if n > 0 => n,
+        _ => default,
+    };
+    let limits = &o.limits;
+    BatchLimits {
+        atomic_per_stream: count(limits.max_batch_inflight_per_stream, defaults.atomic_per_stream),
+        atomic_total: count(limits.max_batch_inflight_total, defaults.atomic_total),
+        fast_per_stream: count(limits.max_batch_inflight_per_stream, defaults.fast_per_stream),
+        fast_total: count(limits.max_batch_inflight_total, defaults.fast_total),
+        max_messages: u64::try_from(limits.max_batch_messages)
+            .ok()
+            .filter(|n| *n > 0)
+            .unwrap_or(defaults.max_messages),
+        timeout: if limits.max_batch_timeout.is_zero() {
+            defaults.timeout
+        } else {
+            limits.max_batch_timeout
+        },
+    }
+}
+
+fn keys(o: &JetStreamOptions) -> Option<Keys> {
+    let key = o.key.expose();
+    (!key.is_empty()).then(|| Keys {
+        current: key.to_owned(),
+        previous: o.previous_key.expose().to_owned(),
+        cipher: match o.cipher {
+            StoreCipher::ChaCha => Cipher::ChaCha,
+            StoreCipher::Aes => Cipher::Aes,
+        },
+    })
+}
+
+/// What the banner says of encryption.
+pub(super) fn encryption_name(settings: &Settings) -> Option<&'static str> {
+    settings.keys.as_ref().map(|keys| match keys.cipher {
+        Cipher::ChaCha => "ChaCha20-Poly1305",
+        Cipher::Aes => "AES-GCM",
+    })
+}
+
+/// Going on would store in the clear what is to be encrypted.
+fn refuse_tpm(o: &JetStreamOptions) -> Result<(), StartError> {
+    if o.tpm.keys_file.is_empty() {
+        return Ok(());
+    }
+    Err(StartError(if o.key.is_empty() {
+        "TPM functionality is not supported on this platform".to_owned()
+    } else {
+        "JetStream encryption key may not be used with TPM options".to_owned()
+    }))
+}
+
+/// Where streams are stored.
+enum StoreDir {
+    Lasting(PathBuf),
+    /// The system may empty it.
+    Temporary(PathBuf),
+}
+
+fn store_dir(options: &Options) -> StoreDir {
+    const NAME: &str = "jetstream";
+    if !options.store_dir.is_empty() {
+        return StoreDir::Lasting(Path::new(&options.store_dir).join(NAME));
+    }
+    // What systemd keeps for a service. It may name several directories.
+    let state = std::env::var("STATE_DIRECTORY").unwrap_or_default();
+    if let Some(state) = state.split(':').next().filter(|state| state.starts_with('/')) {
+        return StoreDir::Lasting(Path::new(state).join(NAME));
+    }
+    let o = &options.jetstream;
+    let temporary = std::env::temp_dir();
+    StoreDir::Temporary(if o.max_memory_set && o.max_store_set {
+        temporary.join(NAME)
+    } else {
+        temporary.join("nats").join(NAME)
+    })
+}
+
+/// What would keep JetStream from starting, as far as options and the directory tell; nothing is
+/// changed.
+pub fn check(options: &Options) -> Result<(), StartError> {
+    refuse_tpm(&options.jetstream)?;
+    let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = store_dir(options);
+    // The closest one that is there is where the others are made.
+    let there = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
+    if !there.is_dir() {
+        return Err(StartError("storage directory is not a directory".to_owned()));
+    }
+    access(there, AccessFlags::W_OK | AccessFlags::X_OK)
+        .map_err(|_| StartError("storage directory is not writable".to_owned()))
+}
+
+/// Makes the directory if it is not there, and proves that files can be made in it.
+fn prepare_store_dir(dir: &Path) -> Result<(), StartError> {
+    let text = |error: &std::io::Error| {
+        let path = dir.display();
+        format!("mkdir {path}: {}", crate::base::process::errno::error_text(error))
+    };
+    match std::fs::metadata(dir) {
+        Ok(found) if !found.is_dir() => {
+            return Err(StartError("storage directory is not a directory".to_owned()));
+        }
+        Ok(_) => {}
+        Err(_) => std::fs::create_dir_all(dir).map_err(|error| {
+            StartError(format!("could not create storage directory - {}", text(&error)))
+        })?,
+    }
+    let probe = dir.join(format!("_test_{}", std::process::id()));
+    let made = std::fs::File::create(&probe);
+    made.map_err(|_| StartError("storage directory is not writable".to_owned()))?;
+    // A probe that cannot be removed is found, and not minded, at the next start.
+    let _ = std::fs::remove_file(&probe);
+    Ok(())
+}
+
+fn three_quarters(bytes: i64) -> i64 {
+    bytes / 4 * 3
+}
+
+/// Bytes that unprivileged users can still write where `dir` is.
+fn free_disk(dir: &Path) -> Option<i64> {
+    let found = nix::sys::statvfs::statvfs(dir).ok()?;
+    let bytes = u128::from(found.blocks_available()) * u128::from(found.fragment_size());
+    i64::try_from(bytes).ok()
+}
+
+/// Bytes that the files of a directory take on the disk, as far as they can be seen.
+fn stored_bytes(dir: &Path) -> i64 {
+    const BLOCK_BYTES: u64 = 512;
+    let mut bytes = 0_u64;
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+            match entry.metadata() {
+                Ok(found) if found.is_dir() => dirs.push(entry.path()),
+                Ok(found) => bytes = bytes.saturating_add(found.blocks() * BLOCK_BYTES),
+                Err(_) => {}
+            }
+        }
+    }
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}
+
+/// What JetStream has to know of an account.
+pub(crate) fn facts(account: &Account, limits: Option<Tiers>, is_system: bool) -> AccountFacts {
+    let asks_elsewhere = !is_system && account.imports_service(b"$JS.API.INFO");
+    AccountFacts { name: account.name.clone(), limits, is_system, asks_elsewhere }
+}
+
+/// The accounts that may use JetStream, and those that may not: the system's is among these.
+pub(super) fn accounts(server: &Server, options: &Options) -> Vec<AccountFacts> {
+    let system = server.system_account_name();
+    // Mappings alone make the global account no configured one.
+    let is_configured = |name: &str| name != system && name != GLOBAL_ACCOUNT;
+    let configured: Vec<_> = options.accounts.iter().filter(|a| is_configured(&a.name)).collect();
+    let everybody = |limits| Tiers::from([(usage::UNTIERED.to_owned(), limits)]);
+    let mut all: Vec<AccountFacts> = Vec::new();
+    let with_operators = server.authenticator().operators().is_some();
+    for account in server.accounts() {
+        let is_system = account.name == system;
+        let limits = if is_system {
+            None
+        } else if with_operators {
+            account.trust().and_then(|trust| trust.jetstream.clone())
+        } else if configured.is_empty() {
+            Some(everybody(AccountLimits::UNLIMITED))
+        } else {
+            let found = configured.iter().find(|a| a.name == account.name);
+            found.and_then(|a| a.jetstream.as_ref()).map(|l| {
+                everybody(AccountLimits {
+                    max_memory: l.max_memory,
+                    max_storage: l.max_store,
+                    max_streams: l.max_streams,
+                    max_consumers: l.max_consumers,
+                    max_ack_pending: l.max_ack_pending,
+                    memory_max_stream_bytes: l.memory_max_stream_bytes,
+                    storage_max_stream_bytes: l.store_max_stream_bytes,
+                    max_bytes_required: l.max_bytes_required,
+                })
+            })
+        };
+        all.push(facts(&account, limits, is_system));
+    }
+    all.sort_by(|a, b| a.name.cmp(&b.name));
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The limit that follows from the room on the disk fell with every start, until streams could not be
+    /// changed any more.
+    #[test]
+    fn what_is_stored_counts_as_room() {
+        let store = tempfile::tempdir().expect("a directory");
+        assert_eq!(stored_bytes(store.path()), 0);
+        let blocks = store.path().join("$G/streams/S/msgs");
+        std::fs::create_dir_all(&blocks).expect("made");
+        std::fs::write(blocks.join("1.blk"), vec![1; 1 << 20]).expect("written");
+        assert!(stored_bytes(store.path()) >= 1 << 20);
+    }
+}

@@ -1,0 +1,364 @@
+//! `/accountz` (spec 04 §3.7): the accounts, and all about one of them.
+
+use super::format::{Time, is_default};
+use super::jetstream::running;
+use super::token::ShownToken;
+use crate::base::config::options::account::ResponseType;
+use crate::base::jwt::{AccountClaims, Issue, Level, decode_account};
+use crate::core::account::responses::Response;
+use crate::core::account::shares::Terms;
+use crate::core::account::{Account, Definition, ServiceExport, ServiceImport};
+use crate::core::subscription::Destination as To;
+use crate::server::Server;
+use ::sublist::SublistStats;
+use ::sublist::transform::SubjectMapping;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, SystemTime};
+
+/// The subjects of the API of JetStream.
+const API: &str = "$JS.API.>";
+
+/// All about an account. What it does not have is left out.
+#[derive(Clone, Debug, Serialize)]
+pub struct AccountInfo {
+    account_name: String,
+    update_time: Time,
+    #[serde(skip_serializing_if = "is_default")]
+    is_system: bool,
+    expired: bool,
+    complete: bool,
+    jetstream_enabled: bool,
+    leafnode_connections: usize,
+    client_connections: usize,
+    subscriptions: u32,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    mappings: BTreeMap<String, Vec<Destination>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    exports: Vec<Export>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    imports: Vec<Import>,
+    #[serde(flatten)]
+    token: ShownToken,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoded_jwt: Option<AccountClaims>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    validation_result_jwt: Vec<Finding>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    revoked_user: BTreeMap<String, Time>,
+    sublist_stats: SublistStats,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    responses: BTreeMap<String, Import>,
+}
+
+/// Something that was found when the claims were checked.
+#[derive(Clone, Debug, Serialize)]
+struct Finding {
+    description: String,
+    blocking: bool,
+    time_check: bool,
+}
+
+impl From<&Issue> for Finding {
+    fn from(issue: &Issue) -> Finding {
+        Finding {
+            description: issue.text.clone(),
+            blocking: issue.level == Level::Blocking,
+            time_check: issue.level == Level::Time,
+        }
+    }
+}
+
+/// When something was revoked, by whose it was.
+fn revocations(revoked: &BTreeMap<String, i64>) -> BTreeMap<String, Time> {
+    let at = |seconds: i64| {
+        let seconds = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
+        Time::local(SystemTime::UNIX_EPOCH + seconds)
+    };
+    revoked.iter().map(|(key, seconds)| (key.clone(), at(*seconds))).collect()
+}
+
+/// One destination of a mapping. The weights of a mapping add up: each is the upper end of a share.
+#[derive(Clone, Debug, Serialize)]
+struct Destination {
+    subject: String,
+    weight: u8,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    cluster: String,
+}
+
+/// What measures a service.
+#[derive(Clone, Debug, Serialize)]
+struct Latency {
+    sampling: Sampling,
+    results: String,
+}
+
+/// A percentage, or `headers` where requests ask for it.
+#[derive(Clone, Debug, Serialize)]
+#[serde(untagged)]
+enum Sampling {
+    Percent(u8),
+    Headers(&'static str),
+}
+
+/// Something that others may import.
+#[derive(Clone, Debug, Serialize)]
+struct Export {
+    subject: String,
+    #[serde(rename = "type")]
+    kind: &'static str,
+    #[serde(skip_serializing_if = "is_default")]
+    token_req: bool,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    response_type: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    service_latency: Option<Latency>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    approved_accounts: Vec<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    revoked_activations: BTreeMap<String, Time>,
+}
+
+impl Export {
+    fn new(subject: &str, kind: &'static str, terms: &Terms) -> Export {
+        Export {
+            subject: subject.to_owned(),
+            kind,
+            token_req: terms.token_required,
+            response_type: "",
+            service_latency: None,
+            approved_accounts: terms.accounts.clone(),
+            revoked_activations: revocations(&terms.revocations),
+        }
+    }
+
+    fn of_service(export: &ServiceExport) -> Export {
+        let response_type = match export.response_type {
+            ResponseType::Singleton => "Singleton",
+            ResponseType::Streamed => "Streamed",
+            ResponseType::Chunked => "Chunked",
+        };
+        Export {
+            response_type,
+            service_latency: Latency::of(export),
+            ..Export::new(&export.subject, "service", &export.terms)
+        }
+    }
+}
+
+impl Latency {
+    fn of(export: &ServiceExport) -> Option<Latency> {
+        export.latency.as_ref().map(|l| Latency {
+            sampling: match l.sampling {
+                0 => Sampling::Headers("headers"),
+                percent => Sampling::Percent(percent),
+            },
+            results: l.subject.clone(),
+        })
+    }
+}
+
+/// What an import is of. Among answers the reference shows a number instead of the name.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(untagged)]
+enum Kind {
+    Named(&'static str),
+    Numbered(u8),
+}
+
+/// Something of another account.
+#[derive(Clone, Debug, Serialize)]
+struct Import {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    subject: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    account: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    to: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    local_subject: String,
+    #[serde(rename = "type")]
+    kind: Kind,
+    invalid: bool,
+    share: bool,
+    tracking: bool,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    tracking_header: BTreeMap<String, Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    latency: Option<Latency>,
+}
+
+impl Import {
+    /// A service with that subject there and that one here.
+    fn of_service(there: String, exporter: &str, here: String) -> Import {
+        Import {
+            subject: there,
+            account: exporter.to_owned(),
+            to: here.clone(),
+            local_subject: here,
+            kind: Kind::Named("service"),
+            invalid: false,
+            share: false,
+            tracking: false,
+            tracking_header: BTreeMap::new(),
+            latency: None,
+        }
+    }
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+fn mappings(account: &Account) -> BTreeMap<String, Vec<Destination>> {
+    let Some(mappings) = account.mappings() else { return BTreeMap::new() };
+    let of = |mapping: &SubjectMapping| {
+        let destinations = mapping.shares().map(|(transform, weight, cluster)| Destination {
+            subject: text(transform.destination()),
+            weight,
+            cluster: cluster.to_owned(),
+        });
+        (text(mapping.source()), destinations.collect())
+    };
+    mappings.iter().map(of).collect()
+}
+
+fn exports(definition: &Definition) -> Vec<Export> {
+    let streams = definition.stream_exports.iter();
+    let streams = streams.map(|e| Export::new(&e.subject, "stream", &e.terms));
+    definition.service_exports.iter().map(|e| Export::of_service(e)).chain(streams).collect()
+}
+
+/// The imports in force.
+fn imports(account: &Account) -> Vec<Import> {
+    let streams = account.stream_imports();
+    let mut all: Vec<Import> = streams
+        .iter()
+        .map(|import| Import {
+            to: String::new(),
+            kind: Kind::Named("stream"),
+            ..Import::of_service(text(&import.from), &import.exporter.name, text(&import.to))
+        })
+        .collect();
+    let services = account.service_imports();
+    let linked: Vec<&ServiceImport> = services
+        .iter()
+        .filter_map(|subscription| match &subscription.to {
+            To::Service(import) => Some(&**import),
+            _ => None,
+        })
+        .collect();
+    all.extend(linked.iter().map(|import| Import {
+        share: import.share,
+        latency: Latency::of(&import.export),
+        ..Import::of_service(text(&import.to), &import.exporter.name, text(&import.from))
+    }));
+    all
+}
+
+/// The answers that the account owes to others.
+fn responses(account: &Account) -> BTreeMap<String, Import> {
+    let Some(responses) = account.existing_responses() else { return BTreeMap::new() };
+    let shown = responses.shown().into_iter();
+    let of = |(subject, response): (Box<[u8]>, Response)| {
+        let subject = text(&subject);
+        let tracked = response.tracked.as_deref();
+        let (reply, requestor) = (text(&response.reply), &response.requestor.name);
+        let import = Import {
+            kind: Kind::Numbered(2),
+            share: response.share,
+            tracking: tracked.is_some(),
+            tracking_header: tracked.map(|t| t.header().clone()).unwrap_or_default(),
+            latency: tracked.and_then(|_| Latency::of(&response.export)),
+            ..Import::of_service(reply, requestor, subject.clone())
+        };
+        (subject, import)
+    };
+    shown.map(of).collect()
+}
+
+/// The document at `/accountz`.
+#[derive(Clone, Debug, Serialize)]
+pub struct Accountz {
+    server_id: String,
+    now: Time,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    system_account: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    accounts: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    account_detail: Option<AccountInfo>,
+}
+
+/// Takes the snapshot: of that account, or the names of all if `name` is empty.
+///
+/// # Errors
+/// The text of the 400 answer.
+pub fn accountz(server: &Server, name: &str) -> Result<Accountz, String> {
+    let mut document = Accountz {
+        server_id: server.info().server_id.clone(),
+        now: Time::utc(SystemTime::now()),
+        system_account: server.system_account_name(),
+        accounts: Vec::new(),
+        account_detail: None,
+    };
+    if name.is_empty() {
+        document.accounts = server.accounts().iter().map(|a| a.name.clone()).collect();
+        document.accounts.sort_unstable();
+        return Ok(document);
+    }
+    let account = server.account(name).ok_or_else(|| format!("Account {name} does not exist"))?;
+    document.account_detail = Some(account_info(server, &account));
+    Ok(document)
+}
+
+/// All about an account.
+pub fn account_info(server: &Server, account: &Account) -> AccountInfo {
+    let stats = account.sublist().stats();
+    let definition = account.definition();
+    let trust = account.trust().unwrap_or_default();
+    let claims = decode_account(&trust.token).ok();
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+    let issues = claims.as_ref().map(|claims| claims.validate(now)).unwrap_or_default();
+    let (mut exports, mut imports) = (exports(&definition), imports(account));
+    if let Some(system) = server.system_account().filter(|_| running(server).is_some()) {
+        // Each account has a subscription of its own to the API here, instead of these.
+        if server.is_system_account(account) {
+            exports.push(Export {
+                response_type: "Singleton",
+                ..Export::new(API, "service", &Terms::default())
+            });
+        } else {
+            let api = Import::of_service(API.to_owned(), &system.name, API.to_owned());
+            imports.push(Import { share: true, ..api });
+        }
+    }
+    AccountInfo {
+        account_name: account.name.clone(),
+        update_time: Time::utc(account.updated()),
+        is_system: server.is_system_account(account),
+        expired: account.is_expired(),
+        complete: true,
+        jetstream_enabled: crate::services::jetstream::is_enabled_for(server, &account.name),
+        leafnode_connections: account.leafnodes.load(Ordering::Relaxed),
+        client_connections: account.client_count(),
+        subscriptions: stats.num_subscriptions,
+        mappings: mappings(account),
+        exports,
+        imports,
+        token: ShownToken {
+            jwt: trust.token.clone(),
+            issuer_key: trust.issuer.clone(),
+            name_tag: account.name_tag(),
+            tags: trust.tags.clone(),
+        },
+        decoded_jwt: claims,
+        validation_result_jwt: issues.iter().map(Finding::from).collect(),
+        revoked_user: revocations(&trust.revocations),
+        sublist_stats: stats,
+        responses: responses(account),
+    }
+}

@@ -1,0 +1,104 @@
+//! `/accstatz` (spec 04 §3.8): traffic of the accounts.
+
+use super::format::Time;
+use crate::core::account::Account;
+use crate::server::Server;
+use serde::Serialize;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::SystemTime;
+
+/// Messages and bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct MessagesBytes {
+    msgs: i64,
+    bytes: i64,
+}
+
+/// Traffic in one direction, and how much of it was with other servers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct DataStats {
+    pub(super) msgs: i64,
+    pub(super) bytes: i64,
+    gateways: MessagesBytes,
+    routes: MessagesBytes,
+    leafs: MessagesBytes,
+}
+
+/// An account's statistics.
+#[derive(Clone, Debug, Serialize)]
+pub struct AccountStat {
+    pub(super) acc: String,
+    pub(super) name: String,
+    pub(super) conns: usize,
+    pub(super) leafnodes: usize,
+    pub(super) total_conns: usize,
+    pub(super) num_subscriptions: u32,
+    pub(super) sent: DataStats,
+    pub(super) received: DataStats,
+    pub(super) slow_consumers: i64,
+}
+
+impl AccountStat {
+    /// The account's name.
+    pub fn account(&self) -> &str {
+        &self.acc
+    }
+
+    /// The statistics of that account now.
+    pub fn of(account: &Account) -> AccountStat {
+        let load = |n: &AtomicI64| n.load(Ordering::Relaxed);
+        let links = &account.link_traffic;
+        let kinds = [&links.gateways, &links.routes, &links.leafnodes];
+        let sent =
+            kinds.map(|t| MessagesBytes { msgs: load(&t.out_messages), bytes: load(&t.out_bytes) });
+        let received =
+            kinds.map(|t| MessagesBytes { msgs: load(&t.in_messages), bytes: load(&t.in_bytes) });
+        let data = |msgs: &AtomicI64, bytes: &AtomicI64, [gateways, routes, leafs]: [_; 3]| {
+            DataStats { msgs: load(msgs), bytes: load(bytes), gateways, routes, leafs }
+        };
+        let (connections, traffic) = (account.client_count(), &account.traffic);
+        let leafnodes = account.leafnodes.load(Ordering::Relaxed);
+        AccountStat {
+            acc: account.name.clone(),
+            name: account.name_tag(),
+            conns: connections,
+            leafnodes,
+            total_conns: connections + leafnodes,
+            num_subscriptions: u32::try_from(account.sublist().count()).unwrap_or(u32::MAX),
+            sent: data(&traffic.out_messages, &traffic.out_bytes, sent),
+            received: data(&traffic.in_messages, &traffic.in_bytes, received),
+            slow_consumers: load(&account.slow_consumers),
+        }
+    }
+}
+
+/// The document at `/accstatz`.
+#[derive(Clone, Debug, Serialize)]
+pub struct Accstatz {
+    server_id: String,
+    now: Time,
+    pub(super) account_statz: Vec<AccountStat>,
+}
+
+impl Accstatz {
+    /// The statistics of these accounts; those without connections are in it if `unused` is set.
+    pub fn of(server: &Server, accounts: Vec<Arc<Account>>, unused: bool) -> Accstatz {
+        let used = accounts.iter().filter(|a| unused || a.is_used());
+        Accstatz {
+            server_id: server.info().server_id.clone(),
+            now: Time::utc(SystemTime::now()),
+            account_statz: used.map(|a| AccountStat::of(a)).collect(),
+        }
+    }
+
+    /// Whether no account is in it.
+    pub fn is_empty(&self) -> bool {
+        self.account_statz.is_empty()
+    }
+}
+
+/// Takes the snapshot; accounts without connections are in it if `unused` is set.
+pub fn accstatz(server: &Server, unused: bool) -> Accstatz {
+    Accstatz::of(server, server.accounts(), unused)
+}

@@ -1,0 +1,129 @@
+//! The threads that make the documents, so that the reactor of the monitoring port goes on, and that
+//! a probe does not wait for a document of some megabytes that somebody else wants.
+
+use super::endpoints;
+use super::request::{Method, Request};
+use crate::server::Server;
+use parking_lot::Mutex;
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::SystemTime;
+
+/// Threads for documents of any size.
+const DOCUMENT_CLERKS: usize = 2;
+/// What has a thread of its own: probes give up after a second or a few.
+const PROBES: [&str; 2] = ["/healthz", "/varz"];
+
+/// An answer, ready to be sent.
+pub struct Answer {
+    /// The bytes.
+    pub bytes: Vec<u8>,
+    /// The connection ends behind it.
+    pub closes: bool,
+    /// The peer may still be sending: it is given time to read this before the connection ends.
+    pub lingers: bool,
+}
+
+type Done = Box<dyn FnOnce(Answer) + Send>;
+type Job = (Request, Done);
+
+/// The threads. They end when this is dropped, after what they are at.
+///
+/// Each connection waits for one answer at a time, which bounds what waits here.
+pub struct Clerks {
+    probes: Sender<Job>,
+    documents: Sender<Job>,
+}
+
+impl Clerks {
+    /// Starts the threads.
+    ///
+    /// # Errors
+    /// When the system has no thread to give.
+    pub fn start(server: &Arc<Server>) -> io::Result<Clerks> {
+        Ok(Clerks {
+            probes: hire(server, "monitor-probes", 1)?,
+            documents: hire(server, "monitor-docs", DOCUMENT_CLERKS)?,
+        })
+    }
+
+    /// Has a request answered; `done` is called on another thread.
+    pub fn answer(&self, request: Request, done: Done) {
+        let is_probe = PROBES.iter().any(|path| request.path.ends_with(path));
+        let clerks = if is_probe { &self.probes } else { &self.documents };
+        // They listen as long as this is there.
+        let _ = clerks.send((request, done));
+    }
+}
+
+fn hire(server: &Arc<Server>, name: &str, count: usize) -> io::Result<Sender<Job>> {
+    let (sender, receiver) = channel();
+    let receiver = Arc::new(Mutex::new(receiver));
+    for _ in 0..count {
+        let (server, receiver) = (server.clone(), receiver.clone());
+        let thread = std::thread::Builder::new().name(name.to_owned());
+        thread.spawn(move || work(&server, &receiver))?;
+    }
+    Ok(sender)
+}
+
+fn work(server: &Server, jobs: &Mutex<Receiver<Job>>) {
+    loop {
+        // Who waits for a job keeps the others from waiting for the same one.
+        let Ok((request, done)) = jobs.lock().recv() else { return };
+        let mut bytes = Vec::new();
+        let answer = endpoints::answer(server, &request);
+        let closes = answer.encode(&request, SystemTime::now(), &mut bytes);
+        let lingers = !matches!(request.method, Method::Get | Method::Head);
+        done(Answer { bytes, closes, lingers });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::config::options::Options;
+    use crate::base::logging::Logger;
+    use crate::services::monitor::http::{Event, HttpConnection};
+    use std::sync::mpsc::channel;
+    use std::time::Instant;
+
+    fn get(path: &str) -> Request {
+        let mut http = HttpConnection::new(Instant::now());
+        http.receive(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes(), Instant::now());
+        match http.next_event(Instant::now()) {
+            Some(Event::Request(request)) => request,
+            _ => panic!("no request"),
+        }
+    }
+
+    #[test]
+    fn probes_do_not_wait_for_documents() {
+        let options = Arc::new(Options { no_system_account: true, ..Options::with_defaults() });
+        let server = Server::new(options, Arc::new(Logger::new())).expect("a server");
+        let clerks = Clerks::start(&server).expect("threads");
+        let (busy, release) = channel::<()>();
+        let release = Arc::new(Mutex::new(release));
+        let (answers, answered) = channel();
+        for _ in 0..2 * DOCUMENT_CLERKS {
+            let (release, answers) = (release.clone(), answers.clone());
+            let slow = move |answer: Answer| {
+                // Until nobody can say anything any more.
+                let _ = release.lock().recv();
+                answers.send(answer.bytes).expect("somebody waits");
+            };
+            clerks.answer(get("/subsz"), Box::new(slow));
+        }
+        let (probed, probe) = channel();
+        for path in ["/healthz", "/nats/varz"] {
+            let probed = probed.clone();
+            clerks.answer(get(path), Box::new(move |a| probed.send(a.bytes).expect("waits")));
+        }
+        for _ in 0..2 {
+            assert!(probe.recv().expect("an answer").starts_with(b"HTTP/1.0 "));
+        }
+        drop((busy, answers));
+        assert_eq!(answered.iter().count(), 2 * DOCUMENT_CLERKS);
+    }
+}

@@ -1,0 +1,205 @@
+//! `/stacksz` and `/debug/vars` (spec 04 §3.13): a look at the process.
+
+use crate::base::config::cli::redact_arguments;
+use crate::base::json;
+use crate::base::process::allocator::Heap;
+use crate::base::process::usage::ProcessStat;
+use serde::Serialize;
+use std::fmt::Write;
+use std::fs;
+
+/// The threads of the process, one paragraph each, in the place of the reference's goroutines:
+/// number, state, name, and what it waits for in the kernel where the system tells.
+pub fn stacks() -> Vec<u8> {
+    let mut out = String::new();
+    for Thread { id, name, state, wait } in threads() {
+        let wait = if wait.is_empty() { wait } else { format!("\n\t{wait}") };
+        let written = writeln!(out, "thread {id} [{state}]:\n{name}{wait}\n");
+        debug_assert!(written.is_ok(), "a string accepts every write");
+    }
+    if out.is_empty() {
+        out.push_str("threads are not visible: /proc is not mounted\n");
+    }
+    out.into_bytes()
+}
+
+/// A thread of the process.
+pub struct Thread {
+    /// Its number.
+    pub id: u64,
+    /// Its name.
+    pub name: String,
+    /// What it does.
+    pub state: &'static str,
+    /// Where in the kernel it waits; empty if it does not, or the system does not tell.
+    pub wait: String,
+}
+
+/// The threads of the process by number; none where the system does not tell.
+pub fn threads() -> Vec<Thread> {
+    let mut ids: Vec<u64> = fs::read_dir("/proc/self/task")
+        .into_iter()
+        .flatten()
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
+        .collect();
+    ids.sort_unstable();
+    let look_at = |id: u64| {
+        // A thread may end while it is looked at.
+        let read = |file: &str| {
+            let text = fs::read_to_string(format!("/proc/self/task/{id}/{file}"));
+            text.map(|t| t.trim().to_owned()).unwrap_or_default()
+        };
+        let state = read("stat")
+            .rsplit_once(')')
+            .and_then(|(_, rest)| rest.trim_start().chars().next())
+            .map_or("unknown", state_name);
+        let wait = Some(read("wchan")).filter(|wait| wait != "0").unwrap_or_default();
+        Thread { id, name: read("comm"), state, wait }
+    };
+    ids.into_iter().map(look_at).collect()
+}
+
+fn state_name(letter: char) -> &'static str {
+    match letter {
+        'R' => "running",
+        'S' => "sleeping",
+        'D' => "waiting for disk",
+        'T' | 't' => "stopped",
+        _ => "unknown",
+    }
+}
+
+/// Classes of sizes that the reference's runtime counts allocations in.
+const SIZE_CLASSES: usize = 61;
+/// Pauses of its garbage collector that it remembers.
+const PAUSES: usize = 256;
+
+/// Memory statistics under the names that scrapers of the reference's runtime know. The allocator
+/// tells what it holds, or else the system does; what only a garbage collector has is zero.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct MemoryStatistics {
+    alloc: u64,
+    total_alloc: u64,
+    sys: u64,
+    lookups: u64,
+    mallocs: u64,
+    frees: u64,
+    heap_alloc: u64,
+    heap_sys: u64,
+    heap_idle: u64,
+    heap_inuse: u64,
+    heap_released: u64,
+    heap_objects: u64,
+    stack_inuse: u64,
+    stack_sys: u64,
+    #[serde(rename = "MSpanInuse")]
+    span_inuse: u64,
+    #[serde(rename = "MSpanSys")]
+    span_sys: u64,
+    #[serde(rename = "MCacheInuse")]
+    cache_inuse: u64,
+    #[serde(rename = "MCacheSys")]
+    cache_sys: u64,
+    buck_hash_sys: u64,
+    #[serde(rename = "GCSys")]
+    gc_sys: u64,
+    other_sys: u64,
+    #[serde(rename = "NextGC")]
+    next_gc: u64,
+    #[serde(rename = "LastGC")]
+    last_gc: u64,
+    pause_total_ns: u64,
+    pause_ns: Vec<u64>,
+    pause_end: Vec<u64>,
+    #[serde(rename = "NumGC")]
+    num_gc: u32,
+    #[serde(rename = "NumForcedGC")]
+    num_forced_gc: u32,
+    #[serde(rename = "GCCPUFraction")]
+    gc_cpu_fraction: f64,
+    #[serde(rename = "EnableGC")]
+    enable_gc: bool,
+    #[serde(rename = "DebugGC")]
+    debug_gc: bool,
+    by_size: Vec<SizeClass>,
+}
+
+/// Allocations of one size.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct SizeClass {
+    size: u32,
+    mallocs: u64,
+    frees: u64,
+}
+
+/// The command line, without secrets.
+pub fn arguments() -> Vec<String> {
+    let mut arguments: Vec<String> =
+        std::env::args_os().map(|a| a.to_string_lossy().into_owned()).collect();
+    redact_arguments(&mut arguments);
+    arguments
+}
+
+fn memory() -> MemoryStatistics {
+    let resident = ProcessStat::read().map_or(0, |stat| stat.resident_bytes);
+    let heap = Heap::read();
+    let in_use = heap.map_or(resident, |heap| heap.in_use);
+    let obtained = heap.map_or(resident, |heap| heap.obtained);
+    MemoryStatistics {
+        alloc: in_use,
+        sys: resident,
+        heap_alloc: in_use,
+        heap_sys: obtained,
+        heap_idle: heap.map_or(0, |heap| heap.free()),
+        heap_inuse: in_use,
+        pause_ns: vec![0; PAUSES],
+        pause_end: vec![0; PAUSES],
+        by_size: vec![SizeClass::default(); SIZE_CLASSES],
+        ..MemoryStatistics::default()
+    }
+}
+
+/// The variables as the system account's service shows them.
+#[derive(Clone, Debug, Serialize)]
+pub struct Expvarz {
+    memstats: MemoryStatistics,
+    cmdline: Vec<String>,
+}
+
+/// Takes the snapshot.
+pub fn expvarz() -> Expvarz {
+    Expvarz { memstats: memory(), cmdline: arguments() }
+}
+
+/// The document at `/debug/vars`, in its own layout: one line per variable.
+pub fn vars() -> Vec<u8> {
+    let (arguments, memory) = (arguments(), memory());
+    // Plain structures in memory always serialise.
+    let value = |json: serde_json::Result<Vec<u8>>| json.unwrap_or_default();
+    let mut out = b"{\n\"cmdline\": ".to_vec();
+    out.extend(value(json::to_vec(&arguments)));
+    out.extend_from_slice(b",\n\"memstats\": ");
+    out.extend(value(json::to_vec(&memory)));
+    out.extend_from_slice(b"\n}\n");
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_thread_that_asks_is_among_the_threads() {
+        let text = String::from_utf8(stacks()).expect("text");
+        assert!(text.contains("[running]:"), "{text}");
+    }
+
+    #[test]
+    fn variables_are_json_with_command_line_and_memory() {
+        let vars: serde_json::Value = serde_json::from_slice(&vars()).expect("JSON");
+        assert!(vars["cmdline"][0].is_string());
+        assert!(vars["memstats"]["HeapAlloc"].as_u64().is_some_and(|n| n > 0));
+    }
+}

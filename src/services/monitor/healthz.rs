@@ -1,0 +1,213 @@
+//! `/healthz` (spec 04 §3.10).
+
+use super::jetstream::running;
+use super::response::Status;
+use crate::server::Server;
+use crate::services::jetstream::{Handle, stored_accounts};
+use jetstream::server::Unhealthy;
+use serde::Serialize;
+
+/// What is asked of `/healthz`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HealthzOptions {
+    /// Stop when JetStream is found enabled.
+    pub js_enabled_only: bool,
+    /// Stop when the server itself is found healthy.
+    pub js_server_only: bool,
+    /// Stop after the JetStream cluster's meta layer.
+    pub js_meta_only: bool,
+    /// Check this account only.
+    pub account: String,
+    /// Check this stream only.
+    pub stream: String,
+    /// Check this consumer only.
+    pub consumer: String,
+    /// List all errors instead of telling the first.
+    pub details: bool,
+}
+
+/// What an error is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum ErrorType {
+    /// A listener.
+    Connection,
+    /// The request.
+    BadRequest,
+    /// JetStream as a whole.
+    #[serde(rename = "JETSTREAM")]
+    JetStream,
+    /// An account.
+    Account,
+    /// A stream.
+    Stream,
+    /// A consumer.
+    Consumer,
+}
+
+/// One of the errors found.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct HealthError {
+    /// What it is about.
+    #[serde(rename = "type")]
+    pub kind: ErrorType,
+    /// The account it is about, if it is about one, or about something of it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub account: String,
+    /// The same for a stream.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub stream: String,
+    /// The same for a consumer.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub consumer: String,
+    /// What is wrong.
+    pub error: String,
+}
+
+impl HealthError {
+    fn new(kind: ErrorType, error: String) -> HealthError {
+        let none = String::new;
+        HealthError { kind, account: none(), stream: none(), consumer: none(), error }
+    }
+}
+
+impl From<Unhealthy> for HealthError {
+    fn from(wrong: Unhealthy) -> HealthError {
+        let kind = match (wrong.stream.is_empty(), wrong.consumer.is_empty()) {
+            (true, _) => ErrorType::Account,
+            (false, true) => ErrorType::Stream,
+            (false, false) => ErrorType::Consumer,
+        };
+        let Unhealthy { account, stream, consumer, error, .. } = wrong;
+        HealthError { kind, account, stream, consumer, error }
+    }
+}
+
+/// The document at `/healthz`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Healthz {
+    /// `ok`, `error` or `unavailable`.
+    pub status: &'static str,
+    /// The code of the answer, which HTTP has elsewhere.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status_code: Option<u16>,
+    /// The first error.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub error: String,
+    /// All errors, if details were asked for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub errors: Vec<HealthError>,
+}
+
+impl Healthz {
+    /// The same with the code of the answer.
+    #[must_use]
+    pub fn with_code(self, status: Status) -> Healthz {
+        Healthz { status_code: Some(status.code()), ..self }
+    }
+}
+
+/// Checks the server's health.
+pub fn healthz(server: &Server, options: &HealthzOptions) -> (Status, Healthz) {
+    match check(server, options) {
+        Ok(()) => (
+            Status::Ok,
+            Healthz { status: "ok", status_code: None, error: String::new(), errors: Vec::new() },
+        ),
+        Err(Failure { code, status, errors }) => {
+            let document = if options.details {
+                Healthz { status: "error", status_code: None, error: String::new(), errors }
+            } else {
+                let error = errors.into_iter().next().map(|first| first.error).unwrap_or_default();
+                Healthz { status, status_code: None, error, errors: Vec::new() }
+            };
+            (code, document)
+        }
+    }
+}
+
+struct Failure {
+    code: Status,
+    status: &'static str,
+    /// At least one.
+    errors: Vec<HealthError>,
+}
+
+/// What is stored for accounts that the configuration does not have (any more). Operators' accounts
+/// need not be loaded to be there.
+fn unknown_accounts(server: &Server, handle: &Handle) -> Vec<HealthError> {
+    if server.authenticator().operators().is_some() {
+        return Vec::new();
+    }
+    let mut names = stored_accounts(handle);
+    names.retain(|name| server.account(name).is_none());
+    names.sort_unstable();
+    let error = |name: String| HealthError {
+        account: name.clone(),
+        ..HealthError::new(
+            ErrorType::Account,
+            format!("JetStream account '{name}' could not be resolved"),
+        )
+    };
+    names.into_iter().map(error).collect()
+}
+
+fn check(server: &Server, options: &HealthzOptions) -> Result<(), Failure> {
+    let bad_request = |error: &str| Failure {
+        code: Status::BadRequest,
+        status: "error",
+        errors: vec![HealthError::new(ErrorType::BadRequest, error.to_owned())],
+    };
+    if options.account.is_empty() && !options.stream.is_empty() {
+        return Err(bad_request("\"account\" must not be empty when checking stream health"));
+    }
+    if options.stream.is_empty() && !options.consumer.is_empty() {
+        return Err(bad_request("\"stream\" must not be empty when checking consumer health"));
+    }
+    if !server.is_ready() {
+        return Err(Failure {
+            code: Status::InternalServerError,
+            status: "error",
+            errors: vec![HealthError::new(
+                ErrorType::Connection,
+                "failed to be ready for connections after 1ms: server".to_owned(),
+            )],
+        });
+    }
+    if options.js_server_only || !server.options().jetstream.enabled {
+        return Ok(());
+    }
+    let unavailable =
+        |errors| Failure { code: Status::ServiceUnavailable, status: "unavailable", errors };
+    let whole = |error: &str| vec![HealthError::new(ErrorType::JetStream, error.to_owned())];
+    let Some(handle) = running(server) else {
+        return Err(unavailable(whole("JetStream not enabled (10076)")));
+    };
+    if options.js_enabled_only || options.js_meta_only {
+        return Ok(());
+    }
+    if server.account(&options.account).is_some_and(|account| account.is_expired()) {
+        let account = options.account.clone();
+        let error = format!("JetStream account '{account}' is expired");
+        return Err(unavailable(vec![HealthError {
+            account,
+            ..HealthError::new(ErrorType::Account, error)
+        }]));
+    }
+    let (account, stream, consumer) =
+        (options.account.clone(), options.stream.clone(), options.consumer.clone());
+    let mut errors =
+        if account.is_empty() { unknown_accounts(server, &handle) } else { Vec::new() };
+    let health = handle.ask(move |engine, _, _| engine.check_health(&account, &stream, &consumer));
+    match health {
+        None => Err(unavailable(whole("JetStream does not answer"))),
+        Some(Ok(())) if errors.is_empty() => Ok(()),
+        Some(Ok(())) => Err(unavailable(errors)),
+        Some(Err(wrong)) => {
+            let missing = errors.is_empty() && wrong.first().is_some_and(|first| first.missing);
+            errors.extend(wrong.into_iter().map(HealthError::from));
+            let failure = unavailable(errors);
+            Err(if missing { Failure { code: Status::NotFound, ..failure } } else { failure })
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! `/jsz` (spec 04 §3.9).
+
+use super::format::{Time, is_default};
+use super::jetstream::{Config, Limits, Stats, config, limits, running, stats, totals};
+use crate::server::Server;
+use crate::services::jetstream::Handle;
+use jetstream::server::{AccountDetail, Wanted};
+use parser::quote::quoted;
+use serde::Serialize;
+use std::time::SystemTime;
+
+/// What is asked of `/jsz`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JszOptions {
+    /// Answer only as the leader of the JetStream cluster.
+    pub leader_only: bool,
+    /// Tell how many streams and consumers this server leads.
+    pub raft: bool,
+    /// What of accounts is to be shown.
+    pub wanted: Wanted,
+}
+
+/// Accounts on a page.
+const DEFAULT_ACCOUNTS: usize = 1024;
+
+/// What of accounts is asked for, as it is given in a request.
+#[derive(Clone, Debug, Default)]
+pub struct Asked {
+    /// One account alone, or empty.
+    pub account: String,
+    /// All accounts.
+    pub accounts: bool,
+    /// Their streams.
+    pub streams: bool,
+    /// The consumers of those.
+    pub consumers: bool,
+    /// The consumers of mirrors and sources, too.
+    pub direct_consumers: bool,
+    /// Configurations.
+    pub config: bool,
+    /// Where the page starts.
+    pub offset: i64,
+    /// How many accounts fit: 0 for the default, less for all of them.
+    pub limit: i64,
+}
+
+impl From<Asked> for Wanted {
+    fn from(asked: Asked) -> Wanted {
+        let streams = asked.streams || asked.consumers;
+        let account = Some(asked.account).filter(|name| !name.is_empty());
+        let offset = usize::try_from(asked.offset).ok().filter(|_| asked.limit >= 0);
+        Wanted {
+            accounts: asked.accounts || (streams && account.is_none()),
+            account,
+            streams,
+            consumers: asked.consumers,
+            direct_consumers: asked.direct_consumers,
+            config: asked.config,
+            offset: offset.unwrap_or(0),
+            limit: match asked.limit {
+                0 => Some(DEFAULT_ACCOUNTS),
+                limit => usize::try_from(limit).ok(),
+            },
+        }
+    }
+}
+
+/// The document at `/jsz`.
+#[derive(Debug, Serialize)]
+pub struct Jsz {
+    #[serde(flatten)]
+    stats: Stats,
+    server_id: String,
+    now: Time,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    disabled: bool,
+    config: Config,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limits: Option<Limits>,
+    streams: usize,
+    #[serde(skip_serializing_if = "is_default")]
+    streams_leader: usize,
+    consumers: usize,
+    #[serde(skip_serializing_if = "is_default")]
+    consumers_leader: usize,
+    messages: u64,
+    bytes: u64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    account_details: Vec<AccountDetail>,
+    total: usize,
+}
+
+/// Takes the snapshot.
+///
+/// # Errors
+/// The text of the 400 answer.
+pub fn jsz(server: &Server, options: &JszOptions) -> Result<Jsz, String> {
+    let mut document = Jsz {
+        stats: Stats::default(),
+        server_id: server.info().server_id.clone(),
+        now: Time::utc(SystemTime::now()),
+        disabled: true,
+        config: Config::default(),
+        limits: None,
+        streams: 0,
+        streams_leader: 0,
+        consumers: 0,
+        consumers_leader: 0,
+        messages: 0,
+        bytes: 0,
+        account_details: Vec::new(),
+        total: 0,
+    };
+    let Some(handle) = running(server) else {
+        if options.leader_only {
+            return Err("filtered response: not leader".to_owned());
+        }
+        return Ok(document);
+    };
+    let handle = &*handle;
+    let totals = totals(handle);
+    document.disabled = false;
+    document.stats = stats(handle, totals.accounts);
+    document.config = config(server, handle);
+    document.limits = Some(limits(server));
+    document.streams = totals.streams;
+    document.consumers = totals.consumers;
+    if options.raft {
+        // A server by itself leads all it has.
+        document.streams_leader = totals.streams;
+        document.consumers_leader = totals.consumers;
+    }
+    document.messages = totals.messages;
+    document.bytes = totals.bytes;
+    document.total = totals.accounts;
+    document.account_details = account_details(server, handle, &options.wanted, usize::MAX);
+    Ok(document)
+}
+
+/// Streams that are looked at between two passes of the worker.
+const STREAMS_AT_ONCE: usize = 64;
+
+/// What is wanted of accounts, with at most that many streams in all. The worker is asked again and
+/// again: what it does is not held up by the whole of it.
+pub fn account_details(
+    server: &Server,
+    handle: &Handle,
+    wanted: &Wanted,
+    max_streams: usize,
+) -> Vec<AccountDetail> {
+    let accounts = {
+        let wanted = wanted.clone();
+        handle.ask(move |engine, _, _| engine.wanted_accounts(&wanted)).unwrap_or_default()
+    };
+    let mut streams_left = max_streams;
+    let mut details = Vec::new();
+    for name in accounts {
+        let mut whole: Option<AccountDetail> = None;
+        loop {
+            let count = STREAMS_AT_ONCE.min(streams_left);
+            let after = whole.as_ref().and_then(|detail| detail.stream_detail.last());
+            let after = after.map(|stream| stream.name.clone());
+            let (account, wanted) = (name.clone(), wanted.clone());
+            let part = handle.ask(move |engine, now, out| {
+                engine.account_detail(&account, &wanted, after.as_deref(), count, now, out)
+            });
+            // JetStream has ended, or does not come to it: what is there is shown.
+            let Some(part) = part else { return details };
+            let Some(mut part) = part else { break };
+            let got = part.stream_detail.len();
+            streams_left = streams_left.saturating_sub(got);
+            match &mut whole {
+                None => whole = Some(part),
+                Some(whole) => whole.stream_detail.append(&mut part.stream_detail),
+            }
+            if got < STREAMS_AT_ONCE || streams_left == 0 {
+                break;
+            }
+        }
+        if let Some(mut detail) = whole {
+            tag(server, &mut detail);
+            details.push(detail);
+        }
+    }
+    details
+}
+
+/// Shows the name for people, if the account has one.
+fn tag(server: &Server, detail: &mut AccountDetail) {
+    if let Some(account) = server.account(&detail.id) {
+        detail.name = account.name_tag();
+    }
+}
+
+/// What `/jsz` shows of one account.
+///
+/// # Errors
+/// The text of the answer: JetStream is off, or not for that account.
+pub fn jsz_of_account(server: &Server, name: &str, asked: Asked) -> Result<AccountDetail, String> {
+    let Some(handle) = running(server) else { return Err("jetstream not enabled".to_owned()) };
+    if server.account(name).is_none() {
+        return Err(format!("account {} not found", quoted(name)));
+    }
+    // Consumers are shown with their streams alone, as the reference has it.
+    let streams = asked.streams;
+    let account = name.to_owned();
+    let wanted = Asked { account, ..asked }.into();
+    let wanted = Wanted { streams, accounts: false, ..wanted };
+    let details = account_details(server, &handle, &wanted, usize::MAX);
+    let detail = details.into_iter().find(|detail| detail.id == name);
+    detail.ok_or_else(|| format!("account {} not jetstream enabled", quoted(name)))
+}

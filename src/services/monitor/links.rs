@@ -1,0 +1,424 @@
+//! `/routez`, `/gatewayz` and `/leafz` (spec 04 §3.3 to §3.5): the connections to other servers.
+
+use super::format::{Time, is_default, since, uptime};
+use super::parameters::Subscriptions;
+use super::subsz::SubDetail;
+use crate::base::config::options::auth::SubjectPermission;
+use crate::base::config::text::SignedDuration;
+use crate::connections::client::ShownSubscription;
+use crate::connections::links::{Gateways, Link};
+use crate::core::account::Account;
+use crate::core::delivery::Kind;
+use crate::core::subscription::{Destination, Subscription};
+use crate::server::Server;
+use ::sublist::Subscription as _;
+use serde::Serialize;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::SystemTime;
+
+/// What may cross a route.
+#[derive(Clone, Debug, Serialize)]
+pub struct Permission {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    allow: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    deny: Vec<String>,
+}
+
+impl From<&SubjectPermission> for Permission {
+    fn from(p: &SubjectPermission) -> Permission {
+        Permission { allow: p.allow.clone().unwrap_or_default(), deny: p.deny.clone() }
+    }
+}
+
+/// What went over a connection.
+#[derive(Clone, Debug, Serialize)]
+struct Traffic {
+    in_msgs: i64,
+    out_msgs: i64,
+    in_bytes: i64,
+    out_bytes: i64,
+    subscriptions: usize,
+}
+
+impl Traffic {
+    fn of(link: &Link) -> Traffic {
+        let [messages, bytes] = &link.shown.received;
+        let (out_msgs, out_bytes) = link.egress.delivered();
+        Traffic {
+            in_msgs: messages.load(Ordering::Relaxed),
+            out_msgs,
+            in_bytes: bytes.load(Ordering::Relaxed),
+            out_bytes,
+            subscriptions: link.shown.subscriptions.load(Ordering::Relaxed),
+        }
+    }
+}
+
+/// The subscriptions that peers have told of, by connection.
+fn told(server: &Server) -> HashMap<u64, Vec<Arc<Subscription>>> {
+    let mut all: HashMap<u64, Vec<Arc<Subscription>>> = HashMap::new();
+    for account in server.accounts() {
+        let found = account.sublist().scan(Vec::new, |found, s: &Arc<Subscription>| {
+            if matches!(s.to, Destination::Link(_)) {
+                found.push(s.clone());
+            }
+        });
+        for subscription in found {
+            if let Destination::Link(remote) = &subscription.to {
+                let id = remote.link.id;
+                all.entry(id).or_default().push(subscription);
+            }
+        }
+    }
+    all
+}
+
+fn subjects(of: &[Arc<Subscription>]) -> Vec<String> {
+    of.iter().map(|s| String::from_utf8_lossy(s.subject()).into_owned()).collect()
+}
+
+/// A route.
+#[derive(Clone, Debug, Serialize)]
+struct RouteInfo {
+    rid: u64,
+    remote_id: String,
+    remote_name: String,
+    did_solicit: bool,
+    is_configured: bool,
+    ip: String,
+    port: u16,
+    start: Time,
+    last_activity: Time,
+    rtt: String,
+    uptime: String,
+    idle: String,
+    pending_size: usize,
+    #[serde(flatten)]
+    traffic: Traffic,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list_detail: Vec<SubDetail>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    account: String,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    compression: &'static str,
+}
+
+/// The document at `/routez`.
+#[derive(Clone, Debug, Serialize)]
+pub struct Routez {
+    server_id: String,
+    server_name: String,
+    now: Time,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    import: Option<Permission>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    export: Option<Permission>,
+    num_routes: usize,
+    routes: Vec<RouteInfo>,
+}
+
+fn round_trip(link: &Link) -> String {
+    SignedDuration::from(link.shown.round_trip()).to_string()
+}
+
+/// Takes the snapshot for `/routez`.
+pub fn routez(server: &Server, subscriptions: Subscriptions) -> Routez {
+    let info = server.info();
+    let options = server.options();
+    let permissions = options.cluster.permissions.as_ref();
+    let now = SystemTime::now();
+    let told = if subscriptions == Subscriptions::No { HashMap::new() } else { told(server) };
+    let route = |link: &Arc<Link>| {
+        let shown = &link.shown;
+        let (did_solicit, is_configured) =
+            server.cluster().map_or((false, false), |cluster| cluster.is_solicited(link.id));
+        let its = told.get(&link.id).map_or(&[][..], |its| its);
+        let detail = |s: &Arc<Subscription>| SubDetail::new(&ShownSubscription::of(s), link.id);
+        RouteInfo {
+            rid: link.id,
+            remote_id: shown.server_id.clone(),
+            remote_name: shown.server_name.clone(),
+            did_solicit,
+            is_configured,
+            ip: shown.peer.ip().to_string(),
+            port: shown.peer.port(),
+            start: Time::utc(shown.start),
+            last_activity: Time::utc(shown.last_activity()),
+            rtt: round_trip(link),
+            uptime: uptime(since(shown.start, now)),
+            idle: uptime(since(shown.last_activity(), now)),
+            pending_size: link.egress.pending_bytes(),
+            traffic: Traffic::of(link),
+            subscriptions_list: match subscriptions {
+                Subscriptions::List => subjects(its),
+                _ => Vec::new(),
+            },
+            subscriptions_list_detail: match subscriptions {
+                Subscriptions::Detail => its.iter().map(detail).collect(),
+                _ => Vec::new(),
+            },
+            account: shown.account.clone(),
+            compression: shown.compression(),
+        }
+    };
+    let routes: Vec<RouteInfo> = server.links.of_kind(Kind::Router).iter().map(route).collect();
+    Routez {
+        server_id: info.server_id.clone(),
+        server_name: info.server_name.clone(),
+        now: Time::utc(now),
+        import: permissions.and_then(|p| p.import.as_ref()).map(Permission::from),
+        export: permissions.and_then(|p| p.export.as_ref()).map(Permission::from),
+        num_routes: routes.len(),
+        routes,
+    }
+}
+
+/// The socket of a gateway connection.
+#[derive(Clone, Debug, Serialize)]
+struct GatewayConnection {
+    cid: u64,
+    kind: &'static str,
+    ip: String,
+    port: u16,
+    start: Time,
+    last_activity: Time,
+    rtt: String,
+    uptime: String,
+    idle: String,
+    pending_bytes: usize,
+    #[serde(flatten)]
+    traffic: Traffic,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    name: String,
+}
+
+/// An account on a gateway connection.
+#[derive(Clone, Debug, Serialize)]
+struct GatewayAccount {
+    name: String,
+    /// All interest is told from the beginning.
+    interest_mode: &'static str,
+    #[serde(skip_serializing_if = "is_default")]
+    num_subs: usize,
+    #[serde(skip_serializing_if = "is_default")]
+    num_queue_subs: usize,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list_detail: Vec<SubDetail>,
+}
+
+/// What is asked for at `/gatewayz`.
+#[derive(Clone, Debug, Default)]
+pub struct GatewayzOptions {
+    /// The name of one gateway; empty for all.
+    pub name: String,
+    /// Accounts are shown, or that one.
+    pub accounts: bool,
+    /// The name of one account; empty for all.
+    pub account: String,
+    /// What of their subscriptions is shown.
+    pub subscriptions: Subscriptions,
+}
+
+impl GatewayzOptions {
+    /// What the accounts on a connection are shown as; `told` are the subscriptions that its peer has told of, by
+    /// account.
+    fn accounts(
+        &self,
+        server: &Server,
+        link: &Link,
+        told: &HashMap<String, Vec<Arc<Subscription>>>,
+    ) -> Vec<GatewayAccount> {
+        if !self.accounts && self.account.is_empty() {
+            return Vec::new();
+        }
+        let wanted = |name: &String| self.account.is_empty() || *name == self.account;
+        let mut names: Vec<String> =
+            server.accounts().iter().map(|account| account.name.clone()).filter(wanted).collect();
+        names.sort();
+        let show = |name: String| {
+            let its = told.get(&name).map_or(&[][..], |its| its);
+            let grouped = its.iter().filter(|s| s.queue().is_some()).count();
+            let detail = |s: &Arc<Subscription>| SubDetail::new(&ShownSubscription::of(s), link.id);
+            let list = |kind| self.subscriptions == kind;
+            GatewayAccount {
+                name,
+                interest_mode: "Interest-Only",
+                num_subs: its.len() - grouped,
+                num_queue_subs: grouped,
+                subscriptions_list: if list(Subscriptions::List) {
+                    subjects(its)
+                } else {
+                    Vec::new()
+                },
+                subscriptions_list_detail: if list(Subscriptions::Detail) {
+                    its.iter().map(detail).collect()
+                } else {
+                    Vec::new()
+                },
+            }
+        };
+        names.into_iter().map(show).collect()
+    }
+}
+
+/// The subscriptions that the peer of one connection has told of, by account.
+fn told_on(server: &Server, link: &Link) -> HashMap<String, Vec<Arc<Subscription>>> {
+    let its = |account: Arc<Account>| {
+        let found = account.sublist().scan(Vec::new, |found, s: &Arc<Subscription>| {
+            if matches!(&s.to, Destination::Link(remote) if remote.link.id == link.id) {
+                found.push(s.clone());
+            }
+        });
+        (account.name.clone(), found)
+    };
+    server.accounts().into_iter().map(its).collect()
+}
+
+/// A gateway connection.
+#[derive(Clone, Debug, Serialize)]
+struct RemoteGateway {
+    configured: bool,
+    connection: GatewayConnection,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    accounts: Vec<GatewayAccount>,
+}
+
+/// The document at `/gatewayz`.
+#[derive(Clone, Debug, Serialize)]
+pub struct Gatewayz {
+    server_id: String,
+    now: Time,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    name: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    host: String,
+    #[serde(skip_serializing_if = "is_default")]
+    port: i64,
+    /// Nothing if one was asked for that is not there.
+    outbound_gateways: Option<BTreeMap<String, RemoteGateway>>,
+    inbound_gateways: BTreeMap<String, Vec<RemoteGateway>>,
+}
+
+/// Takes the snapshot for `/gatewayz`.
+pub fn gatewayz(server: &Server, options: &GatewayzOptions) -> Gatewayz {
+    let name = options.name.as_str();
+    let now = SystemTime::now();
+    let gateways = server.gateways();
+    let mut document = Gatewayz {
+        server_id: server.info().server_id.clone(),
+        now: Time::utc(now),
+        name: gateways.map(|own| own.name.clone()).unwrap_or_default(),
+        host: gateways.map(|own| own.told_at.0.clone()).unwrap_or_default(),
+        port: gateways.map_or(0, |own| own.told_at.1),
+        outbound_gateways: name.is_empty().then(BTreeMap::new),
+        inbound_gateways: BTreeMap::new(),
+    };
+    for link in server.links.of_kind(Kind::Gateway) {
+        let shown = &link.shown;
+        if !name.is_empty() && name != shown.cluster {
+            continue;
+        }
+        let is_configured =
+            |own: &Arc<Gateways>| own.with(|engine, _| engine.is_configured(&shown.cluster));
+        let remote = RemoteGateway {
+            configured: gateways.is_some_and(is_configured),
+            connection: GatewayConnection {
+                cid: link.id,
+                kind: "Gateway",
+                ip: shown.peer.ip().to_string(),
+                port: shown.peer.port(),
+                start: Time::utc(shown.start),
+                last_activity: Time::utc(shown.last_activity()),
+                rtt: round_trip(&link),
+                uptime: uptime(since(shown.start, now)),
+                idle: uptime(since(shown.last_activity(), now)),
+                pending_bytes: link.egress.pending_bytes(),
+                traffic: Traffic::of(&link),
+                name: shown.server_id.clone(),
+            },
+            accounts: {
+                let with_accounts = options.accounts || !options.account.is_empty();
+                let told = if with_accounts && !shown.accepted {
+                    told_on(server, &link)
+                } else {
+                    HashMap::new()
+                };
+                options.accounts(server, &link, &told)
+            },
+        };
+        let cluster = shown.cluster.clone();
+        if shown.accepted {
+            document.inbound_gateways.entry(cluster).or_default().push(remote);
+        } else {
+            let outbound = document.outbound_gateways.get_or_insert_default();
+            outbound.insert(cluster, remote);
+        }
+    }
+    document
+}
+
+/// A leafnode connection.
+#[derive(Clone, Debug, Serialize)]
+struct LeafInfo {
+    id: u64,
+    name: String,
+    is_spoke: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    is_isolated: bool,
+    account: String,
+    ip: String,
+    port: u16,
+    rtt: String,
+    #[serde(flatten)]
+    traffic: Traffic,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list: Vec<String>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    compression: &'static str,
+}
+
+/// The document at `/leafz`.
+#[derive(Clone, Debug, Serialize)]
+pub struct Leafz {
+    server_id: String,
+    now: Time,
+    leafnodes: usize,
+    leafs: Vec<LeafInfo>,
+}
+
+/// Takes the snapshot for `/leafz`: of one account only, if it is named.
+pub fn leafz(server: &Server, subscriptions: bool, account: &str) -> Leafz {
+    let told = if subscriptions { told(server) } else { HashMap::new() };
+    let leaf = |link: Arc<Link>| {
+        let shown = &link.shown;
+        LeafInfo {
+            id: link.id,
+            name: shown.server_name.clone(),
+            is_spoke: !link.hub,
+            is_isolated: shown.isolated,
+            account: shown.account.clone(),
+            ip: shown.peer.ip().to_string(),
+            port: shown.peer.port(),
+            rtt: round_trip(&link),
+            traffic: Traffic::of(&link),
+            subscriptions_list: told.get(&link.id).map(|its| subjects(its)).unwrap_or_default(),
+            compression: shown.compression(),
+        }
+    };
+    let all = server.links.of_kind(Kind::Leaf).into_iter();
+    let wanted = all.filter(|link| account.is_empty() || link.shown.account == account);
+    let leafs: Vec<LeafInfo> = wanted.map(leaf).collect();
+    Leafz {
+        server_id: server.info().server_id.clone(),
+        now: Time::utc(SystemTime::now()),
+        leafnodes: leafs.len(),
+        leafs,
+    }
+}

@@ -1,0 +1,369 @@
+//! `/metrics`: the server's figures as text, in the format that is asked for ([`Format`]). The reference
+//! has no such endpoint; names and labels are those of `prometheus-nats-exporter`, so that dashboards
+//! and alerts for it work.
+//!
+//! `prefix` replaces the first part of all names, as the exporter's option of that name does;
+//! `connections=true` adds figures of each connection (at most [`MAX_CONNECTIONS`]), `accounts=true`
+//! limits and state of each account, and `consumers=true` the figures of each consumer of JetStream:
+//! they are left out unless asked for because each of them makes new series. Accounts are shown up to
+//! [`MAX_ACCOUNTS`].
+//!
+//! Histograms are made of what is there when somebody asks (pending bytes and round-trip times of
+//! connections), or counted by each reactor for itself once per pass; nothing is counted per
+//! message.
+
+mod families;
+mod jetstream;
+
+use super::accountz::accountz;
+use super::accstatz::{AccountStat, accstatz};
+use super::connz::{ConnInfo, ConnzOptions, DEFAULT_LIMIT, connz};
+use super::format::since;
+use super::healthz::{HealthzOptions, healthz};
+use super::histogram::{Histogram, Snapshot};
+use super::links::{GatewayzOptions, gatewayz, routez};
+use super::parameters;
+use super::parameters::Subscriptions;
+use super::request::Query;
+use super::response::Status;
+use super::statusz::certificate_days;
+use super::subsz::{SubszOptions, subsz};
+use super::varz::varz;
+use crate::base::config::text::parse_duration;
+use crate::base::process::limits;
+use crate::base::process::usage::ProcessStat;
+use crate::core::delivery::Kind;
+use crate::server::Server;
+use families::{Families, labelled};
+use serde::Serialize;
+use serde_json::{Map, Value};
+use std::sync::atomic::Ordering;
+use std::time::SystemTime;
+
+pub use families::Format;
+
+/// Accounts that are shown, by name.
+const MAX_ACCOUNTS: usize = 1000;
+/// Connections that are shown where that is asked for.
+const MAX_CONNECTIONS: i64 = 10_000;
+/// The first part of names, unless another is asked for; JetStream has its own.
+const SERVER_PREFIX: &str = "gnatsd";
+
+/// The first class of histograms of bytes.
+const FIRST_BYTES: u64 = 1024;
+/// The first class of histograms of times, in nanoseconds.
+pub const FIRST_NANOS: u64 = 1_000;
+/// Times are measured in nanoseconds and shown in seconds.
+const NANOS_PER_SECOND: f64 = 1e9;
+
+/// The fields of a document.
+fn fields(document: &impl Serialize) -> Map<String, Value> {
+    match serde_json::to_value(document) {
+        Ok(Value::Object(fields)) => fields,
+        // Documents are structures in memory: they are objects.
+        _ => Map::new(),
+    }
+}
+
+/// A point in time, as milliseconds since the epoch.
+fn milliseconds(text: &str) -> Option<i64> {
+    text.parse::<jiff::Timestamp>().ok().map(|at| at.as_millisecond())
+}
+
+/// The figures of a server, which most of them bear the name of.
+struct Figures {
+    families: Families,
+    name: String,
+    /// The name as it stands in samples.
+    labels: String,
+}
+
+impl Figures {
+    /// A gauge of the server as a whole.
+    fn gauge(&mut self, figure: &str, value: impl std::fmt::Display) {
+        self.families.gauge(SERVER_PREFIX, figure, &self.labels, value);
+    }
+
+    /// Every number in a document.
+    fn numbers(&mut self, endpoint: &str, fields: &Map<String, Value>) {
+        self.families.numbers(SERVER_PREFIX, endpoint, &self.labels, fields);
+    }
+
+    /// A text, as a label of a sample that is always 1.
+    fn text(&mut self, figure: &str, value: &str) {
+        let labels = [("server_id", &*self.name), ("value", value)];
+        self.families.gauge(SERVER_PREFIX, figure, &labelled(&labels), 1);
+    }
+
+    /// Texts of a document, by their names.
+    fn texts(&mut self, endpoint: &str, fields: &Map<String, Value>, names: &[&str]) {
+        for name in names {
+            let value = fields.get(*name).and_then(Value::as_str).unwrap_or_default();
+            self.text(&format!("{endpoint}_{name}"), value);
+        }
+    }
+
+    fn histogram(&mut self, figure: &str, histogram: &Snapshot, unit: f64) {
+        self.families.histogram(SERVER_PREFIX, figure, &self.labels, histogram, unit);
+    }
+}
+
+/// Takes the snapshot.
+///
+/// # Errors
+/// The text of the 400 answer.
+pub fn metrics(server: &Server, query: &Query, format: Format) -> Result<Vec<u8>, String> {
+    let connections = parameters::bool(query, "connections")?;
+    let details = parameters::bool(query, "accounts")?;
+    let consumers = parameters::bool(query, "consumers")?;
+    let name = server.info().server_name.clone();
+    let labels = labelled(&[("server_id", &name)]);
+    let mut figures = Figures { families: Families::new(query.get("prefix")), name, labels };
+    general(&mut figures, server);
+    certificate(&mut figures, server);
+    process(&mut figures.families, server.start);
+    let subsz = fields(&subsz(server, &SubszOptions::default())?);
+    figures.numbers("subsz", &subsz);
+    figures.texts("subsz", &subsz, &["server_id"]);
+    let routez = fields(&routez(server, Subscriptions::No));
+    figures.numbers("routez", &routez);
+    figures.texts("routez", &routez, &["server_id", "server_name"]);
+    figures.numbers("gatewayz", &fields(&gatewayz(server, &GatewayzOptions::default())));
+    let leafnodes = server.links.count(Kind::Leaf);
+    figures.gauge("leafz_conn_nodes_total", leafnodes);
+    health(&mut figures, server);
+    accounts(&mut figures, server);
+    if details {
+        each_account(&mut figures, server);
+    }
+    all_connections(&mut figures, server);
+    if connections {
+        each_connection(&mut figures, server)?;
+    }
+    jetstream::all(&mut figures, server, consumers)?;
+    figures.histogram("reactor_pass_seconds", &server.pass_durations(), NANOS_PER_SECOND);
+    let Figures { mut families, labels, .. } = figures;
+    if let Some(system) = server.system() {
+        families.counter(SERVER_PREFIX, "system_events_dropped", &labels, system.dropped());
+    }
+    Ok(families.encode(format))
+}
+
+fn general(figures: &mut Figures, server: &Server) {
+    let fields = fields(&varz(server));
+    figures.numbers("varz", &fields);
+    figures.texts("varz", &fields, &["server_id", "server_name", "version"]);
+    for key in ["start", "config_load_time"] {
+        if let Some(at) = fields.get(key).and_then(Value::as_str).and_then(milliseconds) {
+            figures.gauge(&format!("varz_{key}"), at);
+        }
+    }
+}
+
+/// When the certificate for clients expires: alerts are made of the days that are left.
+fn certificate(figures: &mut Figures, server: &Server) {
+    if let Some(days) = certificate_days(server) {
+        figures.gauge("tls_certificate_days_left", days);
+    }
+}
+
+/// What clients of Prometheus tell of their processes, by the same names.
+fn process(families: &mut Families, start: SystemTime) {
+    let mut gauge = |figure: &str, value: u64| families.gauge("process", figure, "", value);
+    gauge("start_time_seconds", since(SystemTime::UNIX_EPOCH, start).as_secs());
+    if let Some((open, most)) = limits::open_files() {
+        gauge("open_fds", open);
+        gauge("max_fds", most);
+    }
+    if let Some(stat) = ProcessStat::read() {
+        gauge("resident_memory_bytes", stat.resident_bytes);
+        gauge("virtual_memory_bytes", stat.virtual_bytes);
+        families.counter("process", "cpu_seconds", "", stat.cpu_time().as_secs_f64());
+    }
+}
+
+fn health(figures: &mut Figures, server: &Server) {
+    let probes = [
+        ("healthz", HealthzOptions::default()),
+        (
+            "healthz_js_enabled_only",
+            HealthzOptions { js_enabled_only: true, ..HealthzOptions::default() },
+        ),
+        (
+            "healthz_js_server_only",
+            HealthzOptions { js_server_only: true, ..HealthzOptions::default() },
+        ),
+    ];
+    for (probe, options) in probes {
+        let (status, document) = healthz(server, &options);
+        figures.gauge(&format!("{probe}_status"), u8::from(status != Status::Ok));
+        figures.text(&format!("{probe}_status_value"), document.status);
+    }
+}
+
+/// What the exporter calls a figure, and where it is found.
+type Figure<T> = (&'static str, fn(&T) -> i64);
+
+/// Those of an account in `/accstatz`.
+const ACCOUNT_FIGURES: [Figure<AccountStat>; 9] = [
+    ("current_connections", |a| wide(a.conns)),
+    ("total_connections", |a| wide(a.total_conns)),
+    ("leaf_nodes", |a| wide(a.leafnodes)),
+    ("subscriptions", |a| a.num_subscriptions.into()),
+    ("sent_messages", |a| a.sent.msgs),
+    ("sent_bytes", |a| a.sent.bytes),
+    ("received_messages", |a| a.received.msgs),
+    ("received_bytes", |a| a.received.bytes),
+    ("slow_consumers", |a| a.slow_consumers),
+];
+
+/// A count that can be added up.
+fn wide(count: usize) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
+}
+
+fn accounts(figures: &mut Figures, server: &Server) {
+    let accounts = accstatz(server, true).account_statz.into_iter().take(MAX_ACCOUNTS);
+    let name = figures.name.as_str();
+    let accounts = accounts.map(|account| {
+        let (id, tag) = (account.acc.as_str(), account.name.as_str());
+        let labels =
+            [("account", id), ("account_id", id), ("account_name", tag), ("server_id", name)];
+        (labelled(&labels), account)
+    });
+    let accounts: Vec<_> = accounts.collect();
+    for (figure, value) in ACCOUNT_FIGURES {
+        let figure = format!("accstatz_{figure}");
+        figures.families.gauges(SERVER_PREFIX, &figure, &accounts, value);
+    }
+}
+
+/// State and limits of an account, and where they stand in `/accountz`.
+const ACCOUNT_DETAILS: [(&str, &str); 15] = [
+    ("client_connections", "/client_connections"),
+    ("leafnode_connections", "/leafnode_connections"),
+    ("subscriptions", "/subscriptions"),
+    ("is_system", "/is_system"),
+    ("expired", "/expired"),
+    ("complete", "/complete"),
+    ("jetstream_enabled", "/jetstream_enabled"),
+    ("limit_subs", "/decoded_jwt/nats/limits/subs"),
+    ("limit_data", "/decoded_jwt/nats/limits/data"),
+    ("limit_payload", "/decoded_jwt/nats/limits/payload"),
+    ("limit_imports", "/decoded_jwt/nats/limits/imports"),
+    ("limit_exports", "/decoded_jwt/nats/limits/exports"),
+    ("limit_wildcards", "/decoded_jwt/nats/limits/wildcards"),
+    ("limit_conn", "/decoded_jwt/nats/limits/conn"),
+    ("limit_leaf", "/decoded_jwt/nats/limits/leaf"),
+];
+
+fn each_account(figures: &mut Figures, server: &Server) {
+    let mut accounts = server.accounts();
+    accounts.sort_by(|a, b| a.name.cmp(&b.name));
+    for account in accounts.iter().take(MAX_ACCOUNTS) {
+        // One that is gone by now is not shown.
+        let Ok(document) = accountz(server, &account.name) else { continue };
+        let document = Value::Object(fields(&document));
+        let detail = &document["account_detail"];
+        let tag = detail["name_tag"].as_str().unwrap_or_default();
+        let labels =
+            [("account_id", &*account.name), ("account_name", tag), ("server_id", &figures.name)];
+        let labels = labelled(&labels);
+        for (figure, pointer) in ACCOUNT_DETAILS {
+            let value = match detail.pointer(pointer) {
+                Some(Value::Number(number)) => number.clone(),
+                value => u8::from(value == Some(&Value::Bool(true))).into(),
+            };
+            let figure = format!("accountz_{figure}");
+            figures.families.gauge(SERVER_PREFIX, &figure, &labels, value);
+        }
+    }
+}
+
+/// Figures of a connection that can be added up.
+const SUMS: [Figure<ConnInfo>; 6] = [
+    ("pending_bytes", |c| wide(c.pending_bytes)),
+    ("subscriptions", |c| wide(c.subscriptions)),
+    ("in_msgs", |c| c.in_msgs),
+    ("out_msgs", |c| c.out_msgs),
+    ("in_bytes", |c| c.in_bytes),
+    ("out_bytes", |c| c.out_bytes),
+];
+
+fn all_connections(figures: &mut Figures, server: &Server) {
+    let mut sums = [0_i64; SUMS.len()];
+    let (pending, rtt) = (Histogram::new(FIRST_BYTES), Histogram::new(FIRST_NANOS));
+    let clients = server.clients();
+    for client in &clients {
+        let pending_bytes = client.egress.pending_bytes();
+        let (out_msgs, out_bytes) = client.egress.delivered();
+        let own = [
+            wide(pending_bytes),
+            wide(client.subscription_count()),
+            client.in_messages.load(Ordering::Relaxed),
+            out_msgs,
+            client.in_bytes.load(Ordering::Relaxed),
+            out_bytes,
+        ];
+        for (sum, own) in sums.iter_mut().zip(own) {
+            *sum = sum.saturating_add(own);
+        }
+        pending.note(u64::try_from(pending_bytes).unwrap_or(u64::MAX));
+        if !client.rtt().is_zero() {
+            rtt.note(u64::try_from(client.rtt().as_nanos()).unwrap_or(u64::MAX));
+        }
+    }
+    let count = clients.len();
+    let counts =
+        [("num_connections", count), ("total", count), ("offset", 0), ("limit", DEFAULT_LIMIT)];
+    for (figure, value) in counts {
+        figures.gauge(&format!("connz_{figure}"), value);
+    }
+    for ((figure, _), sum) in SUMS.iter().zip(sums) {
+        figures.gauge(&format!("connz_{figure}"), sum);
+    }
+    figures.histogram("connection_pending_bytes", &pending.snapshot(), 1.0);
+    figures.histogram("connection_rtt_seconds", &rtt.snapshot(), NANOS_PER_SECOND);
+}
+
+fn each_connection(figures: &mut Figures, server: &Server) -> Result<(), String> {
+    let options = ConnzOptions { auth: true, limit: MAX_CONNECTIONS, ..ConnzOptions::default() };
+    let now = jiff::Timestamp::now().as_millisecond();
+    let name = figures.name.as_str();
+    let connections = connz(server, &options)?.connections.unwrap_or_default().into_iter();
+    let connections = connections.map(|c| {
+        let (cid, port) = (c.cid.to_string(), c.port.to_string());
+        let labels = [
+            ("account", &*c.account),
+            ("account_id", &c.account),
+            ("cid", &cid),
+            ("ip", &c.ip),
+            ("kind", c.kind),
+            ("lang", &c.lang),
+            ("name", &c.name),
+            ("name_tag", &c.token.name_tag),
+            ("port", &port),
+            ("server_id", name),
+            ("tls_cipher_suite", &c.tls_cipher_suite),
+            ("tls_version", c.tls_version),
+            ("type", c.client_type),
+            ("version", &c.version),
+        ];
+        (labelled(&labels), c)
+    });
+    let connections: Vec<_> = connections.collect();
+    let mut each = |figure: &str, value: &dyn Fn(&ConnInfo) -> i64| {
+        let figure = format!("connz_{figure}");
+        figures.families.gauges(SERVER_PREFIX, &figure, &connections, value);
+    };
+    for (figure, value) in SUMS {
+        each(figure, &value);
+    }
+    each("start", &|c| c.start.milliseconds());
+    each("last_activity", &|c| c.last_activity.milliseconds());
+    each("uptime", &|c| now.saturating_sub(c.start.milliseconds()));
+    each("idle", &|c| now.saturating_sub(c.last_activity.milliseconds()));
+    // In microseconds, unlike the others.
+    each("rtt", &|c| parse_duration(&c.rtt).map_or(0, |rtt| rtt.as_nanos() / 1_000));
+    Ok(())
+}

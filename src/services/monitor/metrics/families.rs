@@ -1,0 +1,293 @@
+//! Families of samples as text: each has one buffer, into which its samples are written as they come.
+
+use crate::services::monitor::histogram::Snapshot;
+use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+use std::fmt::{Display, Write};
+
+/// How the text is to be written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// The text format of Prometheus, which everybody reads.
+    Prometheus,
+    /// OpenMetrics, for those who ask for it.
+    OpenMetrics,
+}
+
+impl Format {
+    /// What the peer prefers of the two, by its `Accept` header.
+    pub fn preferred(accept: &str) -> Format {
+        let mut best = (0.0, Format::Prometheus);
+        for kind in accept.split(',') {
+            let mut parts = kind.split(';').map(str::trim);
+            let format = match parts.next().map(str::to_ascii_lowercase).as_deref() {
+                Some("application/openmetrics-text") => Format::OpenMetrics,
+                Some("text/plain") => Format::Prometheus,
+                _ => continue,
+            };
+            let (mut quality, mut known) = (1.0, true);
+            for (key, value) in parts.filter_map(|part| part.split_once('=')) {
+                match key.trim() {
+                    "q" => quality = value.trim().parse().unwrap_or(0.0),
+                    "version" => known = ["0.0.1", "0.0.4", "1.0.0"].contains(&value.trim()),
+                    _ => {}
+                }
+            }
+            if known && quality > best.0 {
+                best = (quality, format);
+            }
+        }
+        best.1
+    }
+
+    /// Its media type.
+    pub fn content_type(self) -> &'static str {
+        match self {
+            Format::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
+            Format::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
+        }
+    }
+}
+
+/// The families, by name.
+#[derive(Default)]
+pub struct Families {
+    by_name: BTreeMap<String, Family>,
+    prefix: Option<String>,
+}
+
+struct Family {
+    kind: &'static str,
+    samples: String,
+}
+
+/// Labels of a sample, in order.
+pub type Labels<'a> = [(&'a str, &'a str)];
+
+/// Labels as they stand in a sample. Those of many samples are made once.
+pub fn labelled(labels: &Labels<'_>) -> String {
+    let mut out = String::with_capacity(256);
+    for (key, value) in labels {
+        if !out.is_empty() {
+            out.push(',');
+        }
+        out.push_str(key);
+        out.push_str("=\"");
+        let mut rest = *value;
+        while let Some(at) = rest.find(['\\', '"', '\n']) {
+            let (plain, special) = rest.split_at(at);
+            out.push_str(plain);
+            out.push_str(match special.as_bytes() {
+                [b'\n', ..] => "\\n",
+                [b'"', ..] => "\\\"",
+                _ => "\\\\",
+            });
+            rest = special.get(1..).unwrap_or_default();
+        }
+        out.push_str(rest);
+        out.push('"');
+    }
+    out
+}
+
+/// What a name may consist of.
+pub fn name_part(text: &str) -> String {
+    let good = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
+    text.trim_matches('/').chars().map(good).collect()
+}
+
+/// Writes a sample. A String takes every write.
+fn write_sample(out: &mut String, name: &str, labels: &str, value: impl Display) {
+    for part in [name, "{", labels, "} "] {
+        out.push_str(part);
+    }
+    let _ = writeln!(out, "{value}");
+}
+
+impl Families {
+    /// No families yet. `prefix` replaces the first part of their names unless it is empty.
+    pub fn new(prefix: &str) -> Families {
+        let prefix = Some(name_part(prefix)).filter(|prefix| !prefix.is_empty());
+        Families { prefix, ..Families::default() }
+    }
+
+    /// The name of a family and the place of its samples.
+    fn family(&mut self, prefix: &str, rest: &str, kind: &'static str) -> (String, &mut String) {
+        let name = format!("{}_{rest}", self.prefix.as_deref().unwrap_or(prefix));
+        let family = self.by_name.entry(name.clone());
+        (name, &mut family.or_insert_with(|| Family { kind, samples: String::new() }).samples)
+    }
+
+    /// A gauge with labels as [`labelled`] makes them.
+    pub fn gauge(&mut self, prefix: &str, rest: &str, labels: &str, value: impl Display) {
+        let (name, samples) = self.family(prefix, rest, "gauge");
+        write_sample(samples, &name, labels, value);
+    }
+
+    /// A gauge of many things of a kind, each with its labels.
+    pub fn gauges<T, V: Display>(
+        &mut self,
+        prefix: &str,
+        rest: &str,
+        things: &[(String, T)],
+        value: impl Fn(&T) -> V,
+    ) {
+        if things.is_empty() {
+            return;
+        }
+        let (name, samples) = self.family(prefix, rest, "gauge");
+        // As much as they take, with numbers of the usual length.
+        samples.reserve(things.iter().map(|(labels, _)| name.len() + labels.len() + 16).sum());
+        for (labels, thing) in things {
+            write_sample(samples, &name, labels, value(thing));
+        }
+    }
+
+    /// A counter.
+    pub fn counter(&mut self, prefix: &str, rest: &str, labels: &str, value: impl Display) {
+        let (name, samples) = self.family(prefix, rest, "counter");
+        write_sample(samples, &format!("{name}_total"), labels, value);
+    }
+
+    /// A histogram; `unit` is how many of its values make one of those that are shown.
+    pub fn histogram(
+        &mut self,
+        prefix: &str,
+        rest: &str,
+        labels: &str,
+        snapshot: &Snapshot,
+        unit: f64,
+    ) {
+        let (name, samples) = self.family(prefix, rest, "histogram");
+        #[expect(clippy::cast_precision_loss, reason = "figures for people")]
+        let shown = |value: u64| value as f64 / unit;
+        let bucket = format!("{name}_bucket");
+        for (end, count) in &snapshot.classes {
+            write_sample(samples, &bucket, &format!("{labels},le=\"{}\"", shown(*end)), count);
+        }
+        write_sample(samples, &bucket, &format!("{labels},le=\"+Inf\""), snapshot.count);
+        write_sample(samples, &format!("{name}_sum"), labels, shown(snapshot.sum));
+        write_sample(samples, &format!("{name}_count"), labels, snapshot.count);
+    }
+
+    /// Every number in a document under the names of its fields, as the exporter does it.
+    pub fn numbers(
+        &mut self,
+        prefix: &str,
+        endpoint: &str,
+        labels: &str,
+        fields: &Map<String, Value>,
+    ) {
+        for (key, value) in fields {
+            let part = name_part(key);
+            let name =
+                if part.is_empty() { endpoint.to_owned() } else { format!("{endpoint}_{part}") };
+            match value {
+                Value::Number(number) => self.gauge(prefix, &name, labels, number),
+                Value::Object(fields) => self.numbers(prefix, &name, labels, fields),
+                _ => {}
+            }
+        }
+    }
+
+    /// All of them as text.
+    pub fn encode(self, format: Format) -> Vec<u8> {
+        let length = self.by_name.iter().map(|(name, f)| name.len() + f.samples.len() + 32).sum();
+        let mut out = String::with_capacity(length);
+        for (name, family) in self.by_name {
+            // A counter's name includes its ending in the one format, and does not in the other.
+            let ending = match (format, family.kind) {
+                (Format::Prometheus, "counter") => "_total",
+                _ => "",
+            };
+            let _ = writeln!(out, "# TYPE {name}{ending} {}", family.kind);
+            out.push_str(&family.samples);
+        }
+        if format == Format::OpenMetrics {
+            out.push_str("# EOF\n");
+        }
+        out.into_bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_and_labels_are_made_fit() {
+        assert_eq!(name_part("/varz"), "varz");
+        assert_eq!(name_part("debug/vars"), "debug_vars");
+        assert_eq!(labelled(&[("a", "b\"\\\nc"), ("d", "")]), "a=\"b\\\"\\\\\\nc\",d=\"\"");
+    }
+
+    #[test]
+    fn families_are_written_together_whatever_the_order_they_came_in() {
+        let families = || {
+            let mut families = Families::new("nats");
+            families.gauge("gnatsd", "b", "x=\"1\"", 5);
+            families.counter("gnatsd", "a", "", 7);
+            families.gauges("gnatsd", "b", &[("x=\"2\"".to_owned(), 6)], |n| *n);
+            families.gauges("gnatsd", "c", &[], |n: &u32| *n);
+            families
+        };
+        let text = |format| String::from_utf8(families().encode(format)).unwrap();
+        let gauge = "# TYPE nats_b gauge\nnats_b{x=\"1\"} 5\nnats_b{x=\"2\"} 6\n";
+        assert_eq!(
+            text(Format::OpenMetrics),
+            format!("# TYPE nats_a counter\nnats_a_total{{}} 7\n{gauge}# EOF\n")
+        );
+        assert_eq!(
+            text(Format::Prometheus),
+            format!("# TYPE nats_a_total counter\nnats_a_total{{}} 7\n{gauge}")
+        );
+    }
+
+    #[test]
+    fn numbers_in_documents_are_named_by_their_path() {
+        let mut families = Families::default();
+        let document = serde_json::json!({"a": 1, "b": {"/": 4, "/c": 2.5, "d": "text"}, "e": [3]});
+        families.numbers("gnatsd", "varz", "x=\"s\"", document.as_object().unwrap());
+        let text = String::from_utf8(families.encode(Format::Prometheus)).unwrap();
+        assert_eq!(
+            text,
+            "# TYPE gnatsd_varz_a gauge\ngnatsd_varz_a{x=\"s\"} 1\n\
+             # TYPE gnatsd_varz_b gauge\ngnatsd_varz_b{x=\"s\"} 4\n\
+             # TYPE gnatsd_varz_b_c gauge\ngnatsd_varz_b_c{x=\"s\"} 2.5\n"
+        );
+    }
+
+    #[test]
+    fn classes_of_histograms_end_at_short_numbers() {
+        let mut families = Families::default();
+        let snapshot = Snapshot { classes: vec![(1_000, 1), (4_000, 2)], count: 3, sum: 9_000 };
+        families.histogram("a", "b", "x=\"1\"", &snapshot, 1e9);
+        let text = String::from_utf8(families.encode(Format::Prometheus)).unwrap();
+        assert_eq!(
+            text,
+            "# TYPE a_b histogram\na_b_bucket{x=\"1\",le=\"0.000001\"} 1\n\
+             a_b_bucket{x=\"1\",le=\"0.000004\"} 2\na_b_bucket{x=\"1\",le=\"+Inf\"} 3\n\
+             a_b_sum{x=\"1\"} 0.000009\na_b_count{x=\"1\"} 3\n"
+        );
+    }
+
+    #[test]
+    fn the_format_is_the_one_that_is_preferred() {
+        let scraper = "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.5,\
+                       application/openmetrics-text;version=0.0.1;q=0.4,\
+                       text/plain;version=0.0.4;q=0.2,*/*;q=0.1";
+        for (accept, format) in [
+            ("", Format::Prometheus),
+            ("*/*", Format::Prometheus),
+            ("text/html, application/json", Format::Prometheus),
+            ("application/openmetrics-text", Format::OpenMetrics),
+            ("Application/OpenMetrics-Text; version=0.0.1", Format::OpenMetrics),
+            ("application/openmetrics-text; version=2.0.0", Format::Prometheus),
+            ("application/openmetrics-text;q=0", Format::Prometheus),
+            ("application/openmetrics-text;q=0.2,text/plain;q=0.5", Format::Prometheus),
+            (scraper, Format::OpenMetrics),
+        ] {
+            assert_eq!(Format::preferred(accept), format, "{accept}");
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! The figures of JetStream, by the names and labels of the exporter: of the server, of accounts, of
+//! streams (at most [`MAX_STREAMS`]), and where that is asked for of consumers (at most
+//! [`MAX_CONSUMERS`]).
+
+use super::families::{Families, Labels, labelled};
+use super::{Figures, MAX_ACCOUNTS, NANOS_PER_SECOND, fields};
+use crate::server::Server;
+use crate::services::monitor::jetstream::running;
+use crate::services::monitor::jsz::{Asked, JszOptions, account_details, jsz};
+use serde_json::Value;
+use std::time::SystemTime;
+
+/// The first part of names, unless another is asked for.
+const PREFIX: &str = "jetstream";
+/// Streams that are shown, by account and name.
+const MAX_STREAMS: usize = 1000;
+/// Consumers that are shown where that is asked for.
+const MAX_CONSUMERS: usize = 10_000;
+
+/// What the exporter calls the figures of an account, and where they stand in its details.
+const ACCOUNT: [(&str, &str); 4] = [
+    ("max_memory", "/reserved_memory"),
+    ("max_storage", "/reserved_storage"),
+    ("memory_used", "/memory"),
+    ("storage_used", "/storage"),
+];
+
+/// The same for a stream.
+const STREAM: [(&str, &str); 8] = [
+    ("total_messages", "/state/messages"),
+    ("total_bytes", "/state/bytes"),
+    ("first_seq", "/state/first_seq"),
+    ("last_seq", "/state/last_seq"),
+    ("consumer_count", "/state/consumer_count"),
+    ("subject_count", "/state/num_subjects"),
+    ("limit_bytes", "/config/max_bytes"),
+    ("limit_messages", "/config/max_msgs"),
+];
+
+/// The same for a consumer.
+const CONSUMER: [(&str, &str); 8] = [
+    ("delivered_consumer_seq", "/delivered/consumer_seq"),
+    ("delivered_stream_seq", "/delivered/stream_seq"),
+    ("num_ack_pending", "/num_ack_pending"),
+    ("num_redelivered", "/num_redelivered"),
+    ("num_waiting", "/num_waiting"),
+    ("num_pending", "/num_pending"),
+    ("ack_floor_stream_seq", "/ack_floor/stream_seq"),
+    ("ack_floor_consumer_seq", "/ack_floor/consumer_seq"),
+];
+
+/// When something last happened to a consumer, and where that stands.
+const CONSUMER_TIMES: [(&str, &str); 2] = [
+    ("last_delivery_seconds", "/delivered/last_active"),
+    ("last_ack_seconds", "/ack_floor/last_active"),
+];
+
+fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
+    value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
+}
+
+fn number(value: &Value, pointer: &str) -> Value {
+    value.pointer(pointer).cloned().unwrap_or_else(|| 0.into())
+}
+
+fn list<'a>(value: &'a Value, key: &str) -> &'a [Value] {
+    value[key].as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Labels in the order of their names.
+fn sorted<'a>(labels: &Labels<'a>, more: &Labels<'a>) -> Vec<(&'a str, &'a str)> {
+    let mut all = [labels, more].concat();
+    all.sort_unstable();
+    all
+}
+
+/// Adds them all.
+pub(super) fn all(figures: &mut Figures, server: &Server, consumers: bool) -> Result<(), String> {
+    let document = Value::Object(fields(&jsz(server, &JszOptions::default())?));
+    let info = server.info();
+    let options = server.options();
+    let name = info.server_name.as_str();
+    if let Some(handle) = running(server) {
+        figures.histogram("jetstream_sync_seconds", &handle.sync_durations(), NANOS_PER_SECOND);
+    }
+    let families = &mut figures.families;
+    let labels = [
+        ("cluster", info.cluster.as_str()),
+        ("domain", options.jetstream.domain.as_str()),
+        ("is_meta_leader", "true"),
+        ("meta_leader", ""),
+        ("server_id", name),
+        ("server_name", name),
+    ];
+    let disabled = document["disabled"].as_bool().unwrap_or(false);
+    let shown = labelled(&labels);
+    let of_server = [
+        ("jetstream_disabled", Value::from(u8::from(disabled))),
+        ("total_streams", number(&document, "/streams")),
+        ("total_consumers", number(&document, "/consumers")),
+        ("total_messages", number(&document, "/messages")),
+        ("total_message_bytes", number(&document, "/bytes")),
+        ("max_memory", number(&document, "/config/max_memory")),
+        ("max_storage", number(&document, "/config/max_storage")),
+    ];
+    for (figure, value) in of_server {
+        families.gauge(PREFIX, &format!("server_{figure}"), &shown, value);
+    }
+    let Some(handle) = running(server) else { return Ok(()) };
+    let asked = Asked {
+        accounts: true,
+        streams: true,
+        consumers,
+        config: true,
+        limit: i64::try_from(MAX_ACCOUNTS).unwrap_or(i64::MAX),
+        ..Asked::default()
+    };
+    let mut left = MAX_CONSUMERS;
+    for account in account_details(server, &handle, &asked.into(), MAX_STREAMS) {
+        let account = Value::Object(fields(&account));
+        let (id, tag) = (text(&account, "/id"), text(&account, "/name"));
+        let own = [("account", tag), ("account_id", id), ("account_name", tag)];
+        let labels = sorted(&labels, &own);
+        let shown = labelled(&labels);
+        for (figure, pointer) in ACCOUNT {
+            let value = number(&account, pointer);
+            families.gauge(PREFIX, &format!("account_{figure}"), &shown, value);
+        }
+        for detail in list(&account, "stream_detail") {
+            stream(families, detail, &labels, name, &mut left);
+        }
+    }
+    Ok(())
+}
+
+fn stream(
+    families: &mut Families,
+    detail: &Value,
+    account: &Labels<'_>,
+    server: &str,
+    left: &mut usize,
+) {
+    let own = [
+        ("is_stream_leader", "true"),
+        ("stream_leader", server),
+        ("stream_name", text(detail, "/name")),
+        ("stream_raft_group", ""),
+    ];
+    let labels = sorted(account, &own);
+    let shown = labelled(&labels);
+    for (figure, pointer) in STREAM {
+        families.gauge(PREFIX, &format!("stream_{figure}"), &shown, number(detail, pointer));
+    }
+    let mut origin = |kind: &str, from: &Value| {
+        let keys = ["api", "deliver", "name"].map(|key| format!("{kind}_{key}"));
+        let values = ["/external/api", "/external/deliver", "/name"].map(|at| text(from, at));
+        let own: Vec<(&str, &str)> = keys.iter().map(String::as_str).zip(values).collect();
+        let labels = labelled(&sorted(&labels, &own));
+        for (figure, at) in [("lag", "/lag"), ("active_duration_ns", "/active")] {
+            let rest = format!("stream_{kind}_{figure}");
+            families.gauge(PREFIX, &rest, &labels, number(from, at));
+        }
+    };
+    if detail["mirror"].is_object() {
+        origin("mirror", &detail["mirror"]);
+    }
+    list(detail, "sources").iter().for_each(|source| origin("source", source));
+    let shown = list(detail, "consumer_detail");
+    for consumer in shown.iter().take(*left) {
+        let own = [
+            ("consumer_desc", text(consumer, "/config/description")),
+            ("consumer_leader", text(consumer, "/cluster/leader")),
+            ("consumer_name", text(consumer, "/name")),
+            ("is_consumer_leader", "true"),
+        ];
+        let labels = labelled(&sorted(&labels, &own));
+        for (figure, pointer) in CONSUMER {
+            let value = number(consumer, pointer);
+            families.gauge(PREFIX, &format!("consumer_{figure}"), &labels, value);
+        }
+        for (figure, pointer) in CONSUMER_TIMES {
+            if let Some(age) = seconds_since(text(consumer, pointer)) {
+                let rest = format!("consumer_{figure}");
+                families.gauge(PREFIX, &rest, &labels, age);
+            }
+        }
+    }
+    *left = left.saturating_sub(shown.len());
+}
+
+/// How long ago a point in time was, in seconds.
+fn seconds_since(at: &str) -> Option<f64> {
+    let at = at.parse::<jiff::Timestamp>().ok()?;
+    let passed = SystemTime::now().duration_since(at.into()).unwrap_or_default();
+    Some(passed.as_secs_f64())
+}

@@ -1,0 +1,97 @@
+//! `/ipqueuesz` (spec 04 §3.11): what waits for the threads of the server.
+
+use super::jetstream::running;
+use super::jsz::{Asked, account_details};
+use crate::server::Server;
+use crate::services::jetstream::Handle;
+use serde::Serialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// A queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Queue {
+    pending: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    in_progress: Option<usize>,
+}
+
+/// Queues of the reference that nothing ever waits in here: one thread does what four have it for.
+const EMPTY: [&str; 3] = ["SendQ", "System recvQ Pings", "delayed API responses"];
+
+/// The queues whose name contains `filter`, and of those the ones that are not empty, unless all
+/// are asked for. A request by message is in the queue of requests itself.
+pub fn queues(
+    server: &Server,
+    all: bool,
+    filter: &str,
+    asked_by_message: bool,
+) -> BTreeMap<String, Queue> {
+    let mut queues: BTreeMap<String, Queue> = BTreeMap::new();
+    if let Some(system) = server.system() {
+        // Events are the thread's send queue.
+        let events = Queue { pending: system.waiting(), in_progress: None };
+        queues.insert("System sendQ".to_owned(), events);
+        let requests = Queue { pending: 0, in_progress: asked_by_message.then_some(1) };
+        queues.insert("System recvQ".to_owned(), requests);
+        queues.extend(EMPTY.map(|name| (name.to_owned(), Queue::default())));
+    }
+    if let Some(handle) = running(server) {
+        // One inbox has the requests and the messages for all streams.
+        let waiting = Queue { pending: handle.waiting(), in_progress: None };
+        queues.insert("JetStream API queue".to_owned(), waiting);
+        queues.insert("JetStream API info queue".to_owned(), Queue::default());
+        if all {
+            queues.extend(of_streams(server, &handle).map(|name| (name, Queue::default())));
+        }
+    }
+    queues.retain(|name, queue| {
+        name.contains(filter) && (all || queue.pending > 0 || queue.in_progress.is_some())
+    });
+    queues
+}
+
+/// The queues that the reference has for each stream and consumer. What waits for those waits in the
+/// one inbox, so these are always empty.
+fn of_streams(server: &Server, handle: &Handle) -> impl Iterator<Item = String> {
+    let asked = Asked {
+        accounts: true,
+        streams: true,
+        consumers: true,
+        direct_consumers: true,
+        config: true,
+        limit: -1,
+        ..Asked::default()
+    };
+    let mut names = Vec::new();
+    for account in account_details(server, handle, &asked.into(), usize::MAX) {
+        // Plain structures in memory always serialise.
+        let detail = serde_json::to_value(&account).unwrap_or_default();
+        let list = |value: &Value, key: &str| value[key].as_array().cloned().unwrap_or_default();
+        let of = format!("[ACC:{}]", account.id);
+        for stream in list(&detail, "stream_detail") {
+            let name = stream["name"].as_str().unwrap_or_default();
+            let mut queue = |what: &str| names.push(format!("{of} stream '{name}' {what}"));
+            ["messages", "direct gets", "obs", "sendQ"].into_iter().for_each(&mut queue);
+            if stream["config"]["retention"] != "limits" {
+                queue("acks");
+            }
+            if let Some(origin) = stream["mirror"]["name"].as_str() {
+                names.push(format!("{of} stream mirror '{name}' of '{origin}' msgs"));
+            }
+            if stream["sources"].is_array() {
+                names.push(format!("{of} stream sources '{name}' msgs"));
+            }
+            let direct = list(&stream, "direct_consumer_detail");
+            for consumer in list(&stream, "consumer_detail").into_iter().chain(direct) {
+                let consumer_name = consumer["name"].as_str().unwrap_or_default();
+                let queues = format!("{of} consumer '{consumer_name}' on stream '{name}'");
+                names.push(format!("{queues} ackMsgs"));
+                if consumer["config"]["deliver_subject"].is_null() {
+                    names.push(format!("{queues} pull requests"));
+                }
+            }
+        }
+    }
+    names.into_iter()
+}

@@ -1,0 +1,104 @@
+//! The page at the root of the monitoring port (spec 04 §2.1): live figures, which a script takes from
+//! [`statusz`](super::statusz), and the reference's links.
+
+use crate::base::info::{VERSION, own_version};
+
+const HELP: &str = "https://docs.nats.io/running-a-nats-service/nats_admin/monitoring";
+
+/// Titles and paths, in the order of the page.
+const LINKS: [(&str, &str); 13] = [
+    ("General", "/varz"),
+    ("JetStream", "/jsz"),
+    ("Connections", "/connz"),
+    ("Accounts", "/accountz"),
+    ("Account Stats", "/accstatz"),
+    ("Subscriptions", "/subsz"),
+    ("Routes", "/routez"),
+    ("LeafNodes", "/leafz"),
+    ("Gateways", "/gatewayz"),
+    ("Raft Groups", "/raftz"),
+    ("Health Probe", "/healthz"),
+    ("Expvar", "/debug/vars"),
+    ("Metrics", "/metrics"),
+];
+
+const PAGE: &str = include_str!("status.html");
+const STYLE: &str = include_str!("status.css");
+const SCRIPT: &str = include_str!("status.js");
+
+/// The page. `base_path` is normalized: `/`, or a path without a slash at its end.
+pub fn page(base_path: &str) -> Vec<u8> {
+    // Relative to the page, so that it also works behind a proxy with a prefix of its own.
+    let base = match base_path.rsplit('/').next() {
+        None | Some("") => ".".to_owned(),
+        Some(last) => attribute(&format!("./{last}")),
+    };
+    let link = |(title, path)| format!("<li><a href=\"{base}{path}\">{title}</a></li>\n");
+    let links: String = LINKS.into_iter().map(link).collect();
+    let (help, own) = (HELP.to_owned(), own_version());
+    let parts = [
+        ("{{style}}", STYLE),
+        ("{{script}}", SCRIPT),
+        ("{{links}}", &links),
+        ("{{help}}", &help),
+        ("{{own_version}}", &own),
+        ("{{version}}", VERSION),
+        // Last, for an operator may write anything.
+        ("{{base}}", &base),
+    ];
+    let page = parts.iter().fold(PAGE.to_owned(), |page, (name, text)| page.replace(name, text));
+    page.into_bytes()
+}
+
+/// Text in a double-quoted attribute.
+fn attribute(text: &str) -> String {
+    text.replace('&', "&amp;").replace('"', "&quot;").replace('<', "&lt;")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(base_path: &str) -> String {
+        String::from_utf8(page(base_path)).expect("ASCII")
+    }
+
+    #[test]
+    fn links_are_below_the_base_path_in_order() {
+        let page = text("/nats");
+        let mut at = 0;
+        for (_, path) in LINKS {
+            let found = page[at..].find(&format!("href=\"./nats{path}\""));
+            at += found.unwrap_or_else(|| panic!("{path} is missing or out of order"));
+        }
+        assert!(page[at..].contains(HELP));
+        assert!(page.is_ascii() && !page.contains("{{"));
+        assert!(page.contains("<body data-base=\"./nats\">"));
+        assert!(text("/a/b").contains("href=\"./b/varz\""), "the page itself is in /a/");
+        assert!(text("/").contains("href=\"./varz\""));
+    }
+
+    #[test]
+    fn the_page_says_which_server_this_is() {
+        assert!(text("/").contains(&format!("nats-server in Rust {}, speaks as", own_version())));
+    }
+
+    #[test]
+    fn the_script_finds_what_it_sets_and_loads_nothing_from_elsewhere() {
+        let page = text("/");
+        for call in ["set(\"", "at(\"", "list(\""] {
+            for id in SCRIPT.split(call).skip(1).filter_map(|rest| rest.split('"').next()) {
+                assert!(page.contains(&format!("id=\"{id}\"")), "{id}");
+            }
+        }
+        for elsewhere in ["src=", "@import", "url(", "href=\"//"] {
+            assert!(!page.contains(elsewhere), "{elsewhere}");
+        }
+    }
+
+    #[test]
+    fn a_base_path_cannot_leave_its_attribute() {
+        let plain = text("/").matches("<script>").count();
+        assert_eq!(text("/a\"><script>").matches("<script>").count(), plain);
+    }
+}

@@ -1,0 +1,534 @@
+//! `/varz` (spec 04 §3.1): the server as a whole.
+//!
+//! Every request builds the document from the options in force and the counters. The reference
+//! keeps its first document and renews parts of it, which cannot be told from this except that its
+//! fields that no reload changes are those of the start.
+
+use super::format::{Time, is_default, nanos, uptime};
+use super::jetstream::JetStream;
+use crate::base::config;
+use crate::base::config::options::Options;
+use crate::base::config::options::gateway::RemoteGatewayOptions;
+use crate::base::config::options::leafnode::RemoteLeafOptions;
+use crate::base::config::options::listen::WriteTimeout;
+use crate::base::config::options::tls::TlsOptions;
+use crate::base::config::url::Url;
+use crate::base::jwt::{OperatorClaims, decode_operator};
+use crate::base::process::banner::KNOWN_FEATURE_FLAGS;
+use crate::connections::websocket::Port;
+use crate::core::account::Traffic;
+use crate::core::delivery::Kind;
+use crate::server::{KindCounters, Server};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::{Instant, SystemTime};
+
+/// Defines a document, or a part of one, together with how it is made: its fields in the order of
+/// the JSON, each with where its value comes from.
+macro_rules! document {
+    (
+        $(#[$meta:meta])*
+        $vis:vis struct $name:ident($($arg:ident: $arg_type:ty),*) $(with { $($before:tt)* })? {
+            $($(#[$attribute:meta])* $field:ident: $type:ty = $value:expr,)*
+        }
+    ) => {
+        $(#[$meta])*
+        #[derive(Clone, Debug, Serialize)]
+        $vis struct $name {
+            $($(#[$attribute])* $field: $type,)*
+        }
+
+        impl $name {
+            fn of($($arg: $arg_type),*) -> $name {
+                $($($before)*)?
+                $name { $($field: $value,)* }
+            }
+        }
+    };
+}
+
+document! {
+    /// The document at `/varz`.
+    pub struct Varz(server: &Server) with {
+        let (info, o) = (server.info(), server.options());
+        let used = server.monitor.usage.look(Instant::now());
+        let stats = &server.stats;
+        let slow = ByKind::of(&stats.slow_consumers);
+        let stale = ByKind::of(&stats.stale_connections);
+        let (all, clients) = totals(server);
+        let now = SystemTime::now();
+        let subscriptions =
+            server.accounts().iter().fold(0_u64, |n, a| n.saturating_add(a.sublist().count()));
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    } {
+        server_id: String = info.server_id.clone(),
+        server_name: String = info.server_name.clone(),
+        version: &'static str = info.version,
+        proto: i32 = info.proto,
+        #[serde(skip_serializing_if = "str::is_empty")]
+        git_commit: &'static str = info.git_commit,
+        go: &'static str = info.go,
+        host: String = info.host.clone(),
+        port: i64 = info.port,
+        #[serde(skip_serializing_if = "is_default")]
+        auth_required: bool = info.auth_required,
+        #[serde(skip_serializing_if = "is_default")]
+        tls_required: bool = info.tls_required,
+        #[serde(skip_serializing_if = "is_default")]
+        tls_verify: bool = info.tls_verify,
+        #[serde(skip_serializing_if = "is_default")]
+        tls_ocsp_peer_verify: bool = info.tls_required && verifies_ocsp(o.tls.as_ref()),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        connect_urls: Vec<String> = info.connect_urls.clone(),
+        max_connections: i64 = o.max_connections,
+        #[serde(skip_serializing_if = "is_default")]
+        max_subscriptions: i64 = o.max_subscriptions,
+        ping_interval: i64 = nanos(o.ping_interval),
+        ping_max: i64 = o.ping_max,
+        http_host: String = o.http_host.clone(),
+        http_port: i64 = o.http_port.configured(),
+        http_base_path: String = o.http_base_path.clone(),
+        https_port: i64 = o.https_port.configured(),
+        auth_timeout: f64 = o.auth_timeout.as_secs_f64(),
+        max_control_line: i32 = o.max_control_line,
+        max_payload: i32 = o.max_payload,
+        max_pending: i64 = o.max_pending,
+        cluster: Cluster = Cluster::of(&o, &info.cluster, server),
+        gateway: Gateway = Gateway::of(&o, server),
+        leaf: Leaf = Leaf::of(&o, server),
+        mqtt: Mqtt = Mqtt::of(&o, server),
+        websocket: Websocket = Websocket::of(&o, server.websocket().map(|port| &**port)),
+        jetstream: JetStream = JetStream::of(server),
+        tls_timeout: f64 = o.tls_timeout.as_secs_f64(),
+        write_deadline: i64 = nanos(o.write_deadline),
+        #[serde(skip_serializing_if = "str::is_empty")]
+        write_timeout: &'static str = write_timeout(o.write_timeout),
+        start: Time = Time::utc(server.start),
+        now: Time = Time::utc(now),
+        uptime: String = uptime(server.started.elapsed()),
+        mem: u64 = used.resident_bytes,
+        cores: usize = cores,
+        gomaxprocs: usize = server.reactors(),
+        cpu: f64 = used.cpu_percent,
+        connections: usize = server.client_count(),
+        total_connections: u64 = stats.total_connections.load(Ordering::Relaxed),
+        routes: usize = server.links.count(Kind::Router),
+        remotes: usize = server.cluster().map_or(0, |cluster| cluster.peers().len()),
+        leafnodes: usize = server.links.count(Kind::Leaf),
+        in_msgs: i64 = all[0],
+        in_bytes: i64 = all[1],
+        in_client_msgs: i64 = clients[0],
+        in_client_bytes: i64 = clients[1],
+        out_msgs: i64 = all[2],
+        out_bytes: i64 = all[3],
+        out_client_msgs: i64 = clients[2],
+        out_client_bytes: i64 = clients[3],
+        slow_consumers: u64 = slow.sum(),
+        stale_connections: u64 = stale.sum(),
+        stalled_clients: i64 = stats.stalled.load(Ordering::Relaxed),
+        subscriptions: u32 = u32::try_from(subscriptions).unwrap_or(u32::MAX),
+        http_req_stats: BTreeMap<&'static str, u64> = server.monitor.requests(),
+        config_load_time: Time = Time::utc(server.configured()),
+        config_digest: String = o.config_digest.clone(),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        tags: Vec<String> = o.server_tags.clone(),
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        metadata: BTreeMap<String, String> = o.server_metadata.clone(),
+        feature_flags: BTreeMap<&'static str, bool> = feature_flags(&o),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        trusted_operators_jwt: Vec<String> = o.operators.iter().map(|o| o.jwt.clone()).collect(),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        trusted_operators_claim: Vec<OperatorClaims> = o
+            .operators
+            .iter()
+            // They could be read when the configuration was.
+            .filter_map(|operator| decode_operator(&operator.jwt).ok())
+            .collect(),
+        #[serde(skip_serializing_if = "String::is_empty")]
+        system_account: String = server.system_account_name(),
+        #[serde(skip_serializing_if = "is_default")]
+        pinned_account_fails: u64 = stats.pinned_account_fails.load(Ordering::Relaxed),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        ocsp_peer_cache: Option<OcspPeerCache> = OcspPeerCache::of(server),
+        slow_consumer_stats: ByKind = slow,
+        stale_connection_stats: ByKind = stale,
+        disk_io_wait_stats: DiskIoWait = DiskIoWait::default(),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        proxies: Option<Proxies> = o.proxies.as_ref().map(|p| Proxies {
+            trusted: p.trusted.iter().map(|key| Proxy { key: key.clone() }).collect(),
+        }),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        tls_cert_not_after: Option<Time> =
+            server.tls().and_then(|tls| tls.not_after).map(Time::utc),
+    }
+}
+
+/// What is known of the status of clients' certificates.
+#[derive(Clone, Debug, Default, Serialize)]
+struct OcspPeerCache {
+    cache_type: &'static str,
+    #[serde(skip_serializing_if = "is_default")]
+    cache_hits: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    cache_misses: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    cached_responses: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    cached_revoked_responses: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    cached_good_responses: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    cached_unknown_responses: i64,
+}
+
+impl OcspPeerCache {
+    fn of(server: &Server) -> Option<OcspPeerCache> {
+        let cache = server.ocsp.cache()?;
+        let stats = cache.stats()?;
+        Some(OcspPeerCache {
+            cache_type: cache.kind(),
+            cache_hits: stats.hits,
+            cache_misses: stats.misses,
+            cached_responses: stats.responses,
+            cached_revoked_responses: stats.revoked,
+            cached_good_responses: stats.good,
+            cached_unknown_responses: stats.unknown,
+        })
+    }
+}
+
+/// A counter for each kind of connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct ByKind {
+    clients: u64,
+    routes: u64,
+    gateways: u64,
+    leafs: u64,
+}
+
+impl ByKind {
+    /// The counters now.
+    pub fn of(counters: &KindCounters) -> ByKind {
+        ByKind {
+            clients: counters.clients.load(Ordering::Relaxed),
+            routes: counters.routes.load(Ordering::Relaxed),
+            gateways: counters.gateways.load(Ordering::Relaxed),
+            leafs: counters.leafs.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Of all kinds.
+    pub fn sum(self) -> u64 {
+        [self.routes, self.gateways, self.leafs]
+            .iter()
+            .fold(self.clients, |a, b| a.saturating_add(*b))
+    }
+}
+
+/// Waiting for the disk, which only JetStream does.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+struct DiskIoWait {
+    waiters: i64,
+    waits: u64,
+    wait_time: u64,
+    max_wait_time: u64,
+}
+
+document! {
+    struct Cluster(o: &Options, name: &str, server: &Server) with {
+        let c = &o.cluster;
+        let open = server.cluster();
+    } {
+        #[serde(skip_serializing_if = "String::is_empty")]
+        name: String = name.to_owned(),
+        #[serde(skip_serializing_if = "String::is_empty")]
+        addr: String = c.host.clone(),
+        #[serde(skip_serializing_if = "is_default")]
+        cluster_port: i64 = listening(c.port, open.map(|open| open.address())),
+        #[serde(skip_serializing_if = "is_default")]
+        auth_timeout: f64 = c.auth_timeout.as_secs_f64(),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        urls: Vec<String> = hosts(&o.routes),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_timeout: f64 = c.tls_timeout.as_secs_f64(),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_required: bool = c.tls.is_some(),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_verify: bool = c.tls.is_some(),
+        #[serde(skip_serializing_if = "is_default")]
+        pool_size: i64 = c.pool_size,
+        #[serde(skip_serializing_if = "is_default")]
+        write_deadline: i64 = nanos(c.write_deadline),
+        #[serde(skip_serializing_if = "str::is_empty")]
+        write_timeout: &'static str = write_timeout(c.write_timeout),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        tls_cert_not_after: Option<Time> = certificate_ends(open.and_then(|open| open.tls()?.not_after())),
+    }
+}
+
+document! {
+    struct Gateway(o: &Options, server: &Server) with {
+        let g = &o.gateway;
+        let open = server.gateways();
+    } {
+        #[serde(skip_serializing_if = "String::is_empty")]
+        name: String = g.name.clone(),
+        #[serde(skip_serializing_if = "String::is_empty")]
+        host: String = g.host.clone(),
+        #[serde(skip_serializing_if = "is_default")]
+        port: i64 = listening(g.port, open.map(|open| open.address)),
+        #[serde(skip_serializing_if = "is_default")]
+        auth_timeout: f64 = g.auth_timeout.as_secs_f64(),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_timeout: f64 = g.tls_timeout.as_secs_f64(),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_required: bool = g.tls.is_some(),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_verify: bool = g.tls.is_some(),
+        #[serde(skip_serializing_if = "String::is_empty")]
+        advertise: String = g.advertise.clone(),
+        #[serde(skip_serializing_if = "is_default")]
+        connect_retries: i64 = g.connect_retries,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        gateways: Vec<RemoteGateway> = RemoteGateway::all(o, server),
+        #[serde(skip_serializing_if = "is_default")]
+        reject_unknown: bool = g.reject_unknown,
+        #[serde(skip_serializing_if = "is_default")]
+        // The reference shows those of the cluster here.
+        write_deadline: i64 = nanos(o.cluster.write_deadline),
+        #[serde(skip_serializing_if = "str::is_empty")]
+        write_timeout: &'static str = write_timeout(o.cluster.write_timeout),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        tls_cert_not_after: Option<Time> = certificate_ends(open.and_then(|open| open.tls().own.as_ref()?.not_after())),
+    }
+}
+
+document! {
+    struct RemoteGateway(r: &RemoteGatewayOptions) {
+        name: String = r.name.clone(),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_timeout: f64 = r.tls_timeout.as_secs_f64(),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        urls: Vec<String> = hosts(&r.urls),
+    }
+}
+
+document! {
+    struct Leaf(o: &Options, server: &Server) with {
+        let l = &o.leafnode;
+        let acceptor = server.leafnodes().and_then(|leafnodes| leafnodes.acceptor.as_ref());
+    } {
+        #[serde(skip_serializing_if = "String::is_empty")]
+        host: String = l.host.clone(),
+        #[serde(skip_serializing_if = "is_default")]
+        port: i64 = listening(l.port, acceptor.map(|acceptor| acceptor.address)),
+        #[serde(skip_serializing_if = "is_default")]
+        auth_timeout: f64 = l.auth_timeout.as_secs_f64(),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_timeout: f64 = l.tls_timeout.as_secs_f64(),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_required: bool = l.tls.is_some(),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_verify: bool = l.tls.as_ref().is_some_and(|t| t.verify),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        remotes: Vec<RemoteLeaf> = l.remotes.iter().map(RemoteLeaf::of).collect(),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_ocsp_peer_verify: bool = verifies_ocsp(l.tls.as_ref()),
+        #[serde(skip_serializing_if = "is_default")]
+        // The reference shows those of the cluster here.
+        write_deadline: i64 = nanos(o.cluster.write_deadline),
+        #[serde(skip_serializing_if = "str::is_empty")]
+        write_timeout: &'static str = write_timeout(o.cluster.write_timeout),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        tls_cert_not_after: Option<Time> = certificate_ends(acceptor
+                .and_then(|_| server.leafnodes()?.tls().accepted.as_ref()?.not_after())),
+    }
+}
+
+document! {
+    struct RemoteLeaf(r: &RemoteLeafOptions) with {
+        let denies = !r.deny_exports.is_empty() || !r.deny_imports.is_empty();
+    } {
+        #[serde(skip_serializing_if = "String::is_empty")]
+        local_account: String = r.local_account.clone(),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_timeout: f64 = r.tls_timeout.as_secs_f64(),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        urls: Vec<String> = hosts(&r.urls),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        deny: Option<Deny> = denies
+                .then(|| Deny { exports: r.deny_exports.clone(), imports: r.deny_imports.clone() }),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_ocsp_peer_verify: bool = verifies_ocsp(r.tls.as_ref()),
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize)]
+struct Deny {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    exports: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    imports: Vec<String>,
+}
+
+document! {
+    struct Mqtt(o: &Options, server: &Server) with {
+        let m = &o.mqtt;
+    } {
+        #[serde(skip_serializing_if = "String::is_empty")]
+        host: String = m.host.clone(),
+        #[serde(skip_serializing_if = "is_default")]
+        port: i64 = m.port.configured(),
+        #[serde(skip_serializing_if = "String::is_empty")]
+        no_auth_user: String = m.no_auth_user.clone(),
+        #[serde(skip_serializing_if = "is_default")]
+        auth_timeout: f64 = m.auth_timeout.as_secs_f64(),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_map: bool = maps(m.tls.as_ref()),
+        #[serde(skip_serializing_if = "is_default")]
+        tls_timeout: f64 = m.tls_timeout.as_secs_f64(),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        tls_pinned_certs: Vec<String> = pinned(m.tls.as_ref()),
+        #[serde(skip_serializing_if = "String::is_empty")]
+        js_domain: String = m.js_domain.clone(),
+        #[serde(skip_serializing_if = "is_default")]
+        ack_wait: i64 = m.ack_wait.as_nanos(),
+        #[serde(skip_serializing_if = "is_default")]
+        max_ack_pending: u16 = m.max_ack_pending,
+        #[serde(skip_serializing_if = "is_default")]
+        tls_ocsp_peer_verify: bool = verifies_ocsp(m.tls.as_ref()),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        tls_cert_not_after: Option<Time> =
+            certificate_ends(server.mqtt().and_then(|hub| hub.tls()?.not_after)),
+    }
+}
+
+document! {
+    struct Websocket(o: &Options, open: Option<&Port>) with {
+        let w = &o.websocket;
+        let address = open.and_then(Port::address);
+    } {
+        #[serde(skip_serializing_if = "String::is_empty")]
+        host: String = w.host.clone(),
+        #[serde(skip_serializing_if = "is_default")]
+        port: i64 = address.map_or(w.port.configured(), |address| address.port().into()),
+        #[serde(skip_serializing_if = "String::is_empty")]
+        advertise: String = w.advertise.clone(),
+        #[serde(skip_serializing_if = "String::is_empty")]
+        no_auth_user: String = w.no_auth_user.clone(),
+        #[serde(skip_serializing_if = "String::is_empty")]
+        jwt_cookie: String = w.jwt_cookie.clone(),
+        #[serde(skip_serializing_if = "is_default")]
+        handshake_timeout: i64 = nanos(w.handshake_timeout),
+        #[serde(skip_serializing_if = "is_default")]
+        auth_timeout: f64 = w.auth_timeout.as_secs_f64(),
+        #[serde(skip_serializing_if = "is_default")]
+        no_tls: bool = w.no_tls,
+        #[serde(skip_serializing_if = "is_default")]
+        tls_map: bool = maps(w.tls.as_ref()),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        tls_pinned_certs: Vec<String> = pinned(w.tls.as_ref()),
+        #[serde(skip_serializing_if = "is_default")]
+        same_origin: bool = w.same_origin,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        allowed_origins: Vec<String> = w.allowed_origins.clone(),
+        #[serde(skip_serializing_if = "is_default")]
+        compression: bool = w.compression,
+        #[serde(skip_serializing_if = "is_default")]
+        tls_ocsp_peer_verify: bool = verifies_ocsp(w.tls.as_ref()),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        tls_cert_not_after: Option<Time> =
+            open.and_then(Port::tls).and_then(|tls| tls.not_after).map(Time::utc),
+    }
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct Proxies {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    trusted: Vec<Proxy>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct Proxy {
+    key: String,
+}
+
+impl RemoteGateway {
+    /// Those that are configured, with the servers that are known by now, and those that were heard of.
+    fn all(o: &Options, server: &Server) -> Vec<RemoteGateway> {
+        let mut all: Vec<RemoteGateway> = o.gateway.remotes.iter().map(RemoteGateway::of).collect();
+        let known = server.gateways().map(|gateways| gateways.known()).unwrap_or_default();
+        for (name, urls) in known {
+            match all.iter_mut().find(|remote| remote.name == name) {
+                Some(remote) => remote.urls = urls,
+                None => all.push(RemoteGateway { name, tls_timeout: 0.0, urls }),
+            }
+        }
+        all
+    }
+}
+
+/// The port that was chosen where any was allowed, or else the configured one.
+fn listening(port: config::options::listen::Port, address: Option<SocketAddr>) -> i64 {
+    let chosen = address.filter(|_| port.is_random());
+    chosen.map_or(port.configured(), |address| address.port().into())
+}
+
+/// When the certificate of a port ends.
+fn certificate_ends(tls: Option<SystemTime>) -> Option<Time> {
+    tls.map(Time::utc)
+}
+
+fn hosts(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(|url| url.host.clone()).collect()
+}
+
+fn maps(tls: Option<&TlsOptions>) -> bool {
+    tls.is_some_and(|t| t.verify_and_map)
+}
+
+fn pinned(tls: Option<&TlsOptions>) -> Vec<String> {
+    tls.map_or_else(Vec::new, |t| t.pinned_certs.iter().cloned().collect())
+}
+
+fn verifies_ocsp(tls: Option<&TlsOptions>) -> bool {
+    tls.and_then(|t| t.ocsp_peer.as_ref()).is_some_and(|peer| peer.verify)
+}
+
+fn write_timeout(policy: WriteTimeout) -> &'static str {
+    match policy {
+        WriteTimeout::Default => "",
+        WriteTimeout::Close => "close",
+        WriteTimeout::Retry => "retry",
+    }
+}
+
+/// The known feature flags as they are in force; unknown ones are not shown.
+pub fn feature_flags(o: &Options) -> BTreeMap<&'static str, bool> {
+    let in_force = |(name, default): &(&'static str, bool)| {
+        (*name, o.feature_flags.get(*name).copied().unwrap_or(*default))
+    };
+    KNOWN_FEATURE_FLAGS.iter().map(in_force).collect()
+}
+
+/// Messages and bytes received and delivered.
+fn traffic(t: &Traffic) -> [i64; 4] {
+    let load = |n: &AtomicI64| n.load(Ordering::Relaxed);
+    [load(&t.in_messages), load(&t.in_bytes), load(&t.out_messages), load(&t.out_bytes)]
+}
+
+/// Messages and bytes received and delivered: of everything, and of clients alone.
+pub fn totals(server: &Server) -> ([i64; 4], [i64; 4]) {
+    let stats = &server.stats;
+    let clients = traffic(&stats.client_traffic);
+    let links = traffic(&stats.link_traffic);
+    let all = [0, 1, 2, 3].map(|n: usize| clients[n].saturating_add(links[n]));
+    (all, clients)
+}
+
+/// Takes the snapshot.
+pub fn varz(server: &Server) -> Varz {
+    Varz::of(server)
+}

@@ -1,0 +1,648 @@
+//! The thread that fetches the claims of accounts and applies them, watches their time, and answers
+//! requests about them (spec 03 §13 and §22.4).
+//!
+//! It may wait for disks, and waits for no server ([`loading`]). Connections that need an account
+//! leave an [`Order`] and are told by [`Message::AccountFetched`].
+
+use super::Operators;
+use super::claims::{self, ActivationCheck, definition, next_activation_end, verify};
+use super::resolver::fetches::Fetches;
+use super::resolver::{FetchError, Resolver, warn_of_claims};
+use crate::base::closed::ClosedState;
+use crate::base::jwt::AccountClaims;
+use crate::base::logging::Logger;
+use crate::connections::client::ClientShared;
+use crate::connections::worker::Message;
+use crate::core::account::linking::Unlinked;
+use crate::core::account::trust::Trust;
+use crate::core::account::{Account, AccountLimits, Accounts, Definition};
+use crate::core::delivery::Kind;
+use crate::core::internal::{self, Context, Inbox, Mail, Wake};
+use crate::server::Server;
+use jiff::Timestamp;
+use loading::{Loading, Then};
+use parser::quote::quote;
+use requests::Packing;
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender, SyncSender};
+use std::time::{Duration, Instant};
+
+mod loading;
+mod requests;
+
+/// Claims that were applied so shortly ago are not fetched again.
+const REFETCH_AFTER: Duration = Duration::from_secs(1);
+/// A fetch that took longer is a warning.
+const SLOW_FETCH: Duration = Duration::from_secs(1);
+/// Time between two attempts to fetch the system account.
+const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(1);
+/// The account has more connections than it may have.
+pub const TOO_MANY_CONNECTIONS: &str = "maximum account active connections exceeded";
+
+/// What is done with an account that was to be fetched.
+pub type Done = Box<dyn FnOnce(Result<(), String>) + Send>;
+
+/// What others ask of the desk.
+pub enum Order {
+    /// Somebody waits for an account.
+    Fetch {
+        /// The account's key.
+        account: String,
+        /// What to do when it is there, or not to be had.
+        done: Done,
+    },
+    /// The configuration has been read again: claims that it brings, and the directory's files, may
+    /// be others.
+    Reload {
+        /// The claims, by account.
+        preloaded: BTreeMap<String, String>,
+        /// Where claims come from now, if that has changed.
+        resolver: Option<Resolver>,
+        /// Whoever waits for it holds the other end, on which nothing is sent.
+        done: Sender<()>,
+    },
+    /// The server of claims was asked for an account.
+    Fetched(String, Result<String, String>),
+    /// JetStream knows of the accounts of that load.
+    Settled(u64),
+}
+
+/// Makes accounts what their claims say.
+pub struct Applier<'a> {
+    /// The accounts.
+    pub accounts: &'a Accounts,
+    /// Whose signatures count.
+    pub operators: &'a Operators,
+    /// The log.
+    pub log: &'a Logger,
+    /// The cluster's name, for mappings.
+    pub cluster: &'a str,
+    /// Seconds since the epoch.
+    pub now: i64,
+}
+
+impl Applier<'_> {
+    /// Applies claims that were verified. Returns the accounts whose connections have to be told.
+    pub fn apply(
+        &self,
+        account: &Arc<Account>,
+        claims: &AccountClaims,
+        token: &str,
+    ) -> Vec<Arc<Account>> {
+        let check = ActivationCheck { now: self.now, log: self.log };
+        self.log
+            .debugf(format_args!("Updating account claims: {}/{}", account.name, claims.base.name));
+        let has_system_account = self.accounts.system().is_some();
+        let changes = self.accounts.change(account, &check, |account| {
+            account.set_trust(claims::trust(self.operators, claims, token));
+            let expires = claims.base.expires;
+            account.set_expired(expires != 0 && expires <= self.now);
+            account.set_limits(claims::limits(claims));
+            account.set_mappings(claims::mappings(claims, self.cluster));
+            account.set_trace_destination(claims::trace_destination(claims));
+            definition(claims, has_system_account)
+        });
+        for unlinked in &changes.unlinked {
+            self.report(unlinked);
+        }
+        changes.affected
+    }
+
+    fn report(&self, unlinked: &Unlinked) {
+        let Unlinked { importer, exporter, kind, subject, reason, missing } = unlinked;
+        let kind = kind.name();
+        if *missing {
+            self.log.errorf(format_args!(
+                "Can't locate account [{exporter}] for import of [{subject}] {kind} (err={reason})"
+            ));
+        } else {
+            self.log.debugf(format_args!(
+                "Error adding {kind} import to account [{importer}]: {reason}"
+            ));
+        }
+    }
+}
+
+/// The system account at start: with its claims if they are there, or else, unless the resolver has
+/// nothing but what it was given, with its own key alone, so that its users can bring claims.
+/// Returns whether its claims are still to be fetched.
+///
+/// # Errors
+/// The text for the operator.
+pub fn prepare_system_account(
+    applier: &Applier<'_>,
+    resolver: &mut Resolver,
+    single_operator: bool,
+) -> Result<bool, String> {
+    let Some(system) = applier.accounts.system() else { return Ok(false) };
+    let fetched = match resolver.fetch(&system.name, applier.now) {
+        Ok(token) => verify(applier.operators, &token, applier.now).and_then(|claims| {
+            if claims.base.subject == system.name {
+                Ok((claims, token))
+            } else {
+                Err("account validation failed".to_owned())
+            }
+        }),
+        Err(FetchError::NotHere) => Err("account missing".to_owned()),
+        Err(FetchError::Other(error)) => Err(error),
+    };
+    match fetched {
+        Ok((claims, token)) => {
+            applier.apply(system, &claims, &token);
+            Ok(false)
+        }
+        Err(_) if single_operator && !matches!(resolver, Resolver::Memory(_)) => {
+            applier.log.noticef(format_args!("Using bootstrapping system account"));
+            let issuer = applier.operators.trusted.iter().next().cloned().unwrap_or_default();
+            system.set_trust(Trust {
+                issuer,
+                signing_keys: [(system.name.clone(), None)].into(),
+                ..Trust::default()
+            });
+            Ok(true)
+        }
+        Err(error) => Err(format!("error resolving system account: {error}")),
+    }
+}
+
+struct Desk {
+    server: Arc<Server>,
+    operators: Operators,
+    resolver: Resolver,
+    /// How a server of claims is asked, if there is one.
+    fetches: Option<Fetches>,
+    /// How the one before was asked: it may still answer.
+    former_fetches: Option<Fetches>,
+    loading: Loading,
+    context: Context,
+    orders: Arc<Mail<Order>>,
+    /// Who it is in the system account, if there is one.
+    system: Option<Arc<internal::Client>>,
+    subscriptions: Vec<internal::Interest>,
+    /// When accounts have to be looked at, in seconds since the epoch.
+    due: BTreeMap<String, i64>,
+    next_bootstrap: Option<Instant>,
+    next_check: Option<Instant>,
+    next_sync: Option<Instant>,
+    /// Messages sent with the server's block.
+    sequence: u64,
+    /// Where answers of synchronisation come.
+    pack_inbox: String,
+    packing: VecDeque<Packing>,
+}
+
+/// Starts the desk. It takes requests when this returns.
+///
+/// # Errors
+/// When the system has no thread to give.
+pub fn start(
+    server: &Arc<Server>,
+    operators: Operators,
+    resolver: Resolver,
+    bootstraps: bool,
+) -> io::Result<Arc<Mail<Order>>> {
+    let inbox = Inbox::new();
+    let orders = Arc::new(Mail::new(inbox.clone()));
+    let desk_orders = orders.clone();
+    let desk_server = server.clone();
+    let desk_inbox = inbox.clone();
+    let (subscribed, is_subscribed) = mpsc::sync_channel(1);
+    internal::spawn(server, "accounts", inbox, move |context| {
+        let system = desk_server
+            .system_account()
+            .map(|account| internal::Client::new(&desk_server, Kind::System, account, &desk_inbox));
+        let fetches = fetches(&resolver, &desk_orders);
+        let desk = Desk {
+            server: desk_server,
+            operators,
+            resolver,
+            fetches,
+            former_fetches: None,
+            loading: Loading::default(),
+            context,
+            orders: desk_orders,
+            system,
+            subscriptions: Vec::new(),
+            due: BTreeMap::new(),
+            next_bootstrap: bootstraps.then(Instant::now),
+            next_check: None,
+            next_sync: None,
+            sequence: 0,
+            pack_inbox: String::new(),
+            packing: VecDeque::new(),
+        };
+        desk.run(&subscribed);
+    })?;
+    // A thread that is gone already has said why.
+    let _ = is_subscribed.recv();
+    Ok(orders)
+}
+
+/// Who asks the server of claims, if there is one.
+fn fetches(resolver: &Resolver, orders: &Arc<Mail<Order>>) -> Option<Fetches> {
+    let Resolver::Url(fetcher) = resolver else { return None };
+    let (fetcher, orders) = (fetcher.clone(), orders.clone());
+    Some(Fetches::new(
+        move |account| fetcher.fetch(account),
+        move |account, fetched| orders.send(Order::Fetched(account, fetched)).is_ok(),
+    ))
+}
+
+fn unix_now() -> i64 {
+    Timestamp::now().as_second()
+}
+
+impl Desk {
+    fn run(mut self, subscribed: &SyncSender<()>) {
+        self.watch_present_accounts();
+        self.subscribe();
+        // Whoever started it waits for that.
+        let _ = subscribed.send(());
+        self.watch_directory();
+        loop {
+            let wake = self.context.wait(self.deadline());
+            while let Some(batch) = self.context.next_batch() {
+                for message in batch.iter() {
+                    self.request(&message);
+                }
+                self.context.settle(batch);
+            }
+            for order in self.orders.take() {
+                self.obey(order);
+            }
+            self.tick();
+            self.pack();
+            if wake == Wake::Closed {
+                return self.give_up();
+            }
+        }
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        if !self.packing.is_empty() {
+            return Some(Instant::now());
+        }
+        let now = unix_now();
+        let due = self.due.values().min().map(|at| {
+            let seconds = u64::try_from(at.saturating_sub(now)).unwrap_or(0);
+            Instant::now() + Duration::from_secs(seconds)
+        });
+        let late = self.loading.deadline();
+        let others = [self.next_bootstrap, self.next_check, self.next_sync, late];
+        others.into_iter().flatten().chain(due).min()
+    }
+
+    fn tick(&mut self) {
+        let (now, instant) = (unix_now(), Instant::now());
+        let due: Vec<String> =
+            self.due.iter().filter(|(_, at)| **at <= now).map(|(name, _)| name.clone()).collect();
+        for name in due {
+            self.look_at(&name, now);
+        }
+        let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= instant);
+        if is_due(self.next_bootstrap) {
+            self.bootstrap(instant);
+        }
+        if is_due(self.next_check) {
+            self.expire_directory(now, instant);
+        }
+        if is_due(self.next_sync) {
+            self.synchronise(instant);
+        }
+        if is_due(self.loading.deadline()) {
+            self.give_up_late(instant);
+        }
+    }
+
+    // ---- time ----
+
+    fn watch_present_accounts(&mut self) {
+        for account in self.server.accounts() {
+            self.watch(&account);
+        }
+    }
+
+    /// Notes when the account has to be looked at next.
+    fn watch(&mut self, account: &Account) {
+        let now = unix_now();
+        let expires = account.trust().map_or(0, |trust| trust.expires);
+        let own = (expires > now).then_some(expires);
+        let activation = next_activation_end(&account.definition(), now);
+        match own.into_iter().chain(activation).min() {
+            Some(at) => _ = self.due.insert(account.name.clone(), at),
+            None => _ = self.due.remove(&account.name),
+        }
+    }
+
+    /// The time of an account, or of an activation of its, is over.
+    fn look_at(&mut self, name: &str, now: i64) {
+        self.due.remove(name);
+        let Some(account) = self.server.account(name) else { return };
+        let expires = account.trust().map_or(0, |trust| trust.expires);
+        if expires != 0 && expires <= now {
+            self.server.log.debugf(format_args!("Account [{name}] has expired"));
+            account.set_expired(true);
+            return self.server.tell_account_changed(&account);
+        }
+        let log = self.server.log.clone();
+        let check = ActivationCheck { now, log: &log };
+        if self.server.account_registry().relink(&account, &check) {
+            self.server.tell_account_changed(&account);
+        }
+        self.watch(&account);
+    }
+
+    /// Tries to get the claims of the system account.
+    fn bootstrap(&mut self, now: Instant) {
+        self.next_bootstrap = Some(now + BOOTSTRAP_INTERVAL);
+        let Some(system) = self.server.system_account().cloned() else { return };
+        if system.trust().is_some_and(|trust| !trust.token.is_empty()) {
+            self.next_bootstrap = None;
+            let log = &self.server.log;
+            log.noticef(format_args!("System account fetched and updated"));
+        } else if !std::mem::replace(&mut self.loading.bootstrapping, true) {
+            self.load(&system.name, Then::Bootstrapped);
+        }
+    }
+
+    fn expire_directory(&mut self, now: i64, instant: Instant) {
+        let Some(directory) = self.resolver.directory() else { return };
+        let check = u64::try_from(directory.check_interval()).unwrap_or(1);
+        let gone = directory.expire(now);
+        self.next_check = Some(instant + Duration::from_secs(check));
+        let _ = gone;
+    }
+
+    // ---- orders ----
+
+    fn obey(&mut self, order: Order) {
+        match order {
+            Order::Fetch { account, done } => self.fetch(&account, done),
+            Order::Fetched(account, fetched) => self.fetched(&account, fetched),
+            Order::Settled(load) => self.settled(load),
+            Order::Reload { preloaded, resolver, done } => {
+                if let Some(resolver) = resolver {
+                    self.set_resolver(resolver);
+                }
+                self.reload(&preloaded);
+                drop(done);
+            }
+        }
+    }
+
+    /// Looks after the directory of claims from now on, if there is one.
+    fn watch_directory(&mut self) {
+        let now = Instant::now();
+        (self.next_check, self.next_sync) = match self.resolver.directory() {
+            None => (None, None),
+            Some(directory) => {
+                let check = u64::try_from(directory.check_interval()).unwrap_or(1);
+                let sync = directory.interval.map(|interval| now + interval);
+                (Some(now + Duration::from_secs(check)), sync)
+            }
+        };
+    }
+
+    /// Claims come from somewhere else from now on.
+    fn set_resolver(&mut self, resolver: Resolver) {
+        // What is being fetched still comes to those who wait for it.
+        let fetches = fetches(&resolver, &self.orders);
+        self.former_fetches = std::mem::replace(&mut self.fetches, fetches);
+        self.resolver = resolver;
+        self.subscriptions.clear();
+        self.subscribe();
+        self.watch_directory();
+    }
+
+    fn reload(&mut self, preloaded: &BTreeMap<String, String>) {
+        let now = unix_now();
+        warn_of_claims(preloaded, &self.server.log);
+        if let Err(error) = self.resolver.preload(preloaded, now) {
+            self.server.log.errorf(format_args!("{error}"));
+        }
+        let mut changed = Vec::new();
+        if let Resolver::Memory(tokens) = &mut self.resolver {
+            tokens.retain(|account, _| preloaded.contains_key(account));
+            changed.extend(preloaded.keys().cloned());
+            for account in self.server.accounts() {
+                if account.trust().is_some() && !preloaded.contains_key(&account.name) {
+                    self.forget(&account, "removed");
+                }
+            }
+        }
+        if let Some(directory) = self.resolver.directory() {
+            match directory.reread(now) {
+                Ok(accounts) => changed.extend(accounts),
+                Err(error) => self.server.log.errorf(format_args!("{error}")),
+            }
+        }
+        for name in changed {
+            if !self.is_loaded(&name) || self.update_from_resolver(&name, None).is_ok() {
+                continue;
+            }
+            if let Some(account) = self.server.account(&name) {
+                self.forget(&account, "bad claims");
+            }
+        }
+    }
+
+    /// The account has no claims any more: nobody is in it until there are new ones.
+    fn forget(&mut self, account: &Arc<Account>, why: &str) {
+        let name = quote(account.name.as_bytes());
+        self.server.log.noticef(format_args!("Reloaded: deleting account [{why}]: {name}"));
+        account.clear_trust();
+        self.end_jetstream(account);
+        let log = self.server.log.clone();
+        let check = ActivationCheck { now: unix_now(), log: &log };
+        let registry = self.server.account_registry();
+        let changes = registry.change(account, &check, |_| Definition::default());
+        for affected in changes.affected {
+            self.server.tell_account_changed(&affected);
+        }
+        self.due.remove(&account.name);
+    }
+
+    fn is_loaded(&self, name: &str) -> bool {
+        self.server.account(name).is_some_and(|account| account.trust().is_some())
+    }
+
+    // ---- claims ----
+
+    /// Sees to it that an account is there, for a connection of one of its users.
+    fn fetch(&mut self, name: &str, done: Done) {
+        let Some(account) = self.server.account(name).filter(|a| a.trust().is_some()) else {
+            return self.load(name, Then::Tell(done));
+        };
+        if !account.is_expired() {
+            return done(Ok(()));
+        }
+        self.server.log.debugf(format_args!("Requested account [{name}] has expired"));
+        if account.updated().elapsed().is_ok_and(|age| age < REFETCH_AFTER) {
+            return done(Err("account expired".to_owned()));
+        }
+        self.load(name, Then::TellRenewed(done));
+    }
+
+    fn apply(&mut self, claims: &AccountClaims, token: &str) {
+        let server = self.server.clone();
+        let account = server.account_registry().get_or_make(&claims.base.subject);
+        let cluster = server.options().cluster.name.clone();
+        let applier = Applier {
+            accounts: server.account_registry(),
+            operators: &self.operators,
+            log: &server.log,
+            cluster: &cluster,
+            now: unix_now(),
+        };
+        for affected in applier.apply(&account, claims, token) {
+            server.tell_account_changed(&affected);
+        }
+        server.expel_over_limit(&account);
+        self.watch(&account);
+    }
+
+    /// Applies claims to an account that is loaded; when they are in force, does what comes `then`.
+    fn update(
+        &mut self,
+        account: &Arc<Account>,
+        token: &str,
+        then: Option<Then>,
+    ) -> Result<(), String> {
+        if account.trust().is_some_and(|trust| trust.token == token) {
+            let name = &account.name;
+            self.server.log.debugf(format_args!(
+                "Requested account update for [{name}], same claims detected"
+            ));
+            if let Some(Then::Answer(reply, outcome)) = then {
+                self.answer(&reply, outcome);
+            }
+            return Ok(());
+        }
+        let claims = verify(&self.operators, token, unix_now())?;
+        if claims.base.subject != account.name {
+            return Err("account validation failed".to_owned());
+        }
+        self.load_claims(claims, token.to_owned(), then);
+        Ok(())
+    }
+
+    fn update_from_resolver(&mut self, name: &str, then: Option<Then>) -> Result<(), String> {
+        let Some(account) = self.server.account(name) else { return Ok(()) };
+        match self.resolver.fetch(name, unix_now()) {
+            Ok(token) => self.update(&account, &token, then),
+            Err(FetchError::NotHere) => Err("account missing".to_owned()),
+            Err(FetchError::Other(error)) => Err(error),
+        }
+    }
+
+    /// The account is deleted: nobody may be in it any more.
+    fn disable(&mut self, name: &str) {
+        let Some(account) = self.server.account(name) else { return };
+        self.server.log.debugf(format_args!("Disable account {name} due to remove"));
+        let log = self.server.log.clone();
+        let check = ActivationCheck { now: unix_now(), log: &log };
+        let changes = self.server.account_registry().change(&account, &check, |account| {
+            // Whatever comes for it from now on is new, also the same claims again.
+            account.clear_trust();
+            account.set_limits(AccountLimits {
+                max_subscriptions: 0,
+                max_payload: 0,
+                max_connections: 0,
+                max_leafnodes: 0,
+            });
+            account.set_expired(true);
+            Definition {
+                stream_imports: Vec::new(),
+                service_imports: Vec::new(),
+                ..Definition::clone(&account.definition())
+            }
+        });
+        for affected in changes.affected {
+            self.server.tell_account_changed(&affected);
+        }
+        self.end_jetstream(&account);
+        self.due.remove(name);
+    }
+
+    /// Nobody asks for the account's streams any more.
+    fn end_jetstream(&self, account: &Account) {
+        if let Some(handle) = self.server.jetstream() {
+            handle.remove_account(account.name.clone());
+        }
+    }
+
+    // ---- messages ----
+
+    /// A subject for one answer.
+    fn inbox_subject(&self) -> String {
+        let random = self.server.random_text(8);
+        let hash = crate::base::identity::node_hash(&self.server.info().server_name);
+        format!("$SYS._INBOX.{hash}.{random}")
+    }
+}
+
+impl Server {
+    /// Has an account fetched for a connection, which is told when that is done. `false` if there
+    /// is nobody to do it.
+    pub fn fetch_account(&self, account: String, client: Arc<ClientShared>) -> bool {
+        let done = move |fetched| {
+            if let Some(reactor) = client.server.reactor(client.reactor) {
+                reactor.send(Message::AccountFetched(client.token(), fetched));
+            }
+        };
+        self.fetch_account_then(account, Box::new(done))
+    }
+
+    /// The configuration has been read again: so are the claims that it brings. Returns when all
+    /// connections are told of what that changes.
+    pub fn reload_claims(&self, preloaded: &BTreeMap<String, String>, resolver: Option<Resolver>) {
+        if let Some(orders) = self.desk() {
+            let (done, wait) = mpsc::channel();
+            // Closed only when the server ends.
+            let _ = orders.send(Order::Reload { preloaded: preloaded.clone(), resolver, done });
+            // The desk lets go of its end when it is done. One that ends may leave the order behind.
+            let look_again = Duration::from_secs(1);
+            while wait.recv_timeout(look_again) == Err(RecvTimeoutError::Timeout)
+                && !orders.inbox().is_closed()
+            {}
+        }
+    }
+
+    /// Has an account fetched for somebody else. `false` if there is nobody to do it.
+    pub fn fetch_account_then(&self, account: String, done: Done) -> bool {
+        let order = Order::Fetch { account, done };
+        self.desk().is_some_and(|orders| orders.send(order).is_ok())
+    }
+
+    /// Closes the newest connections of an account that are beyond its limits, which are those of the whole
+    /// cluster. Other servers do the same, so that more may go than have to; they come back.
+    pub fn expel_over_limit(&self, account: &Account) {
+        let (limits, elsewhere) = (account.limits(), account.elsewhere.total());
+        let leafnodes = account.leafnodes.load(Ordering::Relaxed);
+        let reason = ClosedState::MaxAccountConnectionsExceeded;
+        if let Ok(limit) = usize::try_from(limits.max_connections) {
+            let clients = account.client_ids();
+            let over = (clients.len() + leafnodes + elsewhere.clients).saturating_sub(limit);
+            for cid in clients.into_iter().rev().take(over) {
+                let Some(client) = self.client(cid) else { continue };
+                if let Some(reactor) = self.reactor(client.reactor) {
+                    reactor.send(Message::Expel(client.token(), reason, TOO_MANY_CONNECTIONS));
+                }
+            }
+        }
+        if let Ok(limit) = usize::try_from(limits.max_leafnodes) {
+            let over = (leafnodes + elsewhere.leafnodes).saturating_sub(limit);
+            let all = if over > 0 { self.links.of_kind(Kind::Leaf) } else { Vec::new() };
+            let its = all.into_iter().filter(|link| link.shown.account == account.name).rev();
+            for link in its.take(over) {
+                if let Some(reactor) = self.reactor(link.reactor) {
+                    let token = link.egress.token();
+                    reactor.send(Message::Expel(token, reason, TOO_MANY_CONNECTIONS));
+                }
+            }
+        }
+    }
+}

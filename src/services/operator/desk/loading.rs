@@ -1,0 +1,464 @@
+//! Getting accounts, and those that they import from, without waiting for any of them.
+//!
+//! A [`Load`] is one account that somebody wants. What it needs is looked up ([`LookUp`]), each
+//! account once at a time, whoever wants it; resolvers that have their answer at once give it at
+//! once, a server is asked by [`Fetches`](crate::services::operator::resolver::fetches::Fetches), and other
+//! servers are asked by messages. When a load has all it wants, its accounts are applied, those that
+//! export first.
+
+use super::requests;
+use super::{BOOTSTRAP_INTERVAL, Desk, Done, Order, SLOW_FETCH, unix_now};
+use crate::base::jwt::AccountClaims;
+use crate::base::nkey::{self, KeyType};
+use crate::core::internal::{Interest, Outgoing, Received};
+use crate::services::operator::claims::{exporters, verify};
+use crate::services::operator::resolver::FetchError;
+use crate::services::operator::updates::Outcome;
+use crate::services::operator::user::SAME_CLAIMS;
+use jetstream::server::AccountFacts;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Instant;
+
+/// What is done when a load has come to its end.
+pub(super) enum Then {
+    /// Somebody wants to know whether the account is there.
+    Tell(Done),
+    /// The same about an account whose time was over.
+    TellRenewed(Done),
+    /// A request is answered, at this subject.
+    Answer(Vec<u8>, Outcome),
+    /// It was the system account, at start.
+    Bootstrapped,
+}
+
+/// An account that is wanted.
+struct Load {
+    name: String,
+    /// It was pushed: the number of the update, by which the latest one counts.
+    update: Option<u64>,
+    /// Claims that are there, verified.
+    fetched: Vec<(AccountClaims, String)>,
+    /// Accounts that are being looked up for it.
+    wanted: BTreeSet<String>,
+    /// Accounts that are not to be had.
+    failed: BTreeSet<String>,
+    then: Vec<Then>,
+}
+
+/// An account that is being looked up.
+struct LookUp {
+    begun: Instant,
+    /// The loads that want it.
+    loads: Vec<u64>,
+    /// How other servers are asked.
+    asked: Option<Asked>,
+}
+
+struct Asked {
+    reply: Vec<u8>,
+    interest: Interest,
+    deadline: Instant,
+}
+
+/// What was found out about an account: its claims and their token.
+type Found = Result<(AccountClaims, String), String>;
+
+/// All loads and look-ups. Loads are as many as connections wait for accounts and claims are pushed.
+#[derive(Default)]
+pub(super) struct Loading {
+    loads: BTreeMap<u64, Load>,
+    look_ups: BTreeMap<String, LookUp>,
+    /// What was found out and not told to the loads yet.
+    found: VecDeque<(String, Found)>,
+    /// The latest update of each account that is being loaded for one.
+    updates: BTreeMap<String, u64>,
+    /// Loads at their end, of whose accounts JetStream is being told.
+    settling: BTreeMap<u64, (Vec<Then>, Result<(), String>)>,
+    last: u64,
+    pub(super) bootstrapping: bool,
+}
+
+impl Loading {
+    /// When the first of the other servers' answers is late.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.look_ups.values().filter_map(|l| l.asked.as_ref().map(|asked| asked.deadline)).min()
+    }
+
+    fn next_number(&mut self) -> u64 {
+        self.last += 1;
+        self.last
+    }
+}
+
+impl Desk {
+    /// Gets an account from wherever its claims are.
+    pub(super) fn load(&mut self, name: &str, then: Then) {
+        let same = |load: &&mut Load| load.update.is_none() && load.name == name;
+        if let Some(load) = self.loading.loads.values_mut().find(same) {
+            return load.then.push(then);
+        }
+        let number = self.loading.next_number();
+        let load = Load {
+            name: name.to_owned(),
+            update: None,
+            fetched: Vec::new(),
+            wanted: BTreeSet::new(),
+            failed: BTreeSet::new(),
+            then: vec![then],
+        };
+        self.loading.loads.insert(number, load);
+        self.want(number, name);
+        self.tell_loads();
+    }
+
+    /// Puts verified claims in force, and gets what they import from.
+    pub(super) fn load_claims(&mut self, claims: AccountClaims, token: String, then: Option<Then>) {
+        let number = self.loading.next_number();
+        let name = claims.base.subject.clone();
+        self.loading.updates.insert(name.clone(), number);
+        let load = Load {
+            name,
+            update: Some(number),
+            fetched: Vec::new(),
+            wanted: BTreeSet::new(),
+            failed: BTreeSet::new(),
+            then: then.into_iter().collect(),
+        };
+        self.loading.loads.insert(number, load);
+        self.give(number, claims, token);
+        self.finish_if_complete(number);
+        self.tell_loads();
+    }
+
+    /// A load wants an account: sees to it that somebody looks for it.
+    fn want(&mut self, number: u64, name: &str) {
+        let Some(load) = self.loading.loads.get_mut(&number) else { return };
+        load.wanted.insert(name.to_owned());
+        if let Some(look_up) = self.loading.look_ups.get_mut(name) {
+            return look_up.loads.push(number);
+        }
+        let look_up = LookUp { begun: Instant::now(), loads: vec![number], asked: None };
+        self.loading.look_ups.insert(name.to_owned(), look_up);
+        if !nkey::is_public(KeyType::Account, name) {
+            let refused = Err("will only fetch valid account keys".to_owned());
+            return self.loading.found.push_back((name.to_owned(), refused));
+        }
+        match &self.fetches {
+            Some(fetches) => {
+                if let Err(error) = fetches.fetch(name) {
+                    self.looked_up(name, Err(error.to_string()));
+                }
+            }
+            None => match self.resolver.fetch(name, unix_now()) {
+                Ok(token) => self.looked_up(name, Ok(token)),
+                Err(FetchError::Other(error)) => self.looked_up(name, Err(error)),
+                Err(FetchError::NotHere) => {
+                    if let Err(error) = self.ask_others(name) {
+                        self.looked_up(name, Err(error));
+                    }
+                }
+            },
+        }
+    }
+
+    /// Asks the other servers for the claims of an account.
+    fn ask_others(&mut self, name: &str) -> Result<(), String> {
+        let Some(system) = self.system.clone() else {
+            return Err("eventing shut down".to_owned());
+        };
+        let reply = self.inbox_subject().into_bytes();
+        let subject = format!("$SYS.REQ.ACCOUNT.{name}.CLAIMS.LOOKUP");
+        let interest =
+            system.subscribe(&reply, None, requests::LOOKUP_ANSWER).map_err(|e| e.to_string())?;
+        let request =
+            Outgoing { subject: subject.as_bytes(), reply: &reply, ..Outgoing::default() };
+        if !self.context.publisher.publish(&system, &request) {
+            interest.end();
+            return Err("account jwt not found".to_owned());
+        }
+        if let Some(look_up) = self.loading.look_ups.get_mut(name) {
+            let deadline = Instant::now() + self.resolver.timeout();
+            look_up.asked = Some(Asked { reply, interest, deadline });
+        }
+        Ok(())
+    }
+
+    /// Another server has answered. An empty answer says that it has no claims; others may.
+    pub(super) fn lookup_answer(&mut self, message: &Received<'_>) {
+        if message.body.is_empty() {
+            return;
+        }
+        let asked = |look_up: &LookUp| {
+            look_up.asked.as_ref().is_some_and(|asked| asked.reply == message.subject)
+        };
+        let found = self.loading.look_ups.iter().find(|(_, look_up)| asked(look_up));
+        let Some(name) = found.map(|(name, _)| name.clone()) else { return };
+        let token = String::from_utf8(message.body.to_vec());
+        let token = token.map_err(|_| "account jwt not found".to_owned());
+        let stored = token.and_then(|token| {
+            self.resolver.store(&name, &token, unix_now())?;
+            Ok(token)
+        });
+        self.looked_up(&name, stored);
+        self.tell_loads();
+    }
+
+    /// The server of claims has answered, or not in time.
+    pub(super) fn fetched(&mut self, name: &str, fetched: Result<String, String>) {
+        self.looked_up(name, fetched);
+        self.tell_loads();
+    }
+
+    /// Gives up on servers that should have answered.
+    pub(super) fn give_up_late(&mut self, now: Instant) {
+        let is_late = |l: &LookUp| l.asked.as_ref().is_some_and(|asked| asked.deadline <= now);
+        let late = self.loading.look_ups.iter().filter(|(_, look_up)| is_late(look_up));
+        let late: Vec<String> = late.map(|(name, _)| name.clone()).collect();
+        for name in late {
+            self.looked_up(&name, Err("fetching jwt timed out".to_owned()));
+        }
+        self.tell_loads();
+    }
+
+    /// Gives up on everything: the server ends.
+    pub(super) fn give_up(&mut self) {
+        let all: Vec<String> = self.loading.look_ups.keys().cloned().collect();
+        for name in all {
+            self.looked_up(&name, Err("fetching jwt failed due to shutdown".to_owned()));
+        }
+        self.tell_loads();
+        while let Some(number) = self.loading.settling.keys().next().copied() {
+            self.settled(number);
+        }
+    }
+
+    /// An account was found, or not: logs that and verifies what was found.
+    fn looked_up(&mut self, name: &str, fetched: Result<String, String>) {
+        let Some(look_up) = self.loading.look_ups.get_mut(name) else { return };
+        let took = look_up.begun.elapsed();
+        if let Some(asked) = look_up.asked.take() {
+            asked.interest.end();
+        }
+        let log = &self.server.log;
+        let line =
+            format!("Account [{name}] fetch took {}", crate::connections::client::GoDuration(took));
+        if took > SLOW_FETCH {
+            log.warnf(format_args!("{line}"));
+        } else {
+            log.debugf(format_args!("{line}"));
+        }
+        if let Err(error) = &fetched {
+            log.warnf(format_args!("Account fetch failed: {error}"));
+        }
+        let expired = self.server.account(name).filter(|account| account.is_expired());
+        let before = expired.and_then(|account| account.trust());
+        let verified = fetched.and_then(|token| {
+            if before.is_some_and(|trust| trust.token == token) {
+                return Err(SAME_CLAIMS.to_owned());
+            }
+            let claims = verify(&self.operators, &token, unix_now())?;
+            if claims.base.subject != name {
+                return Err("account validation failed".to_owned());
+            }
+            Ok((claims, token))
+        });
+        self.loading.found.push_back((name.to_owned(), verified));
+    }
+
+    /// Tells the loads what was found out. What they want next may be there at once.
+    fn tell_loads(&mut self) {
+        while let Some((name, found)) = self.loading.found.pop_front() {
+            let Some(look_up) = self.loading.look_ups.remove(&name) else { continue };
+            for number in look_up.loads {
+                let Some(load) = self.loading.loads.get_mut(&number) else { continue };
+                load.wanted.remove(&name);
+                match &found {
+                    Ok((claims, token)) => self.give(number, claims.clone(), token.clone()),
+                    Err(error) if load.name == name && load.fetched.is_empty() => {
+                        let error = error.clone();
+                        self.finish(number, Err(error));
+                        continue;
+                    }
+                    Err(_) => _ = load.failed.insert(name.clone()),
+                }
+                self.finish_if_complete(number);
+            }
+        }
+    }
+
+    /// Gives a load claims. It now wants the accounts that they import from.
+    fn give(&mut self, number: u64, claims: AccountClaims, token: String) {
+        let mut wanted: Vec<String> = exporters(&claims).map(str::to_owned).collect();
+        wanted.retain(|name| !self.is_loaded(name));
+        let Some(load) = self.loading.loads.get_mut(&number) else { return };
+        load.fetched.push((claims, token));
+        let is_known = |name: &String| {
+            load.failed.contains(name)
+                || load.wanted.contains(name)
+                || load.fetched.iter().any(|(claims, _)| claims.base.subject == *name)
+        };
+        wanted.retain(|name| !is_known(name));
+        wanted.sort_unstable();
+        wanted.dedup();
+        for name in wanted {
+            self.want(number, &name);
+        }
+    }
+
+    fn finish_if_complete(&mut self, number: u64) {
+        if self.loading.loads.get(&number).is_some_and(|load| load.wanted.is_empty()) {
+            self.finish(number, Ok(()));
+        }
+    }
+
+    fn finish(&mut self, number: u64, result: Result<(), String>) {
+        let Some(load) = self.loading.loads.remove(&number) else { return };
+        let Load { name: wanted, update, fetched, then, .. } = load;
+        let mut stored = Vec::new();
+        for (claims, token) in exporters_first(fetched) {
+            let name = &claims.base.subject;
+            let counts = if update.is_some() && *name == wanted {
+                // Later claims may have had less to wait for.
+                self.loading.updates.get(name).copied() == update
+            } else {
+                // Somebody else may have wanted it too.
+                let present = self.server.account(name).filter(|a| a.trust().is_some());
+                // The same claims again make nobody's time longer, and bring nothing back.
+                present.is_none_or(|account| {
+                    let before = account.trust().map(|trust| trust.token.clone());
+                    let before = before.unwrap_or_default();
+                    before.is_empty() || (account.is_expired() && before != token)
+                })
+            };
+            if counts {
+                self.apply(&claims, &token);
+                stored.extend(self.jetstream_facts(name));
+            }
+        }
+        if self.loading.updates.get(&wanted).copied() == update {
+            self.loading.updates.remove(&wanted);
+        }
+        let result = result.and_then(|()| match self.server.account(&wanted) {
+            Some(account) if update.is_none() && account.is_expired() => {
+                Err("account expired".to_owned())
+            }
+            _ => Ok(()),
+        });
+        // Whoever comes in now finds JetStream as the claims have it.
+        let handle = self.server.jetstream().filter(|_| !stored.is_empty());
+        self.loading.settling.insert(number, (then, result));
+        let orders = self.orders.clone();
+        let settled = move || {
+            // A desk that has ended has told everybody.
+            let _ = orders.send(Order::Settled(number));
+        };
+        if !handle.is_some_and(|handle| handle.set_accounts(stored, settled)) {
+            self.settled(number);
+        }
+    }
+
+    /// What JetStream has to know of an account whose claims are in force.
+    fn jetstream_facts(&self, name: &str) -> Option<AccountFacts> {
+        let account = self.server.account(name)?;
+        if self.server.is_system_account(&account) {
+            return None;
+        }
+        let limits = account.trust()?.jetstream.clone();
+        Some(crate::services::jetstream::facts(&account, limits, false))
+    }
+
+    /// Everybody knows of a load.
+    pub(super) fn settled(&mut self, number: u64) {
+        let Some((then, result)) = self.loading.settling.remove(&number) else { return };
+        for then in then {
+            match then {
+                Then::Tell(done) => done(result.clone()),
+                Then::TellRenewed(done) => done(result.clone().map_err(|error| {
+                    if error == SAME_CLAIMS { error } else { "account expired".to_owned() }
+                })),
+                Then::Answer(reply, outcome) => self.answer(&reply, outcome),
+                Then::Bootstrapped => self.bootstrapped(result.is_ok()),
+            }
+        }
+    }
+
+    fn bootstrapped(&mut self, done: bool) {
+        self.loading.bootstrapping = false;
+        if done {
+            self.next_bootstrap = None;
+            self.server.log.noticef(format_args!("System account fetched and updated"));
+        } else {
+            self.next_bootstrap = Some(Instant::now() + BOOTSTRAP_INTERVAL);
+        }
+    }
+}
+
+/// In an order in which those that others import from come before them, as far as there is one.
+fn exporters_first(all: Vec<(AccountClaims, String)>) -> Vec<(AccountClaims, String)> {
+    let at: BTreeMap<String, usize> =
+        all.iter().enumerate().map(|(at, (c, _))| (c.base.subject.clone(), at)).collect();
+    let wanted: Vec<Vec<usize>> = all
+        .iter()
+        .map(|(claims, _)| exporters(claims).filter_map(|name| at.get(name).copied()).collect())
+        .collect();
+    let mut all: Vec<Option<(AccountClaims, String)>> = all.into_iter().map(Some).collect();
+    let mut begun = vec![false; all.len()];
+    let mut ordered = Vec::with_capacity(all.len());
+    for start in 0..all.len() {
+        // Each entry with how many of those it wants were looked at.
+        let mut path: Vec<(usize, usize)> = Vec::new();
+        if let Some(begun @ false) = begun.get_mut(start) {
+            *begun = true;
+            path.push((start, 0));
+        }
+        while let Some((index, looked_at)) = path.last_mut() {
+            let next = wanted.get(*index).and_then(|wanted| wanted.get(*looked_at)).copied();
+            *looked_at += 1;
+            match next {
+                Some(next) => {
+                    if let Some(begun @ false) = begun.get_mut(next) {
+                        *begun = true;
+                        path.push((next, 0));
+                    }
+                }
+                None => {
+                    ordered.extend(all.get_mut(*index).and_then(Option::take));
+                    path.pop();
+                }
+            }
+        }
+    }
+    ordered
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::jwt::Share;
+    use crate::base::jwt::shares::Import;
+
+    fn order(accounts: &[(&str, &str)]) -> String {
+        let all = accounts.iter().map(|(name, imports)| {
+            let mut claims = AccountClaims::new(name);
+            let import = |from: char| Import {
+                account: from.to_string(),
+                share: Share::Service,
+                ..Import::default()
+            };
+            claims.account.imports = imports.chars().map(import).collect();
+            (claims, String::new())
+        });
+        exporters_first(all.collect()).into_iter().map(|(c, _)| c.base.subject).collect()
+    }
+
+    #[test]
+    fn accounts_come_behind_those_that_they_import_from() {
+        assert_eq!(order(&[("A", "B"), ("B", "C"), ("C", "")]), "CBA");
+        assert_eq!(order(&[("A", "CB"), ("C", ""), ("B", "C")]), "CBA");
+        assert_eq!(order(&[("A", "BC"), ("B", ""), ("C", "D"), ("D", "B")]), "BDCA");
+        assert_eq!(order(&[("A", "X"), ("B", "")]), "AB");
+        // Where there is none, each still comes once.
+        assert_eq!(order(&[("A", "B"), ("B", "CA"), ("C", "A")]), "CBA");
+        assert_eq!(order(&[("A", "A")]), "A");
+    }
+}

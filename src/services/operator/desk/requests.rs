@@ -1,0 +1,408 @@
+//! Requests about the claims of accounts, on the system account (spec 03 §22.4).
+
+use super::loading::Then;
+use super::{Desk, Resolver, unix_now};
+use crate::base::jwt::{AccountClaims, decode_account, decode_generic};
+use crate::base::nkey::{self, KeyType};
+use crate::core::internal::{Outgoing, Received};
+use crate::services::operator::updates::{
+    self, Answer, FAILED, Failure, Outcome, SUBJECTS, Status,
+};
+use crate::services::system::events::ServerInfo;
+use parser::quote::quote;
+use serde::Serialize;
+use std::time::Instant;
+
+/// Accounts whose claims are sent to another server in one turn.
+const PACKED_IN_A_TURN: usize = 32;
+/// Servers that are sent all claims at a time.
+const MAX_PACKING: usize = 64;
+
+const UPDATE_OF_ACCOUNT: u64 = 1;
+const UPDATE: u64 = 2;
+const LOOKUP: u64 = 3;
+const PACK: u64 = 4;
+const PACK_ANSWER: u64 = 5;
+const LIST: u64 = 6;
+const DELETE: u64 = 7;
+/// Answers to look-ups of this server.
+pub(super) const LOOKUP_ANSWER: u64 = 8;
+
+/// The claims that another server has asked for and not got yet.
+pub(super) struct Packing {
+    reply: Vec<u8>,
+    accounts: std::vec::IntoIter<String>,
+}
+
+impl Desk {
+    pub(super) fn subscribe(&mut self) {
+        let Some(system) = self.system.clone() else { return };
+        let mut wanted: Vec<(String, Option<&str>, u64)> =
+            SUBJECTS.map(|subject| (subject.to_owned(), None, UPDATE_OF_ACCOUNT)).into();
+        let directory = match &self.resolver {
+            Resolver::Memory(_) | Resolver::Url(_) => None,
+            Resolver::Full(directory) => Some(("all", directory)),
+            Resolver::Cache(directory) => Some(("some", directory)),
+        };
+        if let Some((what, directory)) = directory {
+            self.server.log.noticef(format_args!(
+                "Managing {what} jwt in exclusive directory {}",
+                directory.path().display()
+            ));
+            wanted.push(("$SYS.REQ.CLAIMS.UPDATE".to_owned(), None, UPDATE));
+            wanted.push(("$SYS.REQ.CLAIMS.LIST".to_owned(), None, LIST));
+            wanted.push(("$SYS.REQ.CLAIMS.DELETE".to_owned(), None, DELETE));
+        }
+        if matches!(self.resolver, Resolver::Full(_)) {
+            wanted.push(("$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP".to_owned(), None, LOOKUP));
+            wanted.push(("$SYS.REQ.CLAIMS.PACK".to_owned(), Some("responder"), PACK));
+            self.pack_inbox = self.inbox_subject();
+            wanted.push((self.pack_inbox.clone(), None, PACK_ANSWER));
+        }
+        for (subject, queue, tag) in wanted {
+            match system.subscribe(subject.as_bytes(), queue.map(str::as_bytes), tag) {
+                Ok(interest) => self.subscriptions.push(interest),
+                Err(e) => {
+                    self.server.log.errorf(format_args!("error setting up update handling: {e}"))
+                }
+            }
+        }
+    }
+
+    pub(super) fn request(&mut self, message: &Received<'_>) {
+        match message.tag() {
+            UPDATE_OF_ACCOUNT => self.update_of_account(message),
+            UPDATE => self.update_request(message),
+            LOOKUP => self.lookup_request(message),
+            PACK => self.pack_request(message),
+            PACK_ANSWER => self.merge_answer(message),
+            LIST => self.list_request(message),
+            DELETE => self.delete_request(message),
+            LOOKUP_ANSWER => self.lookup_answer(message),
+            _ => {}
+        }
+    }
+
+    /// The account that the subject names.
+    fn update_of_account(&mut self, message: &Received<'_>) {
+        let Some(account) = updates::named(message.subject) else { return };
+        let account = account.as_str();
+        match &self.resolver {
+            Resolver::Memory(_) | Resolver::Url(_) => {
+                if let Some(outcome) = self.update_loaded(account, message) {
+                    self.answer(message.reply, outcome);
+                }
+            }
+            Resolver::Full(_) | Resolver::Cache(_) => {
+                if let Some(outcome) = self.update_stored(Some(account), message) {
+                    self.answer(message.reply, outcome);
+                }
+            }
+        }
+    }
+
+    fn update_request(&mut self, message: &Received<'_>) {
+        if let Some(outcome) = self.update_stored(None, message) {
+            self.answer(message.reply, outcome);
+        }
+    }
+
+    /// Claims for a server that stores none. Nothing if they are answered when they are in force.
+    fn update_loaded(&mut self, account: &str, message: &Received<'_>) -> Option<Outcome> {
+        let of = account.to_owned();
+        let token = match updates::check(account, message.body) {
+            Ok(token) => token,
+            Err(outcome) => return Some(outcome),
+        };
+        let Some(known) = self.server.account(account).filter(|a| a.trust().is_some()) else {
+            return Some((of, "jwt update skipped", Ok(())));
+        };
+        let updated = Then::Answer(message.reply.to_vec(), (of.clone(), "jwt updated", Ok(())));
+        match self.update(&known, &token, Some(updated)) {
+            Ok(()) => None,
+            Err(error) => Some((of, FAILED, Err(error))),
+        }
+    }
+
+    /// Claims for a directory. Nothing if they are answered when they are in force.
+    fn update_stored(&mut self, account: Option<&str>, message: &Received<'_>) -> Option<Outcome> {
+        let stored = self.store_update(account, message.body);
+        let (of, updated) = match stored {
+            Ok(stored) => stored,
+            Err(outcome) => return Some(outcome),
+        };
+        let outcome = (of.clone(), updated, Ok(()));
+        if !self.is_loaded(&of) {
+            return Some(outcome);
+        }
+        let answered = Then::Answer(message.reply.to_vec(), outcome.clone());
+        self.apply_stored(&of, Some(answered)).err().map(|()| outcome)
+    }
+
+    /// Stores claims; whose they are and the text of the answer, or the answer if they are not to be
+    /// put in force.
+    fn store_update(
+        &mut self,
+        account: Option<&str>,
+        body: &[u8],
+    ) -> Result<(String, &'static str), Outcome> {
+        let cache = matches!(self.resolver, Resolver::Cache(_));
+        let (failed, invalid, updated) = if cache {
+            (
+                "jwt update cache resulted in error",
+                "jwt update cache validation failed",
+                "jwt updated cache",
+            )
+        } else {
+            ("jwt update resulted in error", "jwt validation failed", "jwt updated")
+        };
+        let token = String::from_utf8_lossy(body).into_owned();
+        let claims = match decode_account(&token) {
+            Ok(claims) => claims,
+            Err(e) => {
+                let of = account.filter(|_| cache).unwrap_or("n/a").to_owned();
+                return Err((of, failed, Err(e.to_string())));
+            }
+        };
+        let of = account.unwrap_or(&claims.base.subject).to_owned();
+        if self.operators.strict_identity.as_ref() == Some(&claims.base.issuer) {
+            let error = "operator requires issuer to be a signing key";
+            return Err((of, failed, Err(error.to_owned())));
+        }
+        // Whoever else issued them does not make the server look at what they say.
+        if !self.operators.trusted.contains(&claims.base.issuer) {
+            return Err((of, failed, Err("account validation failed".to_owned())));
+        }
+        let issues = validation(&claims);
+        if !cache && let Err(error) = &issues {
+            return Err((claims.base.subject, invalid, Err(error.clone())));
+        }
+        if claims.base.subject != of {
+            return Err((of, failed, Err("subject does not match jwt content".to_owned())));
+        }
+        if cache && !self.is_loaded(&of) {
+            return Err((of, "jwt update cache skipped", Ok(())));
+        }
+        if let Err(error) = issues {
+            return Err((of, invalid, Err(error)));
+        }
+        match self.resolver.update(&of, &token, unix_now()) {
+            Err(error) => Err((of, failed, Err(error))),
+            Ok(true) => Ok((of, updated)),
+            Ok(false) => Err((of, updated, Ok(()))),
+        }
+    }
+
+    /// Claims of an account were stored: if it is loaded, they are put in force, and then that is
+    /// done. An error was logged.
+    fn apply_stored(&mut self, account: &str, then: Option<Then>) -> Result<(), ()> {
+        if !self.is_loaded(account) {
+            return Ok(());
+        }
+        self.update_from_resolver(account, then).map_err(|error| {
+            let account = quote(account.as_bytes());
+            self.server.log.errorf(format_args!(
+                "DirResolver - Update for account {account} resulted in error {error}"
+            ));
+        })
+    }
+
+    pub(super) fn answer(&mut self, reply: &[u8], outcome: Outcome) {
+        updates::log(&self.server.log, &outcome);
+        if !reply.is_empty() {
+            let body = updates::encode(self.server_part(), &outcome);
+            self.send(reply, b"", &body);
+        }
+    }
+
+    fn server_part(&mut self) -> ServerInfo {
+        self.sequence += 1;
+        ServerInfo::stamp(&self.server, self.sequence)
+    }
+
+    fn send_json(&mut self, subject: &[u8], value: &impl Serialize) {
+        // Serialising a plain structure into memory cannot fail.
+        let json = crate::base::json::to_vec(value).unwrap_or_default();
+        self.send(subject, b"", &json);
+    }
+
+    fn send(&mut self, subject: &[u8], reply: &[u8], body: &[u8]) {
+        let Some(system) = &self.system else { return };
+        let message = Outgoing { subject, reply, body, ..Outgoing::default() };
+        self.context.publisher.publish(system, &message);
+    }
+
+    fn lookup_request(&mut self, message: &Received<'_>) {
+        let subject = String::from_utf8_lossy(message.subject);
+        let account = subject.split('.').nth(3);
+        let account = account.filter(|account| nkey::is_public(KeyType::Account, account));
+        let Some(account) = account.filter(|_| !message.reply.is_empty()) else { return };
+        let found = self.resolver.directory().and_then(|d| d.load(account, unix_now()));
+        if found.is_none() {
+            let account = quote(account.as_bytes());
+            self.server.log.debugf(format_args!("DirResolver - Could not find account {account}"));
+        }
+        self.send(message.reply, b"", found.unwrap_or_default().as_bytes());
+    }
+
+    fn pack_request(&mut self, message: &Received<'_>) {
+        if message.reply.is_empty() {
+            return;
+        }
+        let Some(directory) = self.resolver.directory() else { return };
+        let has_the_same = message.body == directory.hash();
+        let accounts = if has_the_same { Vec::new() } else { directory.accounts(unix_now()) };
+        // Servers ask again when nothing comes.
+        if self.packing.len() < MAX_PACKING {
+            let reply = message.reply.to_vec();
+            self.packing.push_back(Packing { reply, accounts: accounts.into_iter() });
+        }
+    }
+
+    /// Sends some of the claims that other servers have asked for. Those who want to log in come
+    /// between two of these turns.
+    pub(super) fn pack(&mut self) {
+        let Some(mut packing) = self.packing.pop_front() else { return };
+        let Some(directory) = self.resolver.directory() else { return };
+        let accounts: Vec<String> = packing.accounts.by_ref().take(PACKED_IN_A_TURN).collect();
+        let lines: Vec<String> = accounts.iter().filter_map(|a| directory.line(a)).collect();
+        for line in lines {
+            self.send(&packing.reply, b"", line.as_bytes());
+        }
+        if packing.accounts.as_slice().is_empty() {
+            // That was all.
+            return self.send(&packing.reply, b"", b"");
+        }
+        self.packing.push_back(packing);
+    }
+
+    /// Another server's claims.
+    fn merge_answer(&mut self, message: &Received<'_>) {
+        if message.body.is_empty() {
+            return;
+        }
+        let lines = String::from_utf8_lossy(message.body).into_owned();
+        for line in lines.split('\n').filter(|line| !line.is_empty()) {
+            let Some(directory) = self.resolver.directory() else { return };
+            match directory.merge(line, unix_now()) {
+                Ok(None) => {}
+                Ok(Some(account)) => {
+                    // What fails is logged, and the others still count.
+                    let _ = self.apply_stored(&account, None);
+                }
+                Err(error) => {
+                    let text = "DirResolver - Merging resulted in error";
+                    self.server.log.errorf(format_args!("{text}: {error}"));
+                }
+            }
+        }
+    }
+
+    /// Asks another server for what it has and this one has not.
+    pub(super) fn synchronise(&mut self, now: Instant) {
+        let Some(directory) = self.resolver.directory() else { return };
+        self.next_sync = directory.interval.map(|interval| now + interval);
+        let (hash, reply) = (directory.hash(), self.pack_inbox.clone());
+        self.send(b"$SYS.REQ.CLAIMS.PACK", reply.as_bytes(), &hash);
+    }
+
+    fn list_request(&mut self, message: &Received<'_>) {
+        #[derive(Serialize)]
+        struct List {
+            data: Vec<String>,
+            server: ServerInfo,
+        }
+        if message.reply.is_empty() {
+            return;
+        }
+        let Some(directory) = self.resolver.directory() else { return };
+        let data = directory.accounts(unix_now());
+        self.server
+            .log
+            .debugf(format_args!("list request responded with {} account ids", data.len()));
+        let server = self.server_part();
+        self.send_json(message.reply, &List { data, server });
+    }
+
+    fn delete_request(&mut self, message: &Received<'_>) {
+        let token = String::from_utf8_lossy(message.body).into_owned();
+        let (by, accounts) = self.deletion(&token);
+        let accounts = match accounts {
+            Ok(accounts) => accounts,
+            Err(error) => {
+                let text = format!("delete accounts request by {by} failed");
+                return self.answer_text(message.reply, &text, Err(error));
+            }
+        };
+        let Some(directory) = self.resolver.directory() else { return };
+        let (deleted, errors) = directory.delete(&accounts);
+        for account in &deleted {
+            self.disable(account);
+        }
+        let deleted = deleted.len();
+        if errors.is_empty() {
+            return self.answer_text(message.reply, &format!("deleted {deleted} accounts"), Ok(()));
+        }
+        let text = format!("deleted {deleted} accounts, failed for {}", errors.len());
+        self.answer_text(message.reply, &text, Err(errors.join("\n")));
+    }
+
+    fn answer_text(&mut self, reply: &[u8], text: &str, result: Result<(), String>) {
+        let log = self.server.log.clone();
+        let failed = result.as_ref().err().map(|error| format!("{text} - {error}"));
+        match &failed {
+            None => log.debugf(format_args!("{text}")),
+            Some(line) => log.errorf(format_args!("{line}")),
+        }
+        if reply.is_empty() {
+            return;
+        }
+        let server = self.server_part();
+        let (data, error) = match &failed {
+            None => (Some(Status { account: "", code: 200, message: text }), None),
+            Some(line) => (None, Some(Failure { account: "", code: 500, description: line })),
+        };
+        self.send_json(reply, &Answer { server, data, error });
+    }
+
+    /// Who asks for a deletion, and the accounts to delete.
+    fn deletion(&mut self, token: &str) -> (String, Result<Vec<String>, String>) {
+        let claims = match decode_generic(token) {
+            Ok(claims) => claims,
+            Err(e) => return (String::new(), Err(e.to_string())),
+        };
+        let by = claims.base.subject.clone();
+        let refuse = |text: &str| Err(text.to_owned());
+        if !self.resolver.directory().is_some_and(|d| d.allows_delete()) {
+            return (by, refuse("delete must be enabled in server config"));
+        }
+        if claims.base.subject != claims.base.issuer {
+            return (by, refuse("not self signed"));
+        }
+        if !self.operators.deleters.contains(&claims.base.issuer) {
+            return (by, refuse("not trusted"));
+        }
+        let Some(list) = claims.data.get("accounts").and_then(serde_json::Value::as_array) else {
+            return (by, refuse("malformed request"));
+        };
+        let system = self.server.system_account_name();
+        let mut accounts = Vec::new();
+        for entry in list {
+            let account = entry.as_str().filter(|a| nkey::is_public(KeyType::Account, a));
+            let Some(account) = account else { return (by, refuse("malformed request")) };
+            if account == system {
+                return (by, refuse("not allowed to delete system account"));
+            }
+            accounts.push(account.to_owned());
+        }
+        (by, Ok(accounts))
+    }
+}
+
+fn validation(claims: &AccountClaims) -> Result<(), String> {
+    let issues = claims.validate(unix_now());
+    if issues.blocking(false) {
+        return Err(format!("validation errors: [{}]", issues.errors().join(" ")));
+    }
+    Ok(())
+}

@@ -1,0 +1,364 @@
+//! Account claims in a directory: one file `<account>.jwt` for each (spec 03 §22.3).
+//!
+//! What is in the directory is indexed when it is opened, and what others put there afterwards when it
+//! is asked for. A file is written beside its place and moved there, so that a crash leaves
+//! the old or the new one. Whatever is answered to those who send or delete claims survives a power
+//! loss.
+//!
+//! Claims come from other people. They are kept under their account's public key and under nothing
+//! else, which could be a path, and only if an operator issued them whom this server trusts: others
+//! would take the place of good ones, and let nobody in after the next start.
+
+use crate::base::config::options::operator::{DeleteMode, DirectoryResolver};
+use crate::base::jwt::{Base, decode_generic};
+use crate::base::nkey::{self, KeyType};
+use jetstream::disk::{Durability, RealDisk, SharedDisk};
+use parser::quote::quote;
+use sha2::{Digest, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Expired claims are looked for at most this often, in seconds.
+const LONGEST_CHECK: i64 = 60;
+/// Nothing ever ends.
+const NEVER: i64 = i64::MAX;
+/// The answer to claims of whoever is no account.
+const NO_ACCOUNT: &str = "subject is not a public account key";
+/// The answer to claims that no operator of this server issued.
+const NOT_TRUSTED: &str = "account validation failed";
+
+struct Entry {
+    hash: [u8; 32],
+    /// When it goes, in seconds since the epoch.
+    until: i64,
+    /// When the claims end, in seconds since the epoch; 0 for never.
+    expires: i64,
+    /// Counts up with every use.
+    used: u64,
+}
+
+/// The directory.
+pub struct Directory {
+    disk: SharedDisk,
+    path: PathBuf,
+    /// The keys of those who issue accounts.
+    trusted: BTreeSet<String>,
+    limit: usize,
+    /// A cache drops what was not used for longest when it is full, and what was not used for that
+    /// many seconds, if any.
+    evicts: bool,
+    ttl: Option<i64>,
+    delete: DeleteMode,
+    /// Time between synchronisations; a cache has none.
+    pub interval: Option<Duration>,
+    /// How long other servers are waited for.
+    pub fetch_timeout: Duration,
+    entries: BTreeMap<String, Entry>,
+    uses: u64,
+}
+
+fn error_text(error: &io::Error) -> String {
+    crate::base::process::errno::error_text(error)
+}
+
+impl Directory {
+    /// Opens the directory, which is made if it is not there. It keeps what the owners of these
+    /// keys issue.
+    ///
+    /// # Errors
+    /// The text for the operator.
+    pub fn open(
+        o: &DirectoryResolver,
+        cache: bool,
+        trusted: BTreeSet<String>,
+        now: i64,
+    ) -> Result<Directory, String> {
+        Directory::open_on(Arc::new(RealDisk), o, cache, trusted, now)
+    }
+
+    fn open_on(
+        disk: SharedDisk,
+        o: &DirectoryResolver,
+        cache: bool,
+        trusted: BTreeSet<String>,
+        now: i64,
+    ) -> Result<Directory, String> {
+        let path = std::path::absolute(&o.directory).map_err(|e| error_text(&e))?;
+        disk.create_dir_all(&path)
+            .map_err(|e| format!("mkdir {}: {}", path.display(), error_text(&e)))?;
+        let ttl = o.ttl.map(|ttl| i64::try_from(ttl.as_secs()).unwrap_or(NEVER).max(1));
+        let mut directory = Directory {
+            disk,
+            path,
+            trusted,
+            limit: usize::try_from(o.limit).unwrap_or(usize::MAX),
+            evicts: cache,
+            ttl: ttl.filter(|_| cache),
+            delete: if cache { DeleteMode::Hard } else { o.delete },
+            interval: (!cache).then_some(o.interval),
+            fetch_timeout: o.fetch_timeout,
+            entries: BTreeMap::new(),
+            uses: 0,
+        };
+        directory.reread(now)?;
+        Ok(directory)
+    }
+
+    /// Where it is.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Whether accounts may be deleted.
+    #[must_use]
+    pub fn allows_delete(&self) -> bool {
+        self.delete != DeleteMode::None
+    }
+
+    /// Where the claims of an account are; nowhere if that is no account's public key.
+    fn file(&self, account: &str) -> Option<PathBuf> {
+        let is_account = nkey::is_public(KeyType::Account, account);
+        is_account.then(|| self.path.join(format!("{account}.jwt")))
+    }
+
+    fn read(&self, account: &str) -> Option<String> {
+        let content = self.disk.read(&self.file(account)?).ok()?;
+        String::from_utf8(content).ok()
+    }
+
+    /// What a file says, unless somebody issued it whom nobody here trusts: it is as if it were not
+    /// there, and good claims take its place.
+    fn trusted_base(&self, token: &str) -> Option<Base> {
+        let base = decode_generic(token).ok()?.base;
+        self.trusted.contains(&base.issuer).then_some(base)
+    }
+
+    /// Reads the directory as it is now; files that are gone are forgotten. Returns the accounts
+    /// whose claims are others than before.
+    ///
+    /// # Errors
+    /// The text for the operator.
+    pub fn reread(&mut self, now: i64) -> Result<Vec<String>, String> {
+        let describe = |e: io::Error| format!("open {}: {}", self.path.display(), error_text(&e));
+        let (mut found, mut changed) = (BTreeSet::new(), Vec::new());
+        for file in self.disk.list(&self.path).map_err(describe)? {
+            // Files of other names are not ours.
+            let Some(account) = file.name.strip_suffix(".jwt") else { continue };
+            let Some(token) = self.read(account) else { continue };
+            let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
+            if self.entries.get(account).is_none_or(|entry| entry.hash != hash) {
+                let Some(base) = self.trusted_base(&token) else { continue };
+                self.index(account, hash, &base, now);
+                changed.push(account.to_owned());
+            }
+            found.insert(account.to_owned());
+        }
+        self.entries.retain(|account, _| found.contains(account));
+        Ok(changed)
+    }
+
+    fn index(&mut self, account: &str, hash: [u8; 32], base: &Base, now: i64) {
+        self.uses += 1;
+        let until = match (self.ttl, base.expires) {
+            (Some(ttl), _) => now.saturating_add(ttl),
+            (None, 0) => NEVER,
+            (None, expires) => expires,
+        };
+        self.entries.insert(
+            account.to_owned(),
+            Entry { hash, until, expires: base.expires, used: self.uses },
+        );
+    }
+
+    /// The claims of an account.
+    pub fn load(&mut self, account: &str, now: i64) -> Option<String> {
+        let token = self.read(account)?;
+        if !self.touch(account, now) {
+            let base = self.trusted_base(&token)?;
+            self.index(account, Sha256::digest(token.as_bytes()).into(), &base, now);
+        }
+        Some(token)
+    }
+
+    /// Claims that are used stay for longer. Tells whether they are there.
+    fn touch(&mut self, account: &str, now: i64) -> bool {
+        let Some(entry) = self.entries.get_mut(account) else { return false };
+        self.uses += 1;
+        entry.used = self.uses;
+        if let Some(ttl) = self.ttl {
+            entry.until = now.saturating_add(ttl);
+        }
+        true
+    }
+
+    /// Keeps claims, unless those that are there are the same or newer. Tells whether it did.
+    ///
+    /// # Errors
+    /// The text for whoever sent them.
+    pub fn save_if_newer(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
+        let new = decode_generic(token).map_err(|e| e.to_string())?.base;
+        if new.subject != account {
+            return Err("jwt subject nkey and provided nkey do not match".to_owned());
+        }
+        let existing = self.read(account);
+        if let Some(old) = existing.and_then(|token| self.trusted_base(&token)) {
+            if old.id == new.id {
+                return Ok(false);
+            }
+            if old.issued_at > new.issued_at {
+                return Ok(false);
+            }
+            if old.subject != new.subject {
+                return Err("subject of existing and new jwt do not match".to_owned());
+            }
+        }
+        self.put(account, token, &new, now)
+    }
+
+    /// Keeps claims that somebody sends on purpose, however old they are. Tells whether they are
+    /// others than before.
+    ///
+    /// # Errors
+    /// The text for whoever sent them.
+    pub fn save(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
+        let base = decode_generic(token).map_err(|e| e.to_string())?.base;
+        self.put(account, token, &base, now)
+    }
+
+    fn put(&mut self, account: &str, token: &str, base: &Base, now: i64) -> Result<bool, String> {
+        let file = self.file(account).ok_or(NO_ACCOUNT)?;
+        if !self.trusted.contains(&base.issuer) {
+            return Err(NOT_TRUSTED.to_owned());
+        }
+        let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
+        self.touch(account, now);
+        if self.entries.get(account).is_some_and(|entry| entry.hash == hash) {
+            return Ok(false);
+        }
+        if !self.entries.contains_key(account) && self.entries.len() >= self.limit {
+            if !self.evicts {
+                return Err("jwt store is full".to_owned());
+            }
+            let longest = self.entries.iter().min_by_key(|(_, entry)| entry.used);
+            if let Some(account) = longest.map(|(account, _)| account.clone()) {
+                self.remove(&account, DeleteMode::Hard).map_err(|e| error_text(&e))?;
+            }
+        }
+        self.disk
+            .write_atomic(&file, token.as_bytes(), Durability::Synced)
+            .map_err(|e| error_text(&e))?;
+        self.index(account, hash, base, now);
+        Ok(true)
+    }
+
+    /// Deletes the claims of accounts; those that are not there count as deleted. Returns the
+    /// accounts that have none any more, and what went wrong with the others.
+    pub fn delete(&mut self, accounts: &[String]) -> (Vec<String>, Vec<String>) {
+        if !self.allows_delete() {
+            let refused = accounts.iter().map(|_| "store is not set up to for delete".to_owned());
+            return (Vec::new(), refused.collect());
+        }
+        let (mut deleted, mut errors) = (Vec::new(), Vec::new());
+        for account in accounts {
+            match self.remove(account, self.delete) {
+                Ok(()) => deleted.push(account.clone()),
+                Err(e) => errors.push(error_text(&e)),
+            }
+        }
+        // They must not be back after a power loss.
+        if !deleted.is_empty()
+            && let Err(e) = self.disk.sync_dir(&self.path)
+        {
+            errors.push(error_text(&e));
+        }
+        (deleted, errors)
+    }
+
+    /// A power loss may bring it back until the directory has been synced.
+    fn remove(&mut self, account: &str, mode: DeleteMode) -> io::Result<()> {
+        let Some(file) = self.file(account) else { return Ok(()) };
+        let gone = match mode {
+            DeleteMode::None => Ok(()),
+            DeleteMode::Hard => self.disk.remove_file(&file),
+            DeleteMode::Rename => {
+                self.disk.rename(&file, &self.path.join(format!("{account}.jwt.deleted")))
+            }
+        };
+        match gone {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+            _ => {
+                self.entries.remove(account);
+                Ok(())
+            }
+        }
+    }
+
+    /// Removes what has ended. Returns the accounts.
+    pub fn expire(&mut self, now: i64) -> Vec<String> {
+        let over = self.entries.iter().filter(|(_, entry)| entry.until <= now);
+        let over: Vec<String> = over.map(|(account, _)| account.clone()).collect();
+        for account in &over {
+            // What cannot be removed is tried again at the next start.
+            let _ = self.remove(account, DeleteMode::Hard);
+            self.entries.remove(account);
+        }
+        over
+    }
+
+    /// Seconds between two looks for what has ended.
+    #[must_use]
+    pub fn check_interval(&self) -> i64 {
+        self.ttl.map_or(LONGEST_CHECK, |ttl| (ttl / 2).clamp(1, LONGEST_CHECK))
+    }
+
+    /// A hash of all claims, whatever their order.
+    #[must_use]
+    pub fn hash(&self) -> [u8; 32] {
+        let mut all = [0; 32];
+        for entry in self.entries.values() {
+            for (sum, byte) in all.iter_mut().zip(entry.hash) {
+                *sum ^= byte;
+            }
+        }
+        all
+    }
+
+    /// The accounts, by key, whose claims have not ended.
+    #[must_use]
+    pub fn accounts(&self, now: i64) -> Vec<String> {
+        let current = |entry: &Entry| entry.expires == 0 || entry.expires > now;
+        let current = self.entries.iter().filter(|(_, entry)| current(entry));
+        current.map(|(account, _)| account.clone()).collect()
+    }
+
+    /// The line `account|claims` that other servers take over; nothing if the claims are gone.
+    #[must_use]
+    pub fn line(&self, account: &str) -> Option<String> {
+        self.read(account).map(|token| format!("{account}|{token}"))
+    }
+
+    /// Takes over a line `account|claims` of another server, unless what is here is newer. Returns
+    /// the account if it brought something new.
+    ///
+    /// # Errors
+    /// The text for the log.
+    pub fn merge(&mut self, line: &str, now: i64) -> Result<Option<String>, String> {
+        let Some((account, token)) = line.split_once('|').filter(|(_, t)| !t.contains('|')) else {
+            let line = quote(line.as_bytes());
+            return Err(format!("line in package didn't contain 2 entries: {line}"));
+        };
+        if !nkey::is_public(KeyType::Account, account) {
+            return Err("key to merge is not a valid public account key".to_owned());
+        }
+        Ok(self.save_if_newer(account, token, now)?.then(|| account.to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod keeping;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,270 @@
+//! A directory of claims over its life.
+
+use super::*;
+use crate::base::jwt::AccountClaims;
+use jetstream::disk::SimDisk;
+use nkeys::KeyPair;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::sync::LazyLock;
+
+const NOW: i64 = 1_700_000_000;
+
+/// Issues the claims.
+pub(super) static OPERATOR: LazyLock<KeyPair> = LazyLock::new(KeyPair::new_operator);
+
+/// A directory that trusts the operator.
+pub(super) fn open(o: &DirectoryResolver, cache: bool) -> Result<Directory, String> {
+    Directory::open(o, cache, [OPERATOR.public_key()].into(), NOW)
+}
+
+fn token(account: &KeyPair, issued_at: i64, expires: i64) -> String {
+    let mut claims = AccountClaims::new(&account.public_key());
+    claims.base.expires = expires;
+    claims.encode(&OPERATOR, issued_at).unwrap()
+}
+
+fn options(dir: &Path) -> DirectoryResolver {
+    DirectoryResolver {
+        directory: dir.to_string_lossy().into_owned(),
+        limit: i64::MAX,
+        ttl: None,
+        interval: Duration::from_secs(60),
+        delete: DeleteMode::None,
+        fetch_timeout: Duration::from_secs(2),
+    }
+}
+
+#[test]
+fn what_is_saved_is_there_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let o = options(&dir.path().join("deep/jwt"));
+    let a = KeyPair::new_account();
+    let key = a.public_key();
+    let mut directory = open(&o, false).unwrap();
+    assert_eq!(directory.hash(), [0; 32]);
+    let claims = token(&a, NOW, 0);
+    assert_eq!(directory.save_if_newer(&key, &claims, NOW), Ok(true));
+    let hash = directory.hash();
+    assert_eq!(hash, <[u8; 32]>::from(Sha256::digest(claims.as_bytes())));
+    let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    assert_eq!(mode(&directory.file(&key).unwrap()), 0o600);
+    assert_eq!(mode(directory.path()), 0o700);
+    let mut again = open(&o, false).unwrap();
+    assert_eq!((again.hash(), again.load(&key, NOW)), (hash, Some(claims)));
+    assert_eq!(again.accounts(NOW), [key]);
+}
+
+/// `nsc`, `rsync` and mounted volumes bring claims while the server runs.
+#[test]
+fn what_others_put_there_is_found_when_it_is_asked_for() {
+    let dir = tempfile::tempdir().unwrap();
+    let a = KeyPair::new_account();
+    let key = a.public_key();
+    let mut directory = open(&options(dir.path()), false).unwrap();
+    assert_eq!(directory.load(&key, NOW), None);
+    let claims = token(&a, NOW, 0);
+    fs::write(dir.path().join(format!("{key}.jwt")), &claims).unwrap();
+    assert_eq!(directory.load(&key, NOW).as_ref(), Some(&claims));
+    assert_eq!(directory.accounts(NOW), [key]);
+    fs::write(dir.path().join("other.jwt"), &claims).unwrap();
+    assert_eq!(directory.load("other", NOW), None);
+}
+
+#[test]
+fn newer_claims_replace_older_ones_and_not_the_other_way_round() {
+    let dir = tempfile::tempdir().unwrap();
+    let a = KeyPair::new_account();
+    let key = a.public_key();
+    let mut directory = open(&options(dir.path()), false).unwrap();
+    let (old, new) = (token(&a, NOW, 0), token(&a, NOW + 1, 0));
+    assert_eq!(directory.save_if_newer(&key, &new, NOW), Ok(true));
+    assert_eq!(directory.save_if_newer(&key, &old, NOW), Ok(false));
+    assert_eq!(directory.save_if_newer(&key, &new, NOW), Ok(false));
+    assert_eq!(directory.load(&key, NOW), Some(new));
+    let other = KeyPair::new_account().public_key();
+    assert_eq!(
+        directory.save_if_newer(&other, &old, NOW).unwrap_err(),
+        "jwt subject nkey and provided nkey do not match"
+    );
+    assert!(directory.save_if_newer(&key, "x", NOW).is_err());
+}
+
+#[test]
+fn a_full_directory_refuses_and_a_full_cache_drops_what_was_not_used() {
+    let accounts = [(); 3].map(|()| KeyPair::new_account());
+    let keys = accounts.each_ref().map(KeyPair::public_key);
+    for cache in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let o = DirectoryResolver { limit: 2, ..options(dir.path()) };
+        let mut directory = open(&o, cache).unwrap();
+        for (account, key) in accounts.iter().zip(&keys).take(2) {
+            directory.save_if_newer(key, &token(account, NOW, 0), NOW).unwrap();
+        }
+        assert!(directory.load(&keys[0], NOW).is_some());
+        let third = token(&accounts[2], NOW, 0);
+        let saved = directory.save_if_newer(&keys[2], &third, NOW);
+        if cache {
+            assert_eq!(saved, Ok(true));
+            assert!(directory.load(&keys[1], NOW).is_none());
+            assert!(directory.load(&keys[0], NOW).is_some());
+        } else {
+            assert_eq!(saved.unwrap_err(), "jwt store is full");
+        }
+    }
+}
+
+#[test]
+fn claims_go_when_they_end_and_cached_ones_when_they_are_not_used() {
+    let a = KeyPair::new_account();
+    let key = a.public_key();
+    let dir = tempfile::tempdir().unwrap();
+    let mut directory = open(&options(dir.path()), false).unwrap();
+    directory.save_if_newer(&key, &token(&a, NOW, NOW + 10), NOW).unwrap();
+    assert!(directory.expire(NOW + 9).is_empty());
+    assert_eq!(directory.accounts(NOW + 10), Vec::<String>::new());
+    assert_eq!(directory.expire(NOW + 10), std::slice::from_ref(&key));
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    assert_eq!(directory.hash(), [0; 32]);
+
+    let dir = tempfile::tempdir().unwrap();
+    let o = DirectoryResolver { ttl: Some(Duration::from_secs(10)), ..options(dir.path()) };
+    let mut cache = open(&o, true).unwrap();
+    assert_eq!(cache.check_interval(), 5);
+    cache.save_if_newer(&key, &token(&a, NOW, 0), NOW).unwrap();
+    assert!(cache.load(&key, NOW + 8).is_some());
+    assert!(cache.expire(NOW + 17).is_empty());
+    assert_eq!(cache.expire(NOW + 18), std::slice::from_ref(&key));
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn deleting_does_what_is_configured() {
+    let a = KeyPair::new_account();
+    let key = a.public_key();
+    for (delete, left) in [(DeleteMode::Rename, Some("deleted")), (DeleteMode::Hard, None)] {
+        let dir = tempfile::tempdir().unwrap();
+        let o = DirectoryResolver { delete, ..options(dir.path()) };
+        let mut directory = open(&o, false).unwrap();
+        assert!(directory.allows_delete());
+        directory.save_if_newer(&key, &token(&a, NOW, 0), NOW).unwrap();
+        for _ in 0..2 {
+            // One that is not there counts as deleted.
+            let (deleted, errors) = directory.delete(std::slice::from_ref(&key));
+            assert_eq!((deleted, errors), (vec![key.clone()], vec![]));
+        }
+        assert!(directory.load(&key, NOW).is_none() && directory.hash() == [0; 32]);
+        let file = dir.path().join(format!("{key}.jwt.deleted"));
+        assert_eq!(file.exists(), left.is_some());
+    }
+}
+
+#[test]
+fn directories_come_to_have_the_same_claims() {
+    let accounts = [(); 3].map(|()| KeyPair::new_account());
+    let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let mut one = open(&options(one.path()), false).unwrap();
+    let mut two = open(&options(two.path()), false).unwrap();
+    for account in &accounts {
+        let claims = token(account, NOW, 0);
+        one.save_if_newer(&account.public_key(), &claims, NOW).unwrap();
+    }
+    assert_ne!(one.hash(), two.hash());
+    for account in one.accounts(NOW) {
+        let merged = two.merge(&one.line(&account).unwrap(), NOW);
+        assert_eq!(merged, Ok(Some(account)));
+    }
+    assert_eq!(one.hash(), two.hash());
+    assert_eq!(
+        two.merge("nonsense", NOW).unwrap_err(),
+        "line in package didn't contain 2 entries: \"nonsense\""
+    );
+    assert_eq!(
+        two.merge("a|b", NOW).unwrap_err(),
+        "key to merge is not a valid public account key"
+    );
+}
+
+#[test]
+fn files_that_others_changed_are_found_when_it_is_read_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let a = KeyPair::new_account();
+    let key = a.public_key();
+    let mut directory = open(&options(dir.path()), false).unwrap();
+    let file = dir.path().join(format!("{key}.jwt"));
+    fs::write(&file, token(&a, NOW, 0)).unwrap();
+    fs::write(dir.path().join("other.jwt"), "x").unwrap();
+    assert_eq!(directory.reread(NOW), Ok(vec![key.clone()]));
+    assert_eq!(directory.reread(NOW), Ok(vec![]));
+    fs::write(&file, token(&a, NOW + 5, 0)).unwrap();
+    assert_eq!(directory.reread(NOW), Ok(vec![key]));
+    fs::remove_file(&file).unwrap();
+    assert_eq!(directory.reread(NOW), Ok(vec![]));
+    assert!(directory.accounts(NOW).is_empty() && directory.hash() == [0; 32]);
+}
+
+/// `$SYS.REQ.CLAIMS.UPDATE` with a path as the subject of the claims wrote a file elsewhere, such as
+/// in the place of the operator's own.
+#[test]
+fn names_that_are_no_accounts_never_become_paths() {
+    let parent = tempfile::tempdir().unwrap();
+    let dir = parent.path().join("jwt");
+    let mut directory = open(&options(&dir), false).unwrap();
+    let outside = parent.path().join("x");
+    let operator = OPERATOR.public_key();
+    for name in ["../x", outside.to_str().unwrap(), "x", "", operator.as_str()] {
+        let base = Base { subject: name.to_owned(), ..Base::default() };
+        let claims = crate::base::jwt::encode(&base, &serde_json::json!({}), &OPERATOR, NOW);
+        if let Ok(claims) = claims {
+            assert_eq!(directory.save(name, &claims, NOW).unwrap_err(), NO_ACCOUNT);
+            assert_eq!(directory.save_if_newer(name, &claims, NOW).unwrap_err(), NO_ACCOUNT);
+        }
+        assert_eq!(directory.load(name, NOW), None);
+    }
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 1);
+}
+
+/// Claims of a foreign operator took the place of good ones, and after a restart nobody came in.
+#[test]
+fn only_claims_of_a_trusted_operator_are_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut directory = open(&options(dir.path()), false).unwrap();
+    let a = KeyPair::new_account();
+    let (key, good) = (a.public_key(), token(&a, NOW, 0));
+    directory.save(&key, &good, NOW).unwrap();
+    let foreign = AccountClaims::new(&key).encode(&KeyPair::new_operator(), NOW + 1).unwrap();
+    assert_eq!(directory.save(&key, &foreign, NOW).unwrap_err(), NOT_TRUSTED);
+    let line = format!("{key}|{foreign}");
+    assert_eq!(directory.merge(&line, NOW).unwrap_err(), NOT_TRUSTED);
+    assert_eq!(directory.load(&key, NOW).as_ref(), Some(&good));
+    // Where they are on disk already, they make room for good ones, however new they are.
+    fs::write(dir.path().join(format!("{key}.jwt")), &foreign).unwrap();
+    let mut directory = open(&options(dir.path()), false).unwrap();
+    assert_eq!((directory.load(&key, NOW), directory.accounts(NOW).len()), (None, 0));
+    assert_eq!(directory.merge(&format!("{key}|{good}"), NOW), Ok(Some(key.clone())));
+    assert_eq!(directory.load(&key, NOW), Some(good));
+}
+
+#[test]
+fn what_is_saved_or_deleted_survives_a_power_loss() {
+    let (a, b) = (KeyPair::new_account(), KeyPair::new_account());
+    let keys = [a.public_key(), b.public_key()];
+    for (seed, delete) in (0..20).zip([DeleteMode::Rename, DeleteMode::Hard].into_iter().cycle()) {
+        let disk = Arc::new(SimDisk::new(seed));
+        let o = DirectoryResolver { delete, ..options(Path::new("/jwt")) };
+        let start = || {
+            let trusted = [OPERATOR.public_key()].into();
+            Directory::open_on(disk.clone(), &o, false, trusted, NOW).unwrap()
+        };
+        let mut directory = start();
+        disk.sync_all();
+        directory.save(&keys[0], &token(&a, NOW, 0), NOW).unwrap();
+        directory.save(&keys[1], &token(&b, NOW, 0), NOW).unwrap();
+        disk.power_loss();
+        assert_eq!(start().accounts(NOW).len(), 2);
+        start().delete(&keys[..1]);
+        disk.power_loss();
+        assert_eq!(start().accounts(NOW), keys[1..], "{seed}");
+    }
+}

@@ -1,0 +1,271 @@
+//! Fetching claims from a server by HTTP or HTTPS.
+
+use crate::base::config::options::tls::TlsOptions;
+use crate::base::config::url::Url;
+use crate::base::http_client::{self, Request};
+use crate::base::tls::client;
+use eventloop::rustls::ClientConfig;
+use parser::quote::quote;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Time for a request, all in all.
+pub(super) const TIMEOUT: Duration = Duration::from_millis(1_900);
+/// The longest answer, head included: the longest token and some room.
+const MAX_ANSWER_BYTES: usize = crate::base::jwt::MAX_TOKEN_BYTES + 64 * 1024;
+
+/// Fetches from one server.
+pub struct Fetcher {
+    /// Ends with a slash.
+    base: String,
+    tls: Option<Arc<ClientConfig>>,
+}
+
+impl Fetcher {
+    /// For a URL that ends with a slash.
+    ///
+    /// # Errors
+    /// The URL is none, or TLS cannot be used as configured.
+    pub fn new(base: &str, tls: Option<&TlsOptions>) -> Result<Fetcher, String> {
+        let url = Url::parse(base)?;
+        let tls = match client::config(tls) {
+            Ok(tls) => Some(tls),
+            Err(error) if url.scheme == "https" => return Err(error),
+            // Only a redirection could ask for it.
+            Err(_) => None,
+        };
+        Ok(Fetcher { base: base.to_owned(), tls })
+    }
+
+    /// Fetches the claims of an account; with an empty name it only looks whether the server is
+    /// there.
+    ///
+    /// # Errors
+    /// The reason.
+    pub fn fetch(&self, account: &str) -> Result<String, String> {
+        let url = format!("{}{account}", self.base);
+        let shown = match Url::parse(&url) {
+            Ok(url) if url.user.is_some() => url.redacted().to_string(),
+            _ => url.clone(),
+        };
+        let quoted = quote(shown.as_bytes());
+        let failed = |why: &dyn std::fmt::Display| format!("could not fetch <{quoted}>: {why}");
+        let request = Request {
+            method: "GET",
+            url: &url,
+            headers: "",
+            body: b"",
+            timeout: TIMEOUT,
+            max_answer_bytes: MAX_ANSWER_BYTES,
+        };
+        let answer = http_client::ask(&request, self.tls.as_ref()).map_err(|e| failed(&e))?;
+        if answer.status != 200 {
+            let (status, reason) = (answer.status, answer.reason);
+            return Err(failed(&format!("{status} {reason}").trim_end()));
+        }
+        String::from_utf8(answer.body).map_err(|_| failed(&"malformed HTTP response"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{Read, Write};
+    use std::net::TcpListener;
+
+    /// Answers requests, one after the other, and returns them. Connections stay open until the last
+    /// one is answered.
+    fn answer_all<T>(texts: Vec<T>) -> (String, std::thread::JoinHandle<Vec<String>>)
+    where
+        T: AsRef<[u8]> + Send + 'static,
+    {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let thread = std::thread::spawn(move || {
+            let mut open = Vec::new();
+            let mut requests = Vec::new();
+            for text in texts {
+                let (mut stream, _) = listener.accept().unwrap();
+                let mut request = Vec::new();
+                let mut chunk = [0; 1024];
+                while !request.ends_with(b"\r\n\r\n") {
+                    let n = stream.read(&mut chunk).unwrap();
+                    request.extend_from_slice(&chunk[..n]);
+                }
+                stream.write_all(text.as_ref()).unwrap();
+                requests.push(String::from_utf8(request).unwrap());
+                open.push(stream);
+            }
+            // Whoever asked has got everything when it closes its side.
+            for mut stream in open {
+                assert_eq!(stream.read(&mut [0]).unwrap_or(0), 0);
+            }
+            requests
+        });
+        (address, thread)
+    }
+
+    #[test]
+    fn redirections_are_followed_and_credentials_stay_with_their_host() {
+        let token = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\ntoken\r\n0\r\n\r\n";
+        let (there, last) = answer_all(vec![token.to_owned()]);
+        let to = |location: &str| {
+            format!("HTTP/1.1 302 Found\r\nLocation: {location}\r\nContent-Length: 0\r\n\r\n")
+        };
+        let (here, first) = answer_all(vec![to("/moved"), to(&format!("http://{there}/x"))]);
+        let fetcher = Fetcher::new(&format!("http://u:p@{here}/"), None).unwrap();
+        assert_eq!(fetcher.fetch("AX").as_deref(), Ok("token"));
+        let requests = first.join().unwrap();
+        for (request, path) in requests.iter().zip(["/AX", "/moved"]) {
+            assert!(request.starts_with(&format!("GET {path} HTTP/1.1\r\n")), "{request}");
+            assert!(request.contains("\r\nAuthorization: Basic dTpw\r\n"), "{request}");
+        }
+        let [request] = last.join().unwrap().try_into().unwrap();
+        assert!(request.starts_with("GET /x ") && !request.contains("Authorization"), "{request}");
+    }
+
+    #[test]
+    fn a_server_that_leads_round_is_given_up_and_its_password_is_not_shown() {
+        let round = "HTTP/1.1 302 Found\r\nLocation: /AX\r\nContent-Length: 0\r\n\r\n";
+        let (here, thread) = answer_all(vec![round.to_owned(); 11]);
+        let fetcher = Fetcher::new(&format!("http://u:secret@{here}/"), None).unwrap();
+        let error = fetcher.fetch("AX").unwrap_err();
+        let shown = format!("could not fetch <\"http://u:xxxxx@{here}/AX\">: ");
+        assert_eq!(error, format!("{shown}stopped after 10 redirects"));
+        thread.join().unwrap();
+    }
+
+    #[test]
+    fn answers_may_be_compressed() {
+        let compressed = |text: &[u8]| {
+            let mut encoder =
+                flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+            encoder.write_all(text).unwrap();
+            let body = encoder.finish().unwrap();
+            let head = format!(
+                "HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: {}\r\n\r\n",
+                body.len()
+            );
+            [head.into_bytes(), body].concat()
+        };
+        let cut = "HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: 5\r\n\r\ntoken";
+        let bomb = compressed(&vec![b'x'; MAX_ANSWER_BYTES + 1]);
+        let (here, thread) = answer_all(vec![compressed(b"token"), cut.into(), bomb]);
+        let fetcher = Fetcher::new(&format!("http://{here}/"), None).unwrap();
+        assert_eq!(fetcher.fetch("AX").as_deref(), Ok("token"));
+        assert!(fetcher.fetch("AX").is_err_and(|e| e.contains("gzip")));
+        assert!(fetcher.fetch("AX").is_err_and(|e| e.contains("too long")));
+        assert!(thread.join().unwrap()[0].contains("\r\nAccept-Encoding: gzip\r\n"));
+    }
+
+    #[test]
+    fn answers_may_have_many_headers() {
+        let many: String = (0..200).map(|n| format!("X-{n}: v\r\n")).collect();
+        let text = format!("HTTP/1.1 200 OK\r\n{many}Content-Length: 5\r\n\r\ntoken");
+        let (here, thread) = answer_all(vec![text]);
+        let fetcher = Fetcher::new(&format!("http://{here}/"), None).unwrap();
+        assert_eq!(fetcher.fetch("AX").as_deref(), Ok("token"));
+        thread.join().unwrap();
+    }
+
+    /// Answers one request, and returns its first line.
+    fn answer(text: &'static str) -> (String, std::thread::JoinHandle<String>) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}/jwt/v1/accounts/", listener.local_addr().unwrap());
+        let thread = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            let mut request = Vec::new();
+            let mut chunk = [0; 1024];
+            while !request.ends_with(b"\r\n\r\n") {
+                let n = stream.read(&mut chunk).unwrap();
+                request.extend_from_slice(&chunk[..n]);
+            }
+            stream.write_all(text.as_bytes()).unwrap();
+            String::from_utf8(request).unwrap().lines().next().unwrap().to_owned()
+        });
+        (url, thread)
+    }
+
+    #[test]
+    fn claims_are_what_the_server_answers() {
+        for text in [
+            "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\ntoken",
+            "HTTP/1.0 200 OK\r\n\r\ntoken",
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nto\r\n3\r\nken\r\n0\r\n\r\n",
+        ] {
+            let (url, thread) = answer(text);
+            let fetcher = Fetcher::new(&url, None).unwrap();
+            assert_eq!(fetcher.fetch("AX").as_deref(), Ok("token"), "{text}");
+            assert_eq!(thread.join().unwrap(), "GET /jwt/v1/accounts/AX HTTP/1.1");
+        }
+    }
+
+    #[test]
+    fn anything_but_success_is_an_error_with_the_address() {
+        let (url, thread) = answer("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n");
+        let fetcher = Fetcher::new(&url, None).unwrap();
+        assert_eq!(
+            fetcher.fetch("AX").unwrap_err(),
+            format!("could not fetch <\"{url}AX\">: 404 Not Found")
+        );
+        thread.join().unwrap();
+        let (url, thread) = answer("nonsense");
+        assert!(Fetcher::new(&url, None).unwrap().fetch("").unwrap_err().contains("malformed"));
+        thread.join().unwrap();
+        // Nobody listens there any more.
+        assert!(Fetcher::new(&url, None).unwrap().fetch("").is_err());
+    }
+
+    /// Answers one request over TLS, with a certificate that no authority has issued. The thread
+    /// tells whether there was a request.
+    fn answer_as_a_stranger() -> (String, std::thread::JoinHandle<bool>) {
+        use eventloop::rustls::crypto::aws_lc_rs;
+        use eventloop::rustls::pki_types::PrivatePkcs8KeyDer;
+        use eventloop::rustls::{ServerConfig, ServerConnection, StreamOwned};
+        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+        let provider = Arc::new(aws_lc_rs::default_provider());
+        let config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![made.cert.der().clone()], key.into())
+            .unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let thread = std::thread::spawn(move || {
+            let (stream, _) = listener.accept().unwrap();
+            let session = ServerConnection::new(Arc::new(config)).unwrap();
+            let mut stream = StreamOwned::new(session, stream);
+            let mut request = Vec::new();
+            let mut chunk = [0; 1024];
+            while !request.ends_with(b"\r\n\r\n") {
+                match stream.read(&mut chunk) {
+                    Ok(n @ 1..) => request.extend_from_slice(&chunk[..n]),
+                    _ => return false,
+                }
+            }
+            let answer = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\ntoken";
+            stream.write_all(answer.as_bytes()).unwrap();
+            stream.flush().unwrap();
+            true
+        });
+        (format!("https://localhost:{port}/"), thread)
+    }
+
+    #[test]
+    fn a_server_is_verified_unless_that_is_switched_off() {
+        let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let ca = Some(own.cert.pem().into_bytes());
+        let verifying = TlsOptions { ca, ..TlsOptions::default() };
+        let (url, thread) = answer_as_a_stranger();
+        let refused = Fetcher::new(&url, Some(&verifying)).unwrap().fetch("AX");
+        assert!(refused.is_err_and(|e| e.contains("certificate")));
+        assert!(!thread.join().unwrap(), "it was told nothing");
+        let insecure = TlsOptions { insecure: true, ..verifying };
+        let (url, thread) = answer_as_a_stranger();
+        let fetched = Fetcher::new(&url, Some(&insecure)).unwrap().fetch("AX");
+        assert_eq!(fetched.as_deref(), Ok("token"));
+        assert!(thread.join().unwrap());
+    }
+}

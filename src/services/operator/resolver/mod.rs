@@ -1,0 +1,174 @@
+//! Where the claims of accounts come from (spec 03 §22.3). Used by the desk only, which may wait for
+//! disks; a server is asked by [`fetches`], and what other servers know by the desk itself.
+
+pub mod directory;
+pub mod fetches;
+mod http;
+
+use crate::base::config::options::Options;
+use crate::base::config::options::operator::AccountResolver;
+use crate::base::logging::Logger;
+use directory::Directory;
+use http::Fetcher;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Where claims come from.
+pub enum Resolver {
+    /// Only what was configured or pushed.
+    Memory(BTreeMap<String, String>),
+    /// A server.
+    Url(Arc<Fetcher>),
+    /// All of them, in a directory.
+    Full(Directory),
+    /// Those in use, in a directory.
+    Cache(Directory),
+}
+
+/// Why there are no claims.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FetchError {
+    /// They are not here; other servers may have them.
+    NotHere,
+    /// The reason.
+    Other(String),
+}
+
+/// Accounts whose configured claims cannot be used are told of now, not when somebody comes.
+pub fn warn_of_claims(tokens: &BTreeMap<String, String>, log: &Logger) {
+    let now = jiff::Timestamp::now().as_second();
+    for (account, token) in tokens {
+        let claims = crate::base::jwt::decode_account(token);
+        let issues = claims.map(|claims| claims.validate(now)).unwrap_or_default();
+        if issues.blocking(true) {
+            log.warnf(format_args!("Account [{account}] has validation issues:"));
+            for issue in issues.iter() {
+                log.warnf(format_args!("  - {}", issue.text));
+            }
+        }
+    }
+}
+
+impl Resolver {
+    /// As configured, with what is preloaded. `now` is in seconds since the epoch.
+    ///
+    /// # Errors
+    /// The text for the operator.
+    pub fn open(o: &Options, now: i64) -> Result<Option<Resolver>, String> {
+        let Some(mut resolver) = Resolver::configured(o, now)? else { return Ok(None) };
+        if let Resolver::Url(fetcher) = &resolver {
+            fetcher.fetch("")?;
+        }
+        resolver.preload(&o.resolver_preload, now)?;
+        Ok(Some(resolver))
+    }
+
+    /// The same without what is preloaded, and whether or not its server answers.
+    ///
+    /// # Errors
+    /// The text for the operator.
+    pub fn configured(o: &Options, now: i64) -> Result<Option<Resolver>, String> {
+        let Some(configured) = &o.account_resolver else { return Ok(None) };
+        let trusted = || o.trusted_keys.iter().cloned().collect();
+        Ok(Some(match configured {
+            AccountResolver::Memory => Resolver::Memory(BTreeMap::new()),
+            AccountResolver::Url(url) => {
+                Resolver::Url(Arc::new(Fetcher::new(url, o.account_resolver_tls.as_ref())?))
+            }
+            AccountResolver::Full(d) => Resolver::Full(Directory::open(d, false, trusted(), now)?),
+            AccountResolver::Cache(d) => Resolver::Cache(Directory::open(d, true, trusted(), now)?),
+        }))
+    }
+
+    /// Stores what the configuration brings.
+    ///
+    /// # Errors
+    /// Claims that are none, or a resolver that stores nothing.
+    pub fn preload(&mut self, tokens: &BTreeMap<String, String>, now: i64) -> Result<(), String> {
+        if tokens.is_empty() {
+            return Ok(());
+        }
+        if matches!(self, Resolver::Url(_)) {
+            return Err(
+                "resolver preloads only available for writeable resolver types MEM/DIR/CACHE_DIR"
+                    .to_owned(),
+            );
+        }
+        for (account, token) in tokens {
+            if let Err(e) = crate::base::jwt::decode_account(token) {
+                let account = parser::quote::quote(account.as_bytes());
+                return Err(format!("preload account error for {account}: {e}"));
+            }
+            // A directory keeps what is newer; that is no failure.
+            let _ = self.store(account, token, now);
+        }
+        Ok(())
+    }
+
+    /// The claims of an account, as far as this server has them or its resolver's server, which is
+    /// waited for.
+    ///
+    /// # Errors
+    /// There are none.
+    pub fn fetch(&mut self, account: &str, now: i64) -> Result<String, FetchError> {
+        match self {
+            Resolver::Memory(tokens) => {
+                let token = tokens.get(account).cloned();
+                token.ok_or_else(|| FetchError::Other("account missing".to_owned()))
+            }
+            Resolver::Url(fetcher) => fetcher.fetch(account).map_err(FetchError::Other),
+            Resolver::Full(directory) | Resolver::Cache(directory) => {
+                directory.load(account, now).ok_or(FetchError::NotHere)
+            }
+        }
+    }
+
+    /// Keeps claims that somebody sends on purpose, however old they are. Tells whether they are
+    /// others than before.
+    ///
+    /// # Errors
+    /// The text for whoever sent them.
+    pub fn update(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
+        match self {
+            Resolver::Full(directory) | Resolver::Cache(directory) => {
+                directory.save(account, token, now)
+            }
+            Resolver::Memory(_) | Resolver::Url(_) => self.store(account, token, now),
+        }
+    }
+
+    /// Keeps claims, in a directory only newer ones. Tells whether they are others than before.
+    ///
+    /// # Errors
+    /// The text for whoever sent them.
+    pub fn store(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
+        match self {
+            Resolver::Memory(tokens) => {
+                let before = tokens.insert(account.to_owned(), token.to_owned());
+                Ok(before.as_deref() != Some(token))
+            }
+            Resolver::Url(_) => Err("store operation not supported for URL Resolver".to_owned()),
+            Resolver::Full(directory) | Resolver::Cache(directory) => {
+                directory.save_if_newer(account, token, now)
+            }
+        }
+    }
+
+    /// The directory, if there is one.
+    pub fn directory(&mut self) -> Option<&mut Directory> {
+        match self {
+            Resolver::Full(directory) | Resolver::Cache(directory) => Some(directory),
+            Resolver::Memory(_) | Resolver::Url(_) => None,
+        }
+    }
+
+    /// How long other servers are waited for.
+    #[must_use]
+    pub fn timeout(&self) -> Duration {
+        match self {
+            Resolver::Full(directory) | Resolver::Cache(directory) => directory.fetch_timeout,
+            Resolver::Memory(_) | Resolver::Url(_) => http::TIMEOUT,
+        }
+    }
+}

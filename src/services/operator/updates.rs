@@ -1,0 +1,109 @@
+//! New claims that are sent to a server, about an account named by the subject (spec 03 §22.4): what is
+//! checked of them everywhere, and the answer. [`super::desk`] puts them in force; a server without
+//! operators refuses them all.
+
+use crate::base::jwt::decode_account;
+use crate::base::logging::Logger;
+use crate::server::Server;
+use crate::services::system::events::ServerInfo;
+use serde::Serialize;
+
+/// The answer to a request about claims.
+#[derive(Serialize)]
+pub(super) struct Answer<'a> {
+    pub server: ServerInfo,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data: Option<Status<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<Failure<'a>>,
+}
+
+#[derive(Serialize)]
+pub(super) struct Status<'a> {
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub account: &'a str,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub code: u16,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub message: &'a str,
+}
+
+#[derive(Serialize)]
+pub(super) struct Failure<'a> {
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub account: &'a str,
+    pub code: u16,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub description: &'a str,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref)] // Serde asks so.
+fn is_zero(n: &u16) -> bool {
+    *n == 0
+}
+
+/// Who has to be named in an answer, and what came of the request.
+pub type Outcome = (String, &'static str, Result<(), String>);
+
+/// Where claims of an account are sent.
+pub const SUBJECTS: [&str; 2] =
+    ["$SYS.ACCOUNT.*.CLAIMS.UPDATE", "$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE"];
+
+/// The account that such a subject names.
+pub fn named(subject: &[u8]) -> Option<String> {
+    let subject = String::from_utf8_lossy(subject);
+    let legacy = subject.starts_with("$SYS.ACCOUNT.");
+    subject.split('.').nth(if legacy { 2 } else { 3 }).map(str::to_owned)
+}
+
+pub(super) const FAILED: &str = "jwt update resulted in error";
+
+/// The token in the body of such a request, which is about that account.
+///
+/// # Errors
+/// The answer.
+pub fn check(account: &str, body: &[u8]) -> Result<String, Outcome> {
+    let refuse = |text, error: &str| Err((account.to_owned(), text, Err(error.to_owned())));
+    if body.is_empty() {
+        return refuse("jwt update error", "request body is empty");
+    }
+    let token = String::from_utf8_lossy(body).into_owned();
+    match decode_account(&token) {
+        Err(e) => refuse(FAILED, &e.to_string()),
+        Ok(claims) if claims.base.subject != account => {
+            refuse(FAILED, "subject does not match jwt content")
+        }
+        Ok(_) => Ok(token),
+    }
+}
+
+/// What a server without operators makes of them: it trusts nobody's.
+pub fn refused(server: &Server, account: &str, body: &[u8]) -> Outcome {
+    match check(account, body) {
+        Err(outcome) => outcome,
+        Ok(_) if server.account(account).is_none() => {
+            (account.to_owned(), "jwt update skipped", Ok(()))
+        }
+        Ok(_) => (account.to_owned(), FAILED, Err("account validation failed".to_owned())),
+    }
+}
+
+/// Writes what came of it into the log.
+pub fn log(log: &Logger, (account, text, result): &Outcome) {
+    match result {
+        Ok(()) if account.is_empty() => log.debugf(format_args!("{text}")),
+        Ok(()) => log.debugf(format_args!("{text} - {account}")),
+        Err(error) if account.is_empty() => log.errorf(format_args!("{text} - {error}")),
+        Err(error) => log.errorf(format_args!("{text} - {account} - {error}")),
+    }
+}
+
+/// The answer as it is sent.
+pub fn encode(server: ServerInfo, (account, text, result): &Outcome) -> Vec<u8> {
+    let description = result.as_ref().err().map(|error| format!("{text} - {error}"));
+    let error = description.as_deref();
+    let error = error.map(|description| Failure { account, code: 500, description });
+    let data = error.is_none().then_some(Status { account, code: 200, message: text });
+    // Serialising a plain structure into memory cannot fail.
+    crate::base::json::to_vec(&Answer { server, data, error }).unwrap_or_default()
+}

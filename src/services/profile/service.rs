@@ -1,0 +1,203 @@
+//! The profiling port (spec 04 §11): HTTP below `/debug/`, for `go tool pprof` and the like.
+//!
+//! A profile takes as long as it is told to, so each connection has a thread of its own while it is
+//! served. Bounds: [`MAX_CONNECTIONS`] connections, [`MAX_SECONDS`] a profile.
+
+use super::CpuProfile;
+use super::named::Named;
+use crate::base::process::errno::error_text;
+use crate::server::{Server, listen};
+use crate::services::monitor::debug;
+use crate::services::monitor::http::{Event, HttpConnection};
+use crate::services::monitor::request::Request;
+use crate::services::monitor::response::{Response, Status};
+use std::fmt::Write as _;
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant, SystemTime};
+
+/// Connections served at a time; further ones are closed at once.
+const MAX_CONNECTIONS: usize = 8;
+/// The longest profile, in seconds.
+const MAX_SECONDS: u64 = 300;
+/// The length of a profile if nothing is said, in seconds.
+const DEFAULT_SECONDS: u64 = 30;
+/// How long a peer may take to send a request, and to take an answer.
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the end of the server is looked at.
+const TICK: Duration = Duration::from_millis(100);
+
+fn index() -> Response {
+    let mut page = "<html>\n<head><title>/debug/pprof/</title></head>\n<body>\n<ul>\n".to_owned();
+    for named in Named::ALL {
+        let (name, description) = (named.name(), named.description());
+        // A String takes every write.
+        let _ = writeln!(page, "<li><a href=\"{name}?debug=1\">{name}</a>: {description}</li>");
+    }
+    page.push_str(
+        "<li><a href=\"profile?seconds=10\">profile</a>: where the processor spends its time; \
+         <code>seconds</code> says how long to look</li>\n\
+         <li><a href=\"cmdline\">cmdline</a>: the command line</li>\n</ul>\n</body>\n</html>\n",
+    );
+    Response::html(page.into_bytes())
+}
+
+/// A profiling port that is being served.
+pub struct Port {
+    /// Where it listens.
+    pub address: SocketAddr,
+    closing: Arc<AtomicBool>,
+}
+
+impl Port {
+    /// Closes the port. Profiles that are being made end early.
+    pub fn close(&self) {
+        self.closing.store(true, Ordering::Relaxed);
+        // Wakes the thread that accepts; if that fails, so does accepting.
+        let _ = TcpStream::connect_timeout(&self.address, PEER_TIMEOUT);
+    }
+}
+
+/// Listens on the configured port, if there is one, and serves it from a new thread.
+///
+/// # Errors
+/// The text of the failure.
+pub fn start(server: &Arc<Server>) -> Result<Option<(Port, JoinHandle<()>)>, String> {
+    let options = server.options();
+    if !options.prof_port.is_set() {
+        return Ok(None);
+    }
+    let (listener, address) =
+        listen(&options.host, options.prof_port).map_err(|e| e.to_string())?;
+    listener.set_nonblocking(false).map_err(|e| error_text(&e))?;
+    let closing = Arc::new(AtomicBool::new(false));
+    let port = Port { address, closing: closing.clone() };
+    let thread = std::thread::Builder::new()
+        .name("profile".into())
+        .spawn(move || accept(&listener, &closing))
+        .map_err(|e| error_text(&e))?;
+    Ok(Some((port, thread)))
+}
+
+fn accept(listener: &TcpListener, closing: &Arc<AtomicBool>) {
+    let open = Arc::new(AtomicUsize::new(0));
+    for stream in listener.incoming() {
+        if closing.load(Ordering::Relaxed) {
+            return;
+        }
+        let Ok(stream) = stream else {
+            // There are too many open files; it may pass.
+            std::thread::sleep(TICK);
+            continue;
+        };
+        if open.load(Ordering::Relaxed) >= MAX_CONNECTIONS {
+            continue;
+        }
+        open.fetch_add(1, Ordering::Relaxed);
+        let (closing, held) = (closing.clone(), Held(open.clone()));
+        let thread = std::thread::Builder::new().name("profile".into());
+        // Without a thread the connection is closed with what the closure holds.
+        let _ = thread.spawn(move || {
+            let _held = held;
+            // A peer that goes away is its own affair.
+            let _ = serve(stream, &closing);
+        });
+    }
+}
+
+/// One of the connections that are counted.
+struct Held(Arc<AtomicUsize>);
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+fn serve(mut stream: TcpStream, closing: &AtomicBool) -> io::Result<()> {
+    stream.set_read_timeout(Some(PEER_TIMEOUT))?;
+    stream.set_write_timeout(Some(PEER_TIMEOUT))?;
+    let mut http = HttpConnection::new(Instant::now());
+    let mut block = [0; 4096];
+    loop {
+        let read = stream.read(&mut block)?;
+        let Some(bytes) = block.get(..read).filter(|bytes| !bytes.is_empty()) else {
+            return Ok(());
+        };
+        http.receive(bytes, Instant::now());
+        while let Some(event) = http.next_event(Instant::now()) {
+            let mut out = Vec::new();
+            let ends = match event {
+                Event::Request(request) => {
+                    let answer = answer(&request, closing);
+                    answer.encode(&request, SystemTime::now(), &mut out)
+                }
+                Event::Reject(bytes) => {
+                    out = bytes;
+                    true
+                }
+            };
+            stream.write_all(&out)?;
+            if ends || closing.load(Ordering::Relaxed) {
+                return Ok(());
+            }
+        }
+    }
+}
+
+fn answer(request: &Request, closing: &AtomicBool) -> Response {
+    match request.path.as_str() {
+        "/debug/pprof/" => index(),
+        "/debug/pprof/cmdline" => Response::error(Status::Ok, &debug::arguments().join("\0")),
+        "/debug/pprof/profile" => profile(request.query.get("seconds"), closing),
+        // Profiles come with the names of their functions, so there is nothing to look up.
+        "/debug/pprof/symbol" => Response::error(Status::Ok, "num_symbols: 0\n"),
+        "/debug/pprof/trace" => Response::error(
+            Status::NotFound,
+            "Traces of the execution are those of the reference's runtime; this server has none\n",
+        ),
+        "/debug/vars" => Response::variables(debug::vars()),
+        path => match path.strip_prefix("/debug/pprof/") {
+            Some(name) => named(name, request.query.get("debug")),
+            None => Response::not_found(),
+        },
+    }
+}
+
+fn named(name: &str, debug: &str) -> Response {
+    let Some(named) = Named::parse(name) else {
+        return Response::error(Status::NotFound, "Unknown profile\n");
+    };
+    let debug = debug.parse().unwrap_or(0);
+    match named.make(debug) {
+        Ok(text) if debug > 0 => Response::error(Status::Ok, &String::from_utf8_lossy(&text)),
+        Ok(bytes) => Response::download(named.name(), bytes),
+        Err(text) => Response::error(Status::InternalServerError, &format!("{text}\n")),
+    }
+}
+
+fn profile(seconds: &str, closing: &AtomicBool) -> Response {
+    let seconds = seconds.parse().ok().filter(|s| *s > 0).unwrap_or(DEFAULT_SECONDS);
+    let failed = |text: String| {
+        Response::error(
+            Status::InternalServerError,
+            &format!("Could not enable CPU profiling: {text}\n"),
+        )
+    };
+    let profile = match CpuProfile::start() {
+        Ok(profile) => profile,
+        Err(text) => return failed(text),
+    };
+    // Beginning may take a while: symbols are read.
+    let end = Instant::now() + Duration::from_secs(seconds.min(MAX_SECONDS));
+    while Instant::now() < end && !closing.load(Ordering::Relaxed) {
+        std::thread::sleep(TICK.min(end.saturating_duration_since(Instant::now())));
+    }
+    match profile.finish() {
+        Ok(bytes) => Response::download("profile", bytes),
+        Err(text) => failed(text),
+    }
+}

@@ -1,0 +1,96 @@
+//! When the connections of accounts are told although nothing has changed (spec 04 §4.3), so that
+//! who missed an event, or came later, knows them too.
+
+use super::events::accounts_in_use;
+use crate::core::account::Account;
+use crate::server::Server;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long it is from one time to the next.
+const INTERVAL: Duration = Duration::from_secs(30);
+
+/// One beat for all accounts of a server.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Heartbeat {
+    next: Instant,
+}
+
+impl Heartbeat {
+    /// For a server that starts now.
+    pub fn new(now: Instant) -> Heartbeat {
+        Heartbeat { next: now + INTERVAL }
+    }
+
+    /// When to look again.
+    pub fn next(&self) -> Instant {
+        self.next
+    }
+
+    /// The accounts to tell of now: those that have connections, if the time has come, and else
+    /// none.
+    pub fn due(&mut self, now: Instant, server: &Server) -> Vec<Arc<Account>> {
+        if now < self.next {
+            return Vec::new();
+        }
+        // Beats that were missed are not made up for.
+        self.next = now + INTERVAL;
+        accounts_in_use(server)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::config::options::Options;
+    use crate::base::logging::Logger;
+
+    fn server() -> Arc<Server> {
+        let options = Arc::new(Options::with_defaults());
+        Server::new(options, Arc::new(Logger::new())).expect("a server")
+    }
+
+    /// Looks every second, and counts how often an account was told of.
+    fn told(heartbeat: &mut Heartbeat, server: &Server, from: Instant, seconds: u64) -> usize {
+        let times = (1..=seconds).map(|s| from + Duration::from_secs(s));
+        times.map(|now| heartbeat.due(now, server).iter().filter(|a| a.name == "A").count()).sum()
+    }
+
+    #[test]
+    fn accounts_are_told_of_twice_a_minute_while_they_have_connections() {
+        let server = server();
+        let account = server.account_registry().get_or_make("A");
+        let start = Instant::now();
+        let minute = |n: u64| start + Duration::from_secs(60 * n);
+        let mut heartbeat = Heartbeat::new(start);
+        assert_eq!(told(&mut heartbeat, &server, minute(0), 60), 0);
+        for cid in [7, 8] {
+            account.add_client(cid).expect("no limit");
+        }
+        assert_eq!(told(&mut heartbeat, &server, minute(1), 300), 10, "however many they are");
+        account.remove_client(7);
+        assert_eq!(told(&mut heartbeat, &server, minute(6), 60), 2);
+        account.remove_client(8);
+        assert_eq!(told(&mut heartbeat, &server, minute(7), 300), 0);
+    }
+
+    #[test]
+    fn missed_beats_are_not_made_up_for() {
+        let server = server();
+        server.account_registry().get_or_make("A").add_client(7).expect("no limit");
+        let start = Instant::now();
+        let mut heartbeat = Heartbeat::new(start);
+        let late = start + Duration::from_secs(301);
+        assert_eq!(heartbeat.due(late, &server).len(), 1);
+        assert_eq!(heartbeat.due(late, &server).len(), 0);
+        assert_eq!(heartbeat.next(), late + INTERVAL);
+    }
+
+    #[test]
+    fn the_global_account_is_not_told_of() {
+        let server = server();
+        server.global_account().add_client(7).expect("no limit");
+        let start = Instant::now();
+        assert_eq!(Heartbeat::new(start).due(start + INTERVAL, &server).len(), 0);
+    }
+}

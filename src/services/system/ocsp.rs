@@ -1,0 +1,89 @@
+//! What the system account hears of certificates that are not good (spec 03 §11). Field order is that
+//! of the JSON.
+
+use super::events::ServerInfo;
+use crate::base::ocsp::certificate::Certificate;
+use crate::services::monitor::format::Time;
+use data_encoding::BASE64;
+use serde::Serialize;
+use std::time::SystemTime;
+
+const REJECTED: &str = "io.nats.server.advisory.v1.ocsp_peer_reject";
+const INVALID: &str = "io.nats.server.advisory.v1.ocsp_peer_link_invalid";
+
+/// A certificate.
+#[derive(Clone, Debug, Serialize)]
+struct CertificateInfo {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    subject: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    issuer: String,
+    fingerprint: String,
+    raw: String,
+}
+
+impl CertificateInfo {
+    fn of(certificate: &Certificate) -> CertificateInfo {
+        CertificateInfo {
+            subject: certificate.subject_text.clone(),
+            issuer: certificate.issuer_text.clone(),
+            fingerprint: certificate.fingerprint(),
+            raw: BASE64.encode(&certificate.der),
+        }
+    }
+}
+
+/// Something that was found when the status of a client's certificates was asked for.
+#[derive(Clone, Debug, Serialize)]
+pub struct OcspEvent {
+    #[serde(rename = "type")]
+    event: &'static str,
+    id: String,
+    timestamp: Time,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    link: Option<CertificateInfo>,
+    peer: CertificateInfo,
+    server: Option<ServerInfo>,
+    reason: String,
+}
+
+impl OcspEvent {
+    /// A client was refused.
+    pub fn rejected(kind: &'static str, peer: &Certificate, reason: &str) -> OcspEvent {
+        OcspEvent {
+            event: REJECTED,
+            id: String::new(),
+            timestamp: Time::utc(SystemTime::now()),
+            kind: Some(kind),
+            link: None,
+            peer: CertificateInfo::of(peer),
+            server: None,
+            reason: reason.to_owned(),
+        }
+    }
+
+    /// A certificate in a client's chain is not good.
+    pub fn invalid(peer: &Certificate, link: &Certificate, reason: &str) -> OcspEvent {
+        OcspEvent {
+            event: INVALID,
+            kind: None,
+            link: Some(CertificateInfo::of(link)),
+            ..OcspEvent::rejected("", peer, reason)
+        }
+    }
+
+    /// What its subject ends with.
+    pub fn subject(&self) -> &'static str {
+        if self.link.is_some() { "OCSP.PEER.LINK.INVALID" } else { "OCSP.PEER.CONN.REJECT" }
+    }
+
+    /// The event in a message of its own.
+    #[must_use]
+    pub fn stamped(mut self, id: String, server: ServerInfo) -> OcspEvent {
+        self.id = id;
+        self.server = Some(server);
+        self
+    }
+}

@@ -1,0 +1,239 @@
+//! What other servers tell in the system account: that they are there, whose connections they have, and how long
+//! their services took (spec 03 §14 and §19, spec 04 §4.3 and §6.4). Owned by the thread of the system account.
+
+use super::events::server_subject;
+use super::thread::Speaker;
+use crate::core::account::elsewhere::Connections;
+use crate::core::account::{Account, GLOBAL_ACCOUNT};
+use crate::core::internal::Received;
+use crate::core::latency::Halves;
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Time between two looks for servers that have fallen silent.
+const CHECK_INTERVAL: Duration = Duration::from_secs(90);
+/// A server that has said nothing for so long is gone.
+const SILENCE: Duration = Duration::from_secs(150);
+/// How long other servers may take to count subscribers.
+const COUNT_TIME: Duration = Duration::from_millis(500);
+/// Questions to other servers that wait for answers.
+const MAX_COUNTS: usize = 1024;
+
+/// Somebody wants to know how many subscribe to something.
+struct Count {
+    /// Where the other servers answer.
+    inbox: String,
+    reply: Vec<u8>,
+    found: usize,
+    /// Answers to come.
+    left: usize,
+    deadline: Instant,
+}
+
+/// See the module.
+pub(super) struct Others {
+    /// When each was heard of last, by id.
+    servers: HashMap<String, Instant>,
+    next_check: Instant,
+    counts: Vec<Count>,
+    /// Measurements of services that wait for the other server's part.
+    pub halves: Halves,
+}
+
+#[derive(Deserialize)]
+struct Named {
+    #[serde(default)]
+    id: String,
+}
+
+/// A message that says which server it comes from.
+#[derive(Deserialize)]
+struct Stamped {
+    server: Named,
+}
+
+#[derive(Deserialize)]
+struct ToldConnections {
+    server: Named,
+    acc: String,
+    #[serde(default)]
+    conns: usize,
+    #[serde(default)]
+    leafnodes: usize,
+}
+
+/// A question for the number of subscribers.
+#[derive(Serialize)]
+struct Question<'a> {
+    acc: &'a str,
+    subject: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    queue: &'a str,
+}
+
+impl Others {
+    /// Nobody is known yet.
+    pub fn new(now: Instant) -> Others {
+        Others {
+            servers: HashMap::new(),
+            next_check: now + CHECK_INTERVAL,
+            counts: Vec::new(),
+            halves: Halves::default(),
+        }
+    }
+
+    /// When to look again.
+    pub fn deadline(&self) -> Instant {
+        let counts = self.counts.iter().map(|count| count.deadline);
+        counts.min().map_or(self.next_check, |at| at.min(self.next_check))
+    }
+}
+
+impl Speaker<'_> {
+    /// A server is there. Whoever is new is told of this one at once.
+    fn heard_of(&mut self, id: &str) {
+        if id.is_empty() || id == self.server().info().server_id {
+            return;
+        }
+        let now = Instant::now();
+        match self.others.servers.get_mut(id) {
+            Some(last) => *last = now,
+            None => {
+                self.others.servers.insert(id.to_owned(), now);
+                self.system().set_others(self.others.servers.len());
+                self.schedule.forget_last();
+                self.broadcast_stats();
+                // It may have missed what was told before.
+                for account in super::events::accounts_in_use(self.server()) {
+                    self.system().connections_changed(&account);
+                }
+            }
+        }
+    }
+
+    /// Statistics of another server.
+    pub fn told_stats(&mut self, message: &Received<'_>) {
+        if let Ok(told) = serde_json::from_slice::<Stamped>(message.body) {
+            self.heard_of(&told.server.id);
+        }
+    }
+
+    /// A server says goodbye.
+    pub fn told_goodbye(&mut self, message: &Received<'_>) {
+        if let Ok(told) = serde_json::from_slice::<Named>(message.body) {
+            self.forget_server(&told.id);
+        }
+    }
+
+    fn forget_server(&mut self, id: &str) {
+        self.others.servers.remove(id);
+        self.system().set_others(self.others.servers.len());
+        for account in self.server().accounts() {
+            account.elsewhere.set(id, Connections::default());
+        }
+    }
+
+    /// Another server has so many connections of an account.
+    pub fn told_connections(&mut self, message: &Received<'_>) {
+        let Ok(told) = serde_json::from_slice::<ToldConnections>(message.body) else {
+            let log = &self.server().log;
+            return log.errorf(format_args!(
+                "SYSTEM - Error unmarshalling account connection event message"
+            ));
+        };
+        let id = told.server.id;
+        if id.is_empty() || id == self.server().info().server_id {
+            return;
+        }
+        // Accounts that nobody here uses are not loaded for this.
+        if let Some(account) = self.server().account(&told.acc) {
+            let connections = Connections { clients: told.conns, leafnodes: told.leafnodes };
+            account.elsewhere.set(&id, connections);
+            self.server().expel_over_limit(&account);
+        }
+        self.heard_of(&id);
+    }
+
+    /// The account has its first connection here: asks the others how many they have.
+    pub fn ask_for_connections(&mut self, account: &str) {
+        if account == GLOBAL_ACCOUNT || self.others.servers.is_empty() {
+            return;
+        }
+        let subject = format!("$SYS.REQ.ACCOUNT.{account}.CONNS");
+        let reply = format!("$SYS._INBOX_.{}", self.server().info().server_id);
+        let stamp = self.stamp();
+        let body = serde_json::json!({ "server": stamp, "acc": account }).to_string();
+        self.ask(subject.as_bytes(), reply.as_bytes(), body.as_bytes());
+    }
+
+    /// Answers how many subscribe, also on other servers; `found` are those here.
+    pub fn count_everywhere(
+        &mut self,
+        account: &Arc<Account>,
+        (subject, queue): (&str, &str),
+        found: usize,
+        reply: &[u8],
+    ) {
+        let left = account.elsewhere.servers();
+        if left == 0 || self.others.counts.len() >= MAX_COUNTS {
+            return self.send(reply, found.to_string().as_bytes());
+        }
+        let server = self.server();
+        let hash = crate::base::identity::node_hash(&server.info().server_name);
+        let inbox = format!("$SYS._INBOX.{hash}.{}", server.random_text(8));
+        let queue = data_encoding::BASE64.encode(queue.as_bytes());
+        let question = Question { acc: &account.name, subject, queue: &queue };
+        // Plain structures in memory always serialise.
+        let body = crate::base::json::to_vec(&question).unwrap_or_default();
+        let deadline = Instant::now() + COUNT_TIME;
+        self.ask(b"$SYS.REQ.ACCOUNT.NSUBS", inbox.as_bytes(), &body);
+        self.others.counts.push(Count { inbox, reply: reply.to_vec(), found, left, deadline });
+    }
+
+    /// An answer that this thread has asked for.
+    pub fn answered(&mut self, message: &Received<'_>) {
+        let counts = &mut self.others.counts;
+        let is_it = |count: &Count| count.inbox.as_bytes() == message.subject;
+        let Some(at) = counts.iter().position(is_it) else { return };
+        let Some(count) = counts.get_mut(at) else { return };
+        let told = std::str::from_utf8(message.body).ok().and_then(|n| n.parse::<usize>().ok());
+        count.found = count.found.saturating_add(told.unwrap_or(0));
+        count.left = count.left.saturating_sub(1);
+        if count.left == 0 {
+            let count = counts.swap_remove(at);
+            self.send(&count.reply, count.found.to_string().as_bytes());
+        }
+    }
+
+    /// How long a service took whose requestor is here.
+    pub fn told_latency(&mut self, message: &Received<'_>) {
+        match self.others.halves.theirs(message.body, Instant::now()) {
+            Ok(Some(report)) => self.publish_latency(report),
+            Ok(None) => {}
+            Err(e) => self.server().log.errorf(format_args!(
+                "SYSTEM - Error unmarshalling remote latency measurement: {e}"
+            )),
+        }
+    }
+
+    /// Does what is due.
+    pub fn look_after_others(&mut self, now: Instant) {
+        let late = self.others.counts.extract_if(.., |count| count.deadline <= now);
+        for count in late.collect::<Vec<_>>() {
+            self.send(&count.reply, count.found.to_string().as_bytes());
+        }
+        if now < self.others.next_check {
+            return;
+        }
+        self.others.next_check = now + CHECK_INTERVAL;
+        self.others.halves.expire(now);
+        let silent = self.others.servers.iter().filter(|(_, last)| now - **last > SILENCE);
+        for id in silent.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            let subject = server_subject(&id, "STATSZ");
+            self.server().log.debugf(format_args!("Nothing heard on {subject}: server is gone"));
+            self.forget_server(&id);
+        }
+    }
+}

@@ -1,0 +1,730 @@
+//! The services of the system account: which subject asks for what, and the answers (spec 04 §6).
+
+use super::Profiled;
+use super::encoding::Encoding;
+use super::events::{ConnectionsEvent, ServerInfo, server_subject};
+use super::requests::{self, Field, Options};
+use super::stats::StatszMessage;
+use super::subscribers;
+use super::thread::Speaker;
+use super::tracing;
+use super::user_info::UserInfo;
+use crate::base::closed::ClosedState;
+use crate::base::identity::node_hash;
+use crate::base::json;
+use crate::base::process::errno::error_text;
+use crate::connections::worker::Message;
+use crate::core::delivery::Kind;
+use crate::core::internal::{Client, Interest, Received};
+use crate::server::Server;
+use crate::server::reload;
+use crate::services::monitor::accountz::{account_info, accountz};
+use crate::services::monitor::accstatz::{AccountStat, Accstatz};
+use crate::services::monitor::connz::{ConnzOptions, State, connz};
+use crate::services::monitor::healthz::{HealthzOptions, healthz};
+use crate::services::monitor::jsz::{Asked, JszOptions, jsz, jsz_of_account};
+use crate::services::monitor::parameters::Subscriptions;
+use crate::services::monitor::subsz::{SubszOptions, subsz};
+use crate::services::monitor::{debug, links, queues, varz};
+use crate::services::operator::updates;
+use crate::services::profile::named::Named;
+use data_encoding::BASE64;
+use serde::Serialize;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// What a subscription is for. Its number is the tag of the subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Service {
+    Idz,
+    Statsz,
+    Varz,
+    Subsz,
+    Connz,
+    Routez,
+    Gatewayz,
+    Leafz,
+    Accountz,
+    Jsz,
+    Healthz,
+    Profilez,
+    Expvarz,
+    Ipqueuesz,
+    Raftz,
+    AccountSubsz,
+    AccountConnz,
+    AccountLeafz,
+    AccountJsz,
+    AccountInfo,
+    AccountStatz,
+    AccountConns,
+    PingStatz,
+    Reload,
+    Kick,
+    Ldm,
+    UserInfo,
+    DebugSubscribers,
+    Nsubs,
+    /// New claims, where no operator is trusted.
+    ClaimsUpdate,
+    /// An answer to something that this server has asked.
+    Answer,
+    /// Connections of an account to another server.
+    ConnectionsElsewhere,
+    /// Statistics of another server.
+    StatsElsewhere,
+    /// Another server goes.
+    Goodbye,
+    /// How long a service took, by the server that it is connected to.
+    Latency,
+    /// A leafnode has connected elsewhere. The reference tells all interest of its account from then on; here
+    /// it is always told.
+    LeafnodeElsewhere,
+}
+
+/// The services of each server.
+const SERVER_SERVICES: [(&str, Service); 15] = [
+    ("IDZ", Service::Idz),
+    ("STATSZ", Service::Statsz),
+    ("VARZ", Service::Varz),
+    ("SUBSZ", Service::Subsz),
+    ("CONNZ", Service::Connz),
+    ("ROUTEZ", Service::Routez),
+    ("GATEWAYZ", Service::Gatewayz),
+    ("LEAFZ", Service::Leafz),
+    ("ACCOUNTZ", Service::Accountz),
+    ("JSZ", Service::Jsz),
+    ("HEALTHZ", Service::Healthz),
+    ("PROFILEZ", Service::Profilez),
+    ("EXPVARZ", Service::Expvarz),
+    ("IPQUEUESZ", Service::Ipqueuesz),
+    ("RAFTZ", Service::Raftz),
+];
+
+/// The services of each account.
+const ACCOUNT_SERVICES: [(&str, Service); 7] = [
+    ("SUBSZ", Service::AccountSubsz),
+    ("CONNZ", Service::AccountConnz),
+    ("LEAFZ", Service::AccountLeafz),
+    ("JSZ", Service::AccountJsz),
+    ("INFO", Service::AccountInfo),
+    ("STATZ", Service::AccountStatz),
+    ("CONNS", Service::AccountConns),
+];
+
+/// The account in `$SYS.REQ.ACCOUNT.<account>.<service>`, counted from 0.
+const ACCOUNT_TOKEN: usize = 3;
+
+fn subscriptions(server: &Server) -> Vec<(String, Service)> {
+    let info = server.info();
+    let (id, hash) = (&info.server_id, node_hash(&info.server_name));
+    let mut all = vec![
+        (format!("$SYS._INBOX.{hash}.*"), Service::Answer),
+        ("$SYS.SERVER.ACCOUNT.*.CONNS".to_owned(), Service::ConnectionsElsewhere),
+        (format!("$SYS._INBOX_.{id}"), Service::ConnectionsElsewhere),
+        ("$SYS.REQ.ACCOUNT.NSUBS".to_owned(), Service::Nsubs),
+        (server_subject("*", "STATSZ"), Service::StatsElsewhere),
+        (server_subject("*", "SHUTDOWN"), Service::Goodbye),
+        (server_subject("*", "LAMEDUCK"), Service::Goodbye),
+    ];
+    // Where there are operators, their desk subscribes to these.
+    if server.options().trusted_keys.is_empty() {
+        all.extend(updates::SUBJECTS.map(|s| (s.to_owned(), Service::ClaimsUpdate)));
+    }
+    all.push(("$SYS.REQ.SERVER.PING".to_owned(), Service::Statsz));
+    for (name, service) in SERVER_SERVICES {
+        all.push((format!("$SYS.REQ.SERVER.{id}.{name}"), service));
+        all.push((format!("$SYS.REQ.SERVER.PING.{name}"), service));
+    }
+    for (name, service) in ACCOUNT_SERVICES {
+        all.push((format!("$SYS.REQ.ACCOUNT.*.{name}"), service));
+    }
+    all.extend([
+        ("$SYS.REQ.ACCOUNT.PING.STATZ".to_owned(), Service::PingStatz),
+        ("$SYS.ACCOUNT.*.LEAFNODE.CONNECT".to_owned(), Service::LeafnodeElsewhere),
+        (format!("$SYS.LATENCY.M2.{hash}"), Service::Latency),
+        ("$SYS.REQ.USER.*.INFO".to_owned(), Service::UserInfo),
+        ("$SYS.DEBUG.SUBSCRIBERS".to_owned(), Service::DebugSubscribers),
+        (format!("$SYS.REQ.SERVER.{id}.RELOAD"), Service::Reload),
+        (format!("$SYS.REQ.SERVER.{id}.KICK"), Service::Kick),
+        (format!("$SYS.REQ.SERVER.{id}.LDM"), Service::Ldm),
+    ]);
+    all
+}
+
+const SERVICES: [Service; 36] = [
+    Service::Idz,
+    Service::Statsz,
+    Service::Varz,
+    Service::Subsz,
+    Service::Connz,
+    Service::Routez,
+    Service::Gatewayz,
+    Service::Leafz,
+    Service::Accountz,
+    Service::Jsz,
+    Service::Healthz,
+    Service::Profilez,
+    Service::Expvarz,
+    Service::Ipqueuesz,
+    Service::Raftz,
+    Service::AccountSubsz,
+    Service::AccountConnz,
+    Service::AccountLeafz,
+    Service::AccountJsz,
+    Service::AccountInfo,
+    Service::AccountStatz,
+    Service::AccountConns,
+    Service::PingStatz,
+    Service::Reload,
+    Service::Kick,
+    Service::Ldm,
+    Service::UserInfo,
+    Service::DebugSubscribers,
+    Service::Nsubs,
+    Service::ClaimsUpdate,
+    Service::Answer,
+    Service::ConnectionsElsewhere,
+    Service::StatsElsewhere,
+    Service::Goodbye,
+    Service::Latency,
+    Service::LeafnodeElsewhere,
+];
+
+/// Subscribes to everything that is served.
+pub(super) fn subscribe(server: &Server, client: &Arc<Client>) -> Vec<Interest> {
+    let mut interests = Vec::new();
+    for (at, (subject, service)) in subscriptions(server).into_iter().enumerate() {
+        // The reference's first one has number 2.
+        tracing::subscribed(server, &subject, at + 2);
+        match client.subscribe(subject.as_bytes(), None, service as u64) {
+            Ok(interest) => interests.push(interest),
+            Err(e) => server
+                .log
+                .errorf(format_args!("Error setting up internal tracking for {subject}: {e}")),
+        }
+    }
+    interests
+}
+
+/// What comes of a request.
+enum Outcome {
+    /// The JSON of `data`.
+    Data(Vec<u8>),
+    /// Done; there is nothing to show.
+    Done,
+    /// It failed. `null` says that `data` is shown all the same.
+    Failed { text: String, null: bool },
+    /// The body was no request.
+    BadRequest(String),
+    /// No answer.
+    Silent,
+}
+
+fn data(document: &impl Serialize) -> Outcome {
+    // Plain structures in memory always serialise.
+    Outcome::Data(json::to_vec(document).unwrap_or_default())
+}
+
+fn result(result: Result<impl Serialize, String>) -> Outcome {
+    match result {
+        Ok(document) => data(&document),
+        Err(text) => Outcome::Failed { text, null: true },
+    }
+}
+
+/// An envelope.
+#[derive(Serialize)]
+struct Failure<'a> {
+    code: u16,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    description: &'a str,
+}
+
+/// Puts the parts of an answer together.
+pub(super) fn envelope(
+    server: &ServerInfo,
+    data: Option<&[u8]>,
+    error: Option<(u16, &str)>,
+) -> Vec<u8> {
+    let mut out = b"{\"server\":".to_vec();
+    out.extend(json::to_vec(server).unwrap_or_default());
+    if let Some(data) = data {
+        out.extend_from_slice(b",\"data\":");
+        out.extend_from_slice(data);
+    }
+    if let Some((code, description)) = error {
+        out.extend_from_slice(b",\"error\":");
+        out.extend(json::to_vec(&Failure { code, description }).unwrap_or_default());
+    }
+    out.push(b'}');
+    out
+}
+
+/// A request with its options decoded, where it has some.
+struct Request<'a> {
+    message: &'a Received<'a>,
+    server: Arc<Server>,
+}
+
+impl Request<'_> {
+    /// Decodes the options, and asks `then` if the request is for this server.
+    fn with(
+        &self,
+        name: &str,
+        fields: &[Field],
+        then: impl FnOnce(&Options) -> Outcome,
+    ) -> Outcome {
+        self.decoded(Options::decode(self.message.body, name, fields), then)
+    }
+
+    /// The same for requests with nothing but a filter.
+    fn filtered(&self, then: impl FnOnce(&Options) -> Outcome) -> Outcome {
+        self.decoded(Options::decode_filter(self.message.body), then)
+    }
+
+    fn decoded(
+        &self,
+        options: Result<Options, String>,
+        then: impl FnOnce(&Options) -> Outcome,
+    ) -> Outcome {
+        match options {
+            Err(text) => Outcome::BadRequest(text),
+            Ok(options) if !options.concerns(&self.server) => Outcome::Silent,
+            Ok(options) => then(&options),
+        }
+    }
+
+    /// The account that the subject names.
+    fn account(&self) -> String {
+        let subject = String::from_utf8_lossy(self.message.subject);
+        subject.split('.').nth(ACCOUNT_TOKEN).unwrap_or_default().to_owned()
+    }
+
+    fn connz(&self, account: Option<String>) -> Outcome {
+        self.with("ConnzEventOptions", &requests::CONNZ, |o| {
+            let options = ConnzOptions {
+                sort: o.text("sort"),
+                auth: o.switch("auth"),
+                subscriptions: o.switch("subscriptions"),
+                subscriptions_detail: o.switch("subscriptions_detail"),
+                offset: o.number("offset"),
+                limit: o.number("limit"),
+                cid: u64::try_from(o.number("cid")).unwrap_or(0),
+                state: match o.number("state") {
+                    0 => State::Open,
+                    1 => State::Closed,
+                    2 => State::All,
+                    _ => State::None,
+                },
+                user: o.text("user"),
+                account: account.unwrap_or_else(|| o.text("acc")),
+                mqtt_client: o.text("mqtt_client"),
+                filter_subject: o.text("filter_subject"),
+            };
+            result(connz(&self.server, &options))
+        })
+    }
+
+    fn subsz(&self, account: Option<String>) -> Outcome {
+        self.with("SubszEventOptions", &requests::SUBSZ, |o| {
+            let options = SubszOptions {
+                subscriptions: account.is_some() || o.switch("subscriptions"),
+                offset: o.number("offset"),
+                limit: o.number("limit"),
+                account: account.unwrap_or_else(|| o.text("account")),
+                test: o.text("test"),
+            };
+            result(subsz(&self.server, &options))
+        })
+    }
+
+    fn leafz(&self, account: Option<String>) -> Outcome {
+        self.with("LeafzEventOptions", &requests::LEAFZ, |o| {
+            let account = account.unwrap_or_else(|| o.text("account"));
+            data(&links::leafz(&self.server, o.switch("subscriptions"), &account))
+        })
+    }
+
+    fn healthz(&self) -> Outcome {
+        self.with("HealthzEventOptions", &requests::HEALTHZ, |o| {
+            let options = HealthzOptions {
+                js_enabled_only: o.switch("js-enabled-only") || o.switch("js-enabled"),
+                js_server_only: o.switch("js-server-only"),
+                js_meta_only: o.switch("js-meta-only"),
+                account: o.text("account"),
+                stream: o.text("stream"),
+                consumer: o.text("consumer"),
+                details: o.switch("details"),
+            };
+            let (status, document) = healthz(&self.server, &options);
+            data(&document.with_code(status))
+        })
+    }
+
+    fn account_statz(&self, account: Option<String>) -> Outcome {
+        self.with("AccountStatzEventOptions", &requests::STATZ, |o| {
+            let unused = o.switch("include_unused");
+            let names = match account {
+                Some(account) => vec![account],
+                None => o.texts("accounts").to_vec(),
+            };
+            let document = if names.is_empty() {
+                Accstatz::of(&self.server, self.server.accounts(), unused)
+            } else {
+                let known = names.iter().filter_map(|name| self.server.account(name));
+                Accstatz::of(&self.server, known.collect(), unused)
+            };
+            if document.is_empty() && !unused { Outcome::Silent } else { data(&document) }
+        })
+    }
+
+    fn kick(&self, cid: u64) -> Outcome {
+        let kicked = self.server.client(cid).is_some_and(|client| {
+            self.server.close_client(&client, ClosedState::Kicked);
+            true
+        });
+        let leafnode = self.server.links.get(cid).filter(|link| link.kind == Kind::Leaf);
+        let leafnode = leafnode.is_some_and(|link| {
+            let close = Message::Close(link.egress.token(), ClosedState::Kicked);
+            self.server.reactor(link.reactor).map(|reactor| reactor.send(close)).is_some()
+        });
+        if kicked || leafnode {
+            return Outcome::Done;
+        }
+        Outcome::Failed { text: "no such client or leafnode id".to_owned(), null: false }
+    }
+
+    fn lame_duck(&self, cid: u64) -> Outcome {
+        let failed = |text: &str| Outcome::Failed { text: text.to_owned(), null: false };
+        let Some(client) = self.server.client(cid) else { return failed("no such client id") };
+        if !client.takes_async_info() {
+            return failed(
+                "client does not support Lame Duck Mode or is not ready to receive the notification",
+            );
+        }
+        if let Some(reactor) = self.server.reactor(client.reactor) {
+            reactor.send(Message::TellLameDuck(client.token()));
+        }
+        Outcome::Done
+    }
+
+    fn outcome(&self, service: Service) -> Outcome {
+        let server = &self.server;
+        match service {
+            Service::Varz => self.with("VarzEventOptions", &[], |_| data(&varz::varz(server))),
+            Service::Subsz => self.subsz(None),
+            Service::Connz => self.connz(None),
+            Service::Routez => self.with("RoutezEventOptions", &requests::ROUTEZ, |o| {
+                let subscriptions =
+                    match (o.switch("subscriptions_detail"), o.switch("subscriptions")) {
+                        (true, _) => Subscriptions::Detail,
+                        (false, true) => Subscriptions::List,
+                        (false, false) => Subscriptions::No,
+                    };
+                data(&links::routez(server, subscriptions))
+            }),
+            Service::Gatewayz => self.with("GatewayzEventOptions", &requests::GATEWAYZ, |o| {
+                let options = links::GatewayzOptions {
+                    name: o.text("name"),
+                    accounts: o.switch("accounts"),
+                    account: o.text("account_name"),
+                    // Both asked for, the list wins.
+                    subscriptions: match (
+                        o.switch("subscriptions"),
+                        o.switch("subscriptions_detail"),
+                    ) {
+                        (true, _) => Subscriptions::List,
+                        (false, true) => Subscriptions::Detail,
+                        (false, false) => Subscriptions::No,
+                    },
+                };
+                data(&links::gatewayz(server, &options))
+            }),
+            Service::Leafz => self.leafz(None),
+            Service::Accountz => self.with("AccountzEventOptions", &requests::ACCOUNTZ, |o| {
+                result(accountz(server, &o.text("account")))
+            }),
+            Service::Jsz => self.with("JszEventOptions", &requests::JSZ, |o| {
+                let leader_only = o.switch("leader_only");
+                let raft = o.switch("raft");
+                match jsz(server, &JszOptions { leader_only, raft, wanted: asked(o).into() }) {
+                    // Only the leader answers.
+                    Err(_) => Outcome::Silent,
+                    Ok(document) => data(&document),
+                }
+            }),
+            Service::Healthz => self.healthz(),
+            Service::Expvarz => self.with("ExpvarzEventOptions", &[], |_| data(&debug::expvarz())),
+            Service::Ipqueuesz => self.with("IpqueueszEventOptions", &requests::IPQUEUESZ, |o| {
+                data(&queues::queues(server, o.switch("all"), &o.text("filter"), true))
+            }),
+            Service::Raftz => {
+                self.with("RaftzEventOptions", &requests::RAFTZ, |_| Outcome::Data(b"{}".to_vec()))
+            }
+            Service::AccountSubsz => self.subsz(Some(self.account())),
+            Service::AccountConnz => self.connz(Some(self.account())),
+            Service::AccountLeafz => self.leafz(Some(self.account())),
+            Service::AccountJsz => self.with("JszEventOptions", &requests::JSZ, |o| {
+                result(jsz_of_account(server, &self.account(), asked(o)))
+            }),
+            Service::AccountInfo => self.with("AccInfoEventOptions", &[], |_| {
+                let name = self.account();
+                result(match server.account(&name) {
+                    Some(account) => Ok(account_info(server, &account)),
+                    None => Err(format!("Account {name} does not exist")),
+                })
+            }),
+            // The wildcard also matches the subject of the ping, which has an answer of its own.
+            Service::AccountStatz if self.account() == "PING" => Outcome::Silent,
+            Service::AccountStatz => self.account_statz(Some(self.account())),
+            Service::PingStatz => self.account_statz(None),
+            Service::Reload => self.filtered(|_| match reload::reload(server) {
+                Ok(()) => Outcome::Done,
+                Err(text) => Outcome::Failed { text, null: false },
+            }),
+            Service::Kick | Service::Ldm => {
+                let (name, what) = if service == Service::Kick {
+                    ("KickClientReq", Request::kick as fn(&Self, u64) -> Outcome)
+                } else {
+                    ("LDMClientReq", Request::lame_duck as fn(&Self, u64) -> Outcome)
+                };
+                match Options::decode_bare(self.message.body, name, &requests::CID) {
+                    Err(text) => {
+                        server.log.errorf(format_args!(
+                            "SYSTEM - Error unmarshalling kick client request: {text}"
+                        ));
+                        Outcome::Silent
+                    }
+                    Ok(o) => {
+                        let cid = u64::try_from(o.number("cid")).unwrap_or(0);
+                        self.filtered(|_| what(self, cid))
+                    }
+                }
+            }
+            Service::UserInfo => match self.message.client {
+                Some(client) => data(&UserInfo::of(server, client)),
+                // The server that a user is connected to knows about it.
+                None => Outcome::Silent,
+            },
+            // These have no envelope.
+            Service::Idz
+            | Service::Statsz
+            | Service::Profilez
+            | Service::AccountConns
+            | Service::DebugSubscribers
+            | Service::Nsubs
+            | Service::ClaimsUpdate
+            | Service::Answer
+            | Service::ConnectionsElsewhere
+            | Service::StatsElsewhere
+            | Service::Goodbye
+            | Service::Latency
+            | Service::LeafnodeElsewhere => Outcome::Silent,
+        }
+    }
+}
+
+/// What of accounts a request for `JSZ` asks for.
+fn asked(o: &Options) -> Asked {
+    Asked {
+        account: o.text("account"),
+        accounts: o.switch("accounts"),
+        streams: o.switch("streams"),
+        consumers: o.switch("consumer"),
+        direct_consumers: o.switch("direct_consumer"),
+        config: o.switch("config"),
+        offset: o.number("offset"),
+        limit: o.number("limit"),
+    }
+}
+
+#[derive(Serialize)]
+struct Idz {
+    name: String,
+    host: String,
+    id: String,
+}
+
+/// Looks at a message that came for a service.
+pub(super) fn serve(speaker: &mut Speaker<'_>, message: &Received<'_>) {
+    let index = usize::try_from(message.tag()).unwrap_or(usize::MAX);
+    let Some(service) = SERVICES.get(index).copied() else { return };
+    let request = Request { message, server: speaker.server().clone() };
+    match service {
+        Service::LeafnodeElsewhere => {}
+        Service::Answer => speaker.answered(message),
+        Service::ConnectionsElsewhere => speaker.told_connections(message),
+        Service::StatsElsewhere => speaker.told_stats(message),
+        Service::Goodbye => speaker.told_goodbye(message),
+        Service::Latency => speaker.told_latency(message),
+        Service::Statsz => serve_statsz(speaker, &request),
+        Service::AccountConns => serve_conns(speaker, &request),
+        Service::Nsubs => subscribers::serve_nsubs(speaker, message),
+        Service::ClaimsUpdate => serve_claims(speaker, message),
+        _ if message.reply.is_empty() => {}
+        Service::Idz => {
+            let info = request.server.info();
+            let (name, host) = (info.server_name.clone(), info.host.clone());
+            let id = Idz { name, host, id: info.server_id.clone() };
+            speaker.send(message.reply, &json::to_vec(&id).unwrap_or_default());
+        }
+        Service::DebugSubscribers => subscribers::serve_debug(speaker, message),
+        Service::Profilez => serve_profile(speaker, &request),
+        _ => answer(speaker, message, request.outcome(service)),
+    }
+}
+
+/// Sends the answer to a request.
+fn answer(speaker: &mut Speaker<'_>, message: &Received<'_>, outcome: Outcome) {
+    answer_to(speaker, message.reply, message.header, outcome);
+}
+
+/// The same, to a request of which reply subject and header are left.
+fn answer_to(speaker: &mut Speaker<'_>, reply: &[u8], header: &[u8], outcome: Outcome) {
+    let encoding = Encoding::of(header);
+    let (data, error) = match &outcome {
+        Outcome::Silent => return,
+        Outcome::Data(data) => (Some(data.as_slice()), None),
+        Outcome::Done => (None, None),
+        Outcome::Failed { text, null } => {
+            (null.then_some(&b"null"[..]), Some((500, text.as_str())))
+        }
+        Outcome::BadRequest(text) => (None, Some((400, text.as_str()))),
+    };
+    let body = envelope(&speaker.stamp(), data, error);
+    if error.is_some() {
+        return speaker.send(reply, &body);
+    }
+    let (header, body) = encoding.encode(body);
+    speaker.send_with(reply, &header, &body);
+}
+
+fn serve_statsz(speaker: &mut Speaker<'_>, request: &Request<'_>) {
+    let message = request.message;
+    let broadcast = server_subject(&request.server.info().server_id, "STATSZ");
+    let reply = if message.reply.is_empty() {
+        speaker.schedule.forget_last();
+        broadcast.as_bytes()
+    } else {
+        message.reply
+    };
+    match Options::decode(message.body, "StatszEventOptions", &[]) {
+        Err(text) => {
+            let body = envelope(&speaker.stamp(), None, Some((400, &text)));
+            speaker.send(reply, &body);
+        }
+        Ok(options) if !options.concerns(&request.server) => {}
+        Ok(_) if message.reply.is_empty() => speaker.broadcast_stats(),
+        Ok(_) => speaker.send_stats(reply),
+    }
+}
+
+/// The number of an account's connections, without envelope.
+fn serve_conns(speaker: &mut Speaker<'_>, request: &Request<'_>) {
+    let message = request.message;
+    let name = request.account();
+    let log = &request.server.log;
+    if !message.body.is_empty() {
+        let options = Options::decode_bare(message.body, "accNumConnsReq", &requests::CONNS);
+        match options.map(|o| o.text("acc")) {
+            Err(text) => {
+                return log.errorf(format_args!(
+                    "SYSTEM - Error unmarshalling account connections request message: {text}"
+                ));
+            }
+            Ok(asked) if !asked.is_empty() && asked != name => {
+                return log.errorf(format_args!(
+                    "SYSTEM - Error unmarshalled account does not match subject"
+                ));
+            }
+            Ok(_) => {}
+        }
+    }
+    let account = request.server.account(&name).filter(|a| a.is_used());
+    if let Some(account) = account
+        && !message.reply.is_empty()
+    {
+        let event =
+            ConnectionsEvent::new(speaker.next_id(), speaker.stamp(), AccountStat::of(&account));
+        speaker.send(message.reply, &json::to_vec(&event).unwrap_or_default());
+    }
+}
+
+/// Somebody sends the claims of an account to a server that has none.
+fn serve_claims(speaker: &mut Speaker<'_>, message: &Received<'_>) {
+    let Some(account) = updates::named(message.subject) else { return };
+    let outcome = updates::refused(speaker.server(), &account, message.body);
+    updates::log(&speaker.server().log, &outcome);
+    if !message.reply.is_empty() {
+        let body = updates::encode(speaker.stamp(), &outcome);
+        speaker.send(message.reply, &body);
+    }
+}
+
+/// A profile, or why there is none.
+#[derive(Serialize)]
+struct Profile {
+    profile: Option<String>,
+    error: String,
+}
+
+impl Profile {
+    fn of(made: &Result<Vec<u8>, String>) -> Profile {
+        match made {
+            Ok(bytes) => Profile { profile: Some(BASE64.encode(bytes)), error: String::new() },
+            Err(text) => Profile { profile: None, error: text.clone() },
+        }
+    }
+}
+
+fn serve_profile(speaker: &mut Speaker<'_>, request: &Request<'_>) {
+    let outcome = request.with("ProfilezEventOptions", &requests::PROFILEZ, |o| {
+        let failed = |error: String| data(&Profile { profile: None, error });
+        let name = o.text("name");
+        let duration = o.number("duration");
+        match name.as_str() {
+            "" => failed("Profile name not specified".to_owned()),
+            "cpu" if duration <= 0 || duration > 15_000_000_000 => {
+                let shown = crate::base::config::text::SignedDuration::from_nanos(duration);
+                failed(format!("Duration {shown} should be between 0s and 15s"))
+            }
+            "cpu" => {
+                let duration = Duration::from_nanos(duration.unsigned_abs());
+                match speaker.profile(request.message, duration) {
+                    // It answers when the time is over.
+                    Ok(()) => Outcome::Silent,
+                    Err(e) => failed(format!("Failed to start CPU profile: {}", error_text(&e))),
+                }
+            }
+            _ => match Named::parse(&name).map(|named| named.make(o.number("debug"))) {
+                None => failed(format!("Profile {} not found", parser::quote::quoted(&name))),
+                Some(made) => data(&Profile::of(&made)),
+            },
+        }
+    });
+    answer(speaker, request.message, outcome);
+}
+
+/// Answers a request for a profile that was made meanwhile.
+pub(super) fn answer_profile(speaker: &mut Speaker<'_>, done: &Profiled) {
+    answer_to(speaker, &done.reply, &done.header, data(&Profile::of(&done.outcome)));
+}
+
+/// The statistics for whoever asked.
+pub(super) fn stats_body(speaker: &mut Speaker<'_>) -> Vec<u8> {
+    let stamp = speaker.stamp();
+    json::to_vec(&StatszMessage::of(speaker.server(), stamp)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tags_lead_back_to_their_service() {
+        for (index, service) in SERVICES.into_iter().enumerate() {
+            assert_eq!(service as usize, index);
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! How many subscribe to a subject: for clients that look for mistakes, and for other servers.
+
+use super::requests::{self, Options};
+use super::thread::Speaker;
+use crate::core::account::Account;
+use crate::core::delivery::Kind;
+use crate::core::internal::Received;
+use crate::core::subscription::{Destination, Subscription};
+use ::sublist::subject::{is_subset_match, subject_has_wildcard};
+use ::sublist::{Matches, Subscription as _};
+use data_encoding::BASE64;
+use std::sync::Arc;
+
+/// How many clients subscribe to that in that account, in that queue group if one is named.
+fn count_subscribers(account: &Account, subject: &str, queue: Option<&[u8]>) -> usize {
+    let counts = |s: &Arc<Subscription>| {
+        let subscribes = match &s.to {
+            Destination::Client(_) | Destination::Mqtt(_) => true,
+            // Those of leafnodes are known here only.
+            Destination::Link(remote) => remote.link.kind == Kind::Leaf && remote.link.hub,
+            _ => false,
+        };
+        subscribes && queue.is_none_or(|q| s.queue() == Some(q))
+    };
+    if subject_has_wildcard(subject.as_bytes()) {
+        let within =
+            |s: &Arc<Subscription>| is_subset_match(s.subject(), subject.as_bytes()) && counts(s);
+        let count = |found: &mut usize, s: &Arc<Subscription>| *found += usize::from(within(s));
+        return account.sublist().scan(|| 0, count);
+    }
+    let mut matches = Matches::<Arc<Subscription>>::new();
+    account.sublist().match_into(subject.as_bytes(), &mut matches);
+    let grouped = matches.queues().iter().flat_map(|group| group.members());
+    matches.plain().iter().chain(grouped).filter(|s| counts(s)).count()
+}
+
+pub(super) fn serve_debug(speaker: &mut Speaker<'_>, message: &Received<'_>) {
+    if message.kind != Kind::Client {
+        return;
+    }
+    let asked_by = message.request_info().and_then(requestor);
+    let account = match asked_by {
+        Some(name) => speaker.server().account(&name),
+        None => speaker.server().system_account().cloned(),
+    };
+    let Some(account) = account else { return };
+    let body = String::from_utf8_lossy(message.body);
+    let mut words = body.trim().split(' ');
+    let subject = words.next().unwrap_or_default();
+    let queue = words.next();
+    let count = count_subscribers(&account, subject, queue.map(str::as_bytes));
+    speaker.count_everywhere(&account, (subject, queue.unwrap_or_default()), count, message.reply);
+}
+
+/// The account that a request came from or through, as its header tells.
+fn requestor(info: &[u8]) -> Option<String> {
+    let info: serde_json::Value = serde_json::from_slice(info).ok()?;
+    let text = |key: &str| info.get(key)?.as_str().filter(|t| !t.is_empty()).map(str::to_owned);
+    text("svc").or_else(|| text("acc"))
+}
+
+/// Another server asks how many subscribe to something here.
+pub(super) fn serve_nsubs(speaker: &mut Speaker<'_>, message: &Received<'_>) {
+    if message.reply.is_empty() {
+        return;
+    }
+    let options = Options::decode_bare(message.body, "accNumSubsReq", &requests::NSUBS);
+    let Ok(options) = options else { return };
+    let account = speaker.server().account(&options.text("acc")).filter(|a| a.is_used());
+    let Some(account) = account else { return };
+    let queue = BASE64.decode(options.text("queue").as_bytes()).unwrap_or_default();
+    let queue = Some(queue.as_slice()).filter(|q| !q.is_empty());
+    let count = count_subscribers(&account, &options.text("subject"), queue);
+    speaker.send(message.reply, count.to_string().as_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_requestor_is_the_account_the_request_came_through() {
+        assert_eq!(requestor(br#"{"acc":"A","svc":"B"}"#).as_deref(), Some("B"));
+        assert_eq!(requestor(br#"{"acc":"A"}"#).as_deref(), Some("A"));
+        assert_eq!(requestor(b"{}"), None);
+        assert_eq!(requestor(b"["), None);
+    }
+}

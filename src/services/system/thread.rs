@@ -1,0 +1,287 @@
+//! The thread that speaks for the system account: events in the order in which they were left,
+//! answers in the order of the requests, statistics when they are due.
+
+use super::events::{
+    ACCOUNT_AUTH_ERROR_SUBJECT, ConnectEvent, ConnectionsEvent, DisconnectEvent, LeafnodeEvent,
+    ServerInfo, auth_error_subject, connect_subject, connections_subjects, disconnect_subject,
+    leafnode_subject, server_subject,
+};
+use super::heartbeat::Heartbeat;
+use super::others::Others;
+use super::services;
+use super::stats::Schedule;
+use super::tracing;
+use super::{Order, Profiled, System};
+use crate::base::identity::nuid::Nuid;
+use crate::base::json;
+use crate::core::account::Account;
+use crate::core::delivery::{Kind, Origin};
+use crate::core::internal::{Context, Interest, Outgoing, Received, Wake};
+use crate::core::latency::{Half, Report};
+use crate::server::Server;
+use crate::services::monitor::accstatz::AccountStat;
+use crate::services::profile::CpuProfile;
+use serde::Serialize;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// What the thread needs to say something.
+pub(super) struct Speaker<'a> {
+    context: &'a mut Context,
+    system: &'a Arc<System>,
+    ids: Nuid,
+    /// When statistics are due.
+    pub schedule: Schedule,
+    /// What is known of other servers.
+    pub others: Others,
+    /// Other servers were told that this one goes.
+    leaving: bool,
+}
+
+impl Speaker<'_> {
+    /// The server.
+    pub fn server(&self) -> &Arc<Server> {
+        self.context.server()
+    }
+
+    /// The `server` block of the next message.
+    pub fn stamp(&mut self) -> ServerInfo {
+        ServerInfo::stamp(self.context.server(), self.system.next_seq())
+    }
+
+    /// The id of the next event.
+    pub fn next_id(&mut self) -> String {
+        self.ids.next_id()
+    }
+
+    /// The system account as other threads see it.
+    pub fn system(&self) -> Arc<System> {
+        self.system.clone()
+    }
+
+    /// Publishes a request in the system account.
+    pub fn ask(&mut self, subject: &[u8], reply: &[u8], body: &[u8]) {
+        tracing::sent(self.context.server(), subject, b"", body);
+        let message = Outgoing { subject, reply, body, ..Outgoing::default() };
+        self.context.publisher.publish(self.system.client(), &message);
+    }
+
+    /// Publishes in the system account.
+    pub fn send(&mut self, subject: &[u8], body: &[u8]) {
+        self.send_with(subject, b"", body);
+    }
+
+    /// The same with a header.
+    pub fn send_with(&mut self, subject: &[u8], header: &[u8], body: &[u8]) {
+        tracing::sent(self.context.server(), subject, header, body);
+        let message = Outgoing { subject, header, body, ..Outgoing::default() };
+        self.context.publisher.publish(self.system.client(), &message);
+    }
+
+    /// Publishes in any account.
+    fn send_in(
+        &mut self,
+        account: &Arc<Account>,
+        origin: &Origin<'_>,
+        subject: &[u8],
+        body: &[u8],
+    ) {
+        let message = Outgoing { subject, body, ..Outgoing::default() };
+        self.context.publisher.publish_in(account, origin, &message);
+    }
+
+    fn event(&mut self, subject: &str, event: &impl Serialize) {
+        // Plain structures in memory always serialise.
+        let body = json::to_vec(event).unwrap_or_default();
+        self.send(subject.as_bytes(), &body);
+    }
+
+    /// Sends the statistics to that subject.
+    pub fn send_stats(&mut self, subject: &[u8]) {
+        let body = services::stats_body(self);
+        self.send(subject, &body);
+    }
+
+    /// Sends the statistics to all who listen, unless that was done just now.
+    pub fn broadcast_stats(&mut self) {
+        if self.leaving || !self.schedule.admits(Instant::now()) {
+            return;
+        }
+        let subject = server_subject(&self.server().info().server_id, "STATSZ");
+        if self.system.is_heard(&subject) {
+            self.send_stats(subject.as_bytes());
+        }
+    }
+
+    fn tell_connections(&mut self, stat: AccountStat) {
+        let name = stat.account().to_owned();
+        let (id, stamp) = (self.next_id(), self.stamp());
+        let mut event = ConnectionsEvent::new(id, stamp, stat);
+        for (at, subject) in connections_subjects(&name).iter().enumerate() {
+            if at > 0 {
+                event = event.stamped(self.stamp());
+            }
+            self.event(subject, &event);
+        }
+    }
+
+    /// Starts a profile of the processor; its answer comes when `duration` has passed.
+    ///
+    /// # Errors
+    /// When the system has no thread to give.
+    pub fn profile(&mut self, message: &Received<'_>, duration: Duration) -> io::Result<()> {
+        let (reply, header) = (message.reply.to_vec(), message.header.to_vec());
+        let system = self.system.clone();
+        let make = move || match CpuProfile::start() {
+            Err(text) => Err(format!("Failed to start CPU profile: {text}")),
+            Ok(profile) => {
+                std::thread::sleep(duration);
+                profile.finish()
+            }
+        };
+        let thread = std::thread::Builder::new().name("profile".to_owned());
+        thread.spawn(move || {
+            let done = Profiled { reply, header, outcome: make() };
+            system.leave(Order::Profiled(Box::new(done)));
+        })?;
+        Ok(())
+    }
+
+    /// Publishes a measurement in the account of the service.
+    pub fn publish_latency(&mut self, report: Report) {
+        let (account, subject) = (report.account.clone(), report.subject.clone());
+        let body = report.into_json(self.next_id());
+        let origin = Origin { kind: Kind::Account, ..Origin::client(0, false) };
+        self.send_in(&account, &origin, subject.as_bytes(), &body);
+    }
+
+    fn obey(&mut self, order: Order) {
+        match order {
+            Order::Connected(client) => {
+                let subject = connect_subject(client.account());
+                let event = ConnectEvent::new(self.next_id(), self.stamp(), *client);
+                self.event(&subject, &event);
+            }
+            Order::Disconnected(ended) => {
+                let subject = disconnect_subject(ended.client.account());
+                let event = DisconnectEvent::ended(self.next_id(), self.stamp(), *ended);
+                self.event(&subject, &event);
+            }
+            Order::AuthError(ended) => {
+                let subject = auth_error_subject(&self.server().info().server_id);
+                let event = DisconnectEvent::refused(self.next_id(), self.stamp(), *ended);
+                self.event(&subject, &event);
+            }
+            Order::AccountAuthError(ended, account) => {
+                let event = DisconnectEvent::refused(self.next_id(), self.stamp(), *ended);
+                // Plain structures in memory always serialise.
+                let body = json::to_vec(&event).unwrap_or_default();
+                let subject = ACCOUNT_AUTH_ERROR_SUBJECT.as_bytes();
+                let origin = self.system.client().origin();
+                self.send_in(&account, &origin, subject, &body);
+            }
+            Order::Latency(report) => self.publish_latency(*report),
+            Order::HalfLatency(half) => {
+                let now = Instant::now();
+                match *half {
+                    Half::Ours(report, reply) => {
+                        if let Some(report) = self.others.halves.ours(report, reply, now) {
+                            self.publish_latency(report);
+                        }
+                    }
+                    Half::Theirs(told) => {
+                        let id = self.next_id();
+                        self.send(&told.subject(), &told.into_json(id));
+                    }
+                }
+            }
+            Order::LeafnodeConnected(account) => {
+                let event = LeafnodeEvent { server: self.stamp(), acc: &account };
+                self.event(&leafnode_subject(&account), &event);
+            }
+            Order::AccountUsed(account) => self.ask_for_connections(&account),
+            Order::Connections(stat) => {
+                if !self.leaving {
+                    self.tell_connections(*stat);
+                }
+            }
+            Order::Ocsp(event) => {
+                let subject = server_subject(&self.server().info().server_id, event.subject());
+                if self.system.is_heard(&subject) {
+                    let (id, stamp) = (self.next_id(), self.stamp());
+                    self.event(&subject, &event.stamped(id, stamp));
+                }
+            }
+            Order::Statsz => self.broadcast_stats(),
+            Order::Profiled(done) => services::answer_profile(self, &done),
+            Order::LameDuck => {
+                self.announce("LAMEDUCK");
+                self.leaving = true;
+            }
+            Order::Shutdown(done) => {
+                self.announce("SHUTDOWN");
+                self.context.publisher.hand_over();
+                drop(done);
+            }
+        }
+    }
+
+    fn announce(&mut self, what: &str) {
+        let subject = server_subject(&self.server().info().server_id, what);
+        let stamp = self.stamp();
+        self.event(&subject, &stamp);
+    }
+
+    fn look_at_messages(&mut self) {
+        while let Some(batch) = self.context.next_batch() {
+            for message in batch.iter() {
+                services::serve(self, &message);
+            }
+            self.context.settle(batch);
+        }
+    }
+}
+
+/// Speaks until the server ends. `interests` are the thread's subscriptions.
+pub(super) fn run(mut context: Context, system: &Arc<System>, interests: Vec<Interest>) {
+    let random = |bytes: &mut [u8]| {
+        // Ids need not be secrets; without randomness they are still different on this server.
+        let _ = getrandom::fill(bytes);
+    };
+    let now = Instant::now();
+    let mut speaker = Speaker {
+        context: &mut context,
+        system,
+        ids: Nuid::new(Box::new(random)),
+        schedule: Schedule::new(now),
+        others: Others::new(now),
+        leaving: false,
+    };
+    let mut heartbeat = Heartbeat::new(now);
+    loop {
+        let deadline = speaker.schedule.next().min(heartbeat.next()).min(speaker.others.deadline());
+        let wake = speaker.context.wait(Some(deadline));
+        // What happened comes before what is asked, so that answers do not run ahead of events.
+        for order in system.take() {
+            speaker.obey(order);
+        }
+        speaker.look_at_messages();
+        if wake == Wake::Closed {
+            break;
+        }
+        let now = Instant::now();
+        if now >= speaker.schedule.next() {
+            speaker.schedule.beat(now);
+            speaker.broadcast_stats();
+        }
+        speaker.look_after_others(now);
+        for account in heartbeat.due(now, speaker.server()) {
+            system.connections_changed(&account);
+        }
+    }
+    speaker.context.publisher.hand_over();
+    for interest in interests {
+        interest.end();
+    }
+}

@@ -1,0 +1,42 @@
+//! What the system account's own client does, in the log: with `trace_verbose` (spec 02 §10.6).
+
+use crate::base::logging::Logger;
+use crate::base::logging::trace::{Direction, Operation, Payload};
+use crate::server::Server;
+
+/// How the client is named.
+const LABEL: &str = "SYSTEM";
+
+/// Whether it is traced.
+pub(super) fn is_traced(log: &Logger) -> bool {
+    log.trace_enabled() && log.trace_verbose_enabled()
+}
+
+/// It has subscribed to that.
+pub(super) fn subscribed(server: &Server, subject: &str, sid: usize) {
+    if is_traced(&server.log) {
+        operation(server, "SUB", &format!("{subject}  {sid}"));
+    }
+}
+
+/// It sends that.
+pub(super) fn sent(server: &Server, subject: &[u8], header: &[u8], body: &[u8]) {
+    if !is_traced(&server.log) {
+        return;
+    }
+    let (subject, size) = (String::from_utf8_lossy(subject), header.len() + body.len());
+    operation(server, "PUB", &format!("{subject}  {size}"));
+    let settings = server.settings();
+    let (max, headers_only) = (settings.max_traced_bytes, settings.trace_headers);
+    let message = [header, body].concat();
+    let payload = Payload::new(Direction::Inbound, &message, header.len(), max, headers_only);
+    if let Some(payload) = payload {
+        server.log.verbose_tracef(format_args!("{LABEL} - {payload}"));
+    }
+}
+
+fn operation(server: &Server, verb: &str, arguments: &str) {
+    let arguments = Some(arguments.as_bytes());
+    let operation = Operation { direction: Direction::Inbound, verb, arguments };
+    server.log.verbose_tracef(format_args!("{LABEL} - {operation}"));
+}
