@@ -44,6 +44,7 @@ fn hand_over(c: &mut Criterion) {
                     size_digits: digits.as_bytes(),
                     payload_crlf: &payload,
                     tail: None,
+                    far_reply: None,
                 };
                 let mut share = || bytes::Bytes::copy_from_slice(&payload);
                 fanout.deliver(&mut stager, account, &origin, &message, &mut share);

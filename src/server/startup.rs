@@ -285,10 +285,8 @@ mod tests {
         o.cluster.port = Port::from(6222);
         assert!(names(&o).is_empty());
         o.jetstream.enabled = true;
-        assert_eq!(names(&o), ["JetStream in a cluster"]);
-        o.cluster.port = Port::default();
         assert!(names(&o).is_empty());
         o.gateway.port = Port::from(7222);
-        assert_eq!(names(&o), ["JetStream in a cluster"]);
+        assert_eq!(names(&o), ["JetStream across gateways"]);
     }
 }

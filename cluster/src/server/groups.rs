@@ -350,7 +350,7 @@ impl Groups {
     /// Logs that have something to do, to be done together, or one that is to be opened.
     pub fn next_work(&mut self, now: Timestamp) -> Option<GroupWork> {
         if let Some(opening) = self.openings.pop_front() {
-            return Some(GroupWork::Open(opening));
+            return Some(GroupWork::Open(Box::new(opening)));
         }
         let mut jobs = Vec::new();
         while let Some(id) = self.logs.pop_front() {
@@ -371,7 +371,7 @@ impl Groups {
     /// Work has been done.
     pub fn finish(&mut self, work: GroupWork, now: Time, out: &mut dyn Outside) {
         let jobs = match work {
-            GroupWork::Open(opening) => return self.opened(opening, now, out),
+            GroupWork::Open(opening) => return self.opened(*opening, now, out),
             GroupWork::Logs(jobs, _) => jobs,
             GroupWork::Remove(..) => return,
         };
@@ -512,7 +512,7 @@ impl Groups {
 
 /// What is to be done for groups by another thread. Waits for the disk when run.
 pub(super) enum GroupWork {
-    Open(Opening),
+    Open(Box<Opening>),
     Logs(Vec<(u64, LogJob)>, Arc<Journal>),
     Remove(SharedDisk, PathBuf),
 }

@@ -655,7 +655,7 @@ impl Cluster {
             }
             PlannedConsumer::Wanted(name, config) => match existing.get(&name) {
                 Some(before) => ConsumerAssignment {
-                    consumer: crate::meta::assignment::Proposed::new(config),
+                    consumer: crate::meta::assignment::Proposed::new(*config),
                     ..(**before).clone()
                 },
                 None => {
@@ -664,7 +664,7 @@ impl Cluster {
                     let replicas = usize::try_from(config.replicas(stream_config)).unwrap_or(1);
                     let group = self.place_consumer(hosts, replicas.max(1), storage)?;
                     let (client, created) = (request.client.clone(), turn.now.to_date_time());
-                    ConsumerAssignment::new(client, created, stream, &name, config, group)
+                    ConsumerAssignment::new(client, created, stream, &name, *config, group)
                 }
             },
         };

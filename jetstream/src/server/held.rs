@@ -93,7 +93,7 @@ impl HeldAnswer {
     }
 
     /// A mark instead of an answer. It is reached when also what was removed is gone for good.
-    pub fn as_mark(self, mark: u64) -> HeldAnswer {
+    pub fn into_mark(self, mark: u64) -> HeldAnswer {
         HeldAnswer { jobs: JOBS_OF_REMOVAL, mark: Some(mark), ..self }
     }
 

@@ -119,6 +119,7 @@ impl JetStream {
     ///
     /// # Errors
     /// When its files cannot be made or read, or it cannot be changed so.
+    #[expect(clippy::too_many_arguments, reason = "`now` and `out` come with every call")]
     pub fn host_consumer(
         &mut self,
         stream: u64,

@@ -46,7 +46,7 @@ pub enum Planned {
 #[derive(Clone, Debug, PartialEq)]
 pub enum PlannedConsumer {
     /// It is to be made, or to be changed into this.
-    Wanted(String, ConsumerConfig),
+    Wanted(String, Box<ConsumerConfig>),
     /// It is there, and is like this.
     There(String),
 }
@@ -123,7 +123,7 @@ impl JetStream {
             }
             // Whether somebody listens where it delivers is not known here.
             update::check(current, &config, false)?;
-            return Ok(PlannedConsumer::Wanted(given, config));
+            return Ok(PlannedConsumer::Wanted(given, Box::new(config)));
         }
         if action == ConsumerAction::Update {
             return Err(ErrorKind::ConsumerDoesNotExist.into());
@@ -136,6 +136,6 @@ impl JetStream {
         if config.name.is_empty() {
             config.name.clone_from(&name);
         }
-        Ok(PlannedConsumer::Wanted(name, config))
+        Ok(PlannedConsumer::Wanted(name, Box::new(config)))
     }
 }

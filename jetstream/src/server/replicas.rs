@@ -196,7 +196,7 @@ impl JetStream {
         let entry = self.streams.get_mut(&id).ok_or(StoreError::Closed)?;
         let state = entry.stream.agreed_state()?;
         let call = Call::Stream { stream: "", call: StreamCall::Purge };
-        let answer = HeldAnswer::new(&call, "", Bytes::new(), Vec::new()).as_mark(mark);
+        let answer = HeldAnswer::new(&call, "", Bytes::new(), Vec::new()).into_mark(mark);
         self.hold(Awaited::Stream(id), answer, out);
         Ok(state)
     }

@@ -85,7 +85,7 @@ pub(super) struct Unpacker {
 enum Form {
     /// Too little has arrived to tell which it is.
     Unknown(StreamDecoder, Vec<u8>),
-    Files(Restore),
+    Files(Box<Restore>),
     Backup(Box<Filling>),
 }
 
@@ -175,7 +175,7 @@ fn form_of(plan: &Plan, decoder: StreamDecoder, content: &[u8]) -> Form {
     }
     let mut files = Restore::new(plan.disk.clone(), &plan.dir, plan.room_for_files);
     files.continue_from(decoder, content);
-    Form::Files(files)
+    Form::Files(Box::new(files))
 }
 
 /// What a client is told of an archive that cannot be unpacked.
@@ -229,7 +229,7 @@ struct Filling {
 impl Filling {
     fn new(plan: &Plan) -> Filling {
         let limits = MessageLimits {
-            max_payload: u64::try_from(plan.settings.max_payload).unwrap_or(u64::MAX),
+            max_payload: plan.settings.max_payload,
             max_message: u64::try_from(plan.config.max_msg_size).ok(),
         };
         let directory =

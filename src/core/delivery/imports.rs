@@ -312,7 +312,7 @@ impl Fanout {
             // Other servers tell in the account of the service what becomes of the request.
             let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
             let told = headers::get(header, DESTINATION.as_bytes());
-            let wanted = told.map_or_else(|| tracer.destination().as_bytes(), |told| told);
+            let wanted = told.unwrap_or_else(|| tracer.destination().as_bytes());
             let exporter = &import.exporter;
             let (export, now) = (&import.export, Instant::now());
             answers = import.importer().and_then(|importer| {

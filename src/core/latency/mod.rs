@@ -118,7 +118,7 @@ impl Tracked {
             total = total.saturating_add(system);
         }
         measured.total = nanos(total);
-        measured.responder = Some(Responder::Here(responder));
+        measured.responder = Some(Responder::Here(Box::new(responder)));
         measured
     }
 }
@@ -128,7 +128,7 @@ impl Tracked {
 #[serde(untagged)]
 enum Responder {
     /// A client of this server.
-    Here(ClientInfo),
+    Here(Box<ClientInfo>),
     /// A client of another server, as that has described it.
     Elsewhere(serde_json::Value),
 }

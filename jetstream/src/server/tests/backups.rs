@@ -261,7 +261,8 @@ fn a_refused_backup_leaves_nothing() {
     let fine = r#"{"config":{"ack_policy":"explicit"},"state":{}}"#;
     let long = "x".repeat(2 << 20);
     let ttl = "NATS/1.0\r\nNats-TTL: never ever\r\n\r\n";
-    let cases: [(&[(&str, u64, &str, &str)], &str); 20] = [
+    type Entry<'a> = (&'a str, u64, &'a str, &'a str);
+    let cases: [(&[Entry], &str); 20] = [
         (&[], "expected state.json first"),
         (&[("other", 0, "", "{}")], "expected state.json first"),
         (&[("state.json", 0, "", "{")], "error in state.json: "),

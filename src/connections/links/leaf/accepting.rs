@@ -195,7 +195,7 @@ impl Leaf {
         let server = &self.common.server;
         if let Some(system) = server.system() {
             let account = server.global_account();
-            system.refused(server, &self.shared, &account, denial.reason);
+            system.refused(server, &self.shared, account, denial.reason);
         }
         self.common.close(io, denial.reason);
     }

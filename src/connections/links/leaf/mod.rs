@@ -215,7 +215,7 @@ impl Leaf {
         let own = Some(options.websocket.ping_interval).filter(|_| is_websocket);
         let interval = own.filter(|interval| !interval.is_zero()).unwrap_or(options.ping_interval);
         let pings = (interval, options.ping_max);
-        let websocket = is_websocket.then(|| match &upgraded {
+        let websocket = is_websocket.then_some(match &upgraded {
             Some(Upgraded { deflates: true, .. }) => OverWebsocket::Deflated,
             _ => OverWebsocket::Plain,
         });
@@ -692,7 +692,7 @@ impl Leaf {
         server.leafnode_closed(&self.shared, reason);
         if let Some(system) = server.system() {
             let global = server.global_account();
-            system.disconnected(&self.shared, account.as_ref().unwrap_or(&global), reason);
+            system.disconnected(&self.shared, account.as_ref().unwrap_or(global), reason);
             if let Some(account) = &account {
                 system.connections_changed(account);
             }
