@@ -62,13 +62,12 @@ fn pools_of_different_sizes_settle_at_the_larger_one() {
     let sizes = [3, 2, 4];
     let accounts = "accounts: [\"A\"]";
     let options = |at: usize| format!("pool_size: {}, {accounts}", sizes[at]);
-    let with_account = |at: usize| format!("{}", options(at));
     let start = |at: usize| {
         let routes: Vec<SocketAddr> = if at == 0 { vec![] } else { vec![places[0]] };
         let others = format!(
             "server_name: s{at}\naccounts {{ A {{ users: [{{ user: a, password: a }}] }} }}"
         );
-        let text = config(&routes, &with_account(at), &others);
+        let text = config(&routes, &options(at), &others);
         Member::start(&text.replacen(
             "listen: \"127.0.0.1:-1\", routes",
             &format!("listen: \"{}\", routes", places[at]),
