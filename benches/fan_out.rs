@@ -11,9 +11,9 @@ use eventloop::{
 };
 use nats_server::base::config::options::Options;
 use nats_server::base::logging::{ConnectionKind, ConnectionLabel, Logger};
-use nats_server::connections::client::ClientShared;
 use nats_server::connections::worker::Worker;
 use nats_server::core::delivery::{Fanout, Message, Origin};
+use nats_server::core::peers::ClientShared;
 use nats_server::core::subscription::{Destination, Subscription};
 use nats_server::server::Server;
 use std::net::{SocketAddr, TcpListener, TcpStream as StdStream};
@@ -59,7 +59,7 @@ fn setup(subs: usize, queue: Option<&[u8]>) -> Setup {
 
 fn client(server: &Arc<Server>, cid: u64, peer: SocketAddr, egress: Arc<Egress>) -> ClientShared {
     let label = ConnectionLabel::new(ConnectionKind::Client, peer, None, cid);
-    ClientShared::new(server.clone(), cid, peer, egress, 0, label)
+    ClientShared::new(server.core().clone(), cid, peer, egress, 0, label)
 }
 
 fn deliver(setup: &Setup, fanout: &mut Fanout, stager: &mut Stager, payload_crlf: &[u8]) {

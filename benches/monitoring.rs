@@ -18,7 +18,7 @@ use criterion::{
 use nats_server::base::config::options::Options;
 use nats_server::base::config::options::listen::Port;
 use nats_server::base::logging::{ConnectionKind, ConnectionLabel, Logger};
-use nats_server::connections::client::ClientShared;
+use nats_server::core::peers::ClientShared;
 use nats_server::server::Server;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -3,11 +3,15 @@
 pub mod advertise;
 pub mod closed;
 pub mod config;
+pub mod encoding;
+pub mod format;
+pub mod histogram;
 pub mod http_client;
 pub mod identity;
 pub mod info;
 pub mod json;
 pub mod jwt;
+pub mod listen;
 pub mod logging;
 pub mod nkey;
 pub mod ocsp;

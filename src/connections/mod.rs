@@ -3,5 +3,7 @@
 pub mod client;
 pub mod links;
 pub mod mqtt;
+pub mod reactors;
+pub mod server;
 pub mod websocket;
 pub mod worker;

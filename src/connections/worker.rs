@@ -4,7 +4,7 @@ use crate::base::closed::ClosedState;
 use crate::base::config::options::auth::ConnectionType;
 use crate::base::logging::{ConnectionKind, ConnectionLabel};
 use crate::base::tls::verifier::{self, Refusal};
-use crate::connections::client::{Client, ClientShared};
+use crate::connections::client::Client;
 use crate::connections::links::cluster::Dialed;
 use crate::connections::links::gateway::Gateway;
 use crate::connections::links::gateways::DialedGateway;
@@ -12,16 +12,18 @@ use crate::connections::links::leaf::{Leaf, Upgraded};
 use crate::connections::links::leafnodes::DialedLeaf;
 use crate::connections::links::route::Route;
 use crate::connections::mqtt::{self, Tools};
+use crate::connections::server::ServerConnections;
+use crate::connections::server::{
+    CLIENT_LISTENER, GATEWAY_LISTENER, LEAF_LISTENER, MQTT_LISTENER, ROUTE_LISTENER, Reloaded,
+    WEBSOCKET_LISTENER,
+};
 use crate::connections::websocket::frames::Frames;
 use crate::connections::websocket::opening::Opening;
 use crate::connections::websocket::upgrade::{Protocol, Upgrade};
 use crate::core::account::TrafficBatch;
 use crate::core::delivery::Fanout;
-use crate::server::{
-    CLIENT_LISTENER, GATEWAY_LISTENER, LEAF_LISTENER, MQTT_LISTENER, ROUTE_LISTENER, Reloaded,
-    Server, WEBSOCKET_LISTENER,
-};
-use crate::services::callout::Outcome;
+use crate::core::peers::ClientShared;
+use crate::core::server::Notice;
 use eventloop::{
     Cause, Core, DeadlineAction, Egress, Handshake, Input, Io, Limits, ListenerId, Recovery,
     Service, Stall, Taken, TcpStream, Token,
@@ -55,24 +57,12 @@ pub enum Message {
     InfoChanged,
     /// Accounts have come or gone.
     AccountsChanged,
-    /// Close a connection.
-    Close(Token, ClosedState),
-    /// Whether the password of a connection matches its hash.
-    PasswordChecked(Token, bool),
+    /// Something for one connection, whatever its kind.
+    Notice(Token, Notice),
     /// A handshake was taken a step further, and what was refused in it.
     HandshakeStepped(Token, Handshake, Refusal),
-    /// Close a connection that is beyond the limit.
-    Refuse(Token),
     /// The options have changed; the other end is dropped when all connections were looked at.
     Reloaded(Arc<Reloaded>, mpsc::Sender<()>),
-    /// The account that a connection waits for is there, or the reason why it is not.
-    AccountFetched(Token, Result<(), String>),
-    /// What the authorization service has decided about a connection.
-    CalloutAnswered(Token, Box<Outcome>),
-    /// Close a connection after telling it why.
-    Expel(Token, ClosedState, &'static str),
-    /// The account of a connection has changed.
-    AccountChanged(Token),
     /// Something that a connection with MQTT waits for.
     Mqtt(Token, Box<mqtt::Event>),
     /// Tell a client that it should go elsewhere.
@@ -127,7 +117,7 @@ impl Connection {
 
 /// Limits of what may wait for another server: one that has fallen this far behind begins anew. `own` is the
 /// write deadline of its block, zero for that of the server.
-fn link_limits(server: &Server, own: Duration) -> Limits {
+fn link_limits(server: &ServerConnections, own: Duration) -> Limits {
     const MAX_PENDING_BYTES: usize = 256 * 1024 * 1024;
     let deadline = if own.is_zero() { server.options().write_deadline } else { own };
     let write_deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX / 4);
@@ -136,7 +126,7 @@ fn link_limits(server: &Server, own: Duration) -> Limits {
 
 /// A reactor's part of the server.
 pub struct Worker {
-    server: Arc<Server>,
+    server: Arc<ServerConnections>,
     index: usize,
     fanout: Fanout,
     traffic: TrafficBatch,
@@ -150,7 +140,7 @@ const KEPT_MESSAGE_BYTES: usize = 64 * 1024;
 
 impl Worker {
     /// The worker of reactor `index`.
-    pub fn new(server: Arc<Server>, index: usize) -> Worker {
+    pub fn new(server: Arc<ServerConnections>, index: usize) -> Worker {
         let drop_when_gated = server.settings().drop_when_gated;
         let seed = server.random_below(u64::MAX);
         Worker {
@@ -181,7 +171,7 @@ impl Worker {
     ) {
         let server = self.server.clone();
         if server.is_shutting_down() {
-            return server.release_reactor(self.index);
+            return server.reactors.release(self.index);
         }
         // Small messages must not wait for more; failing to say so is no reason to refuse.
         let _ = stream.set_nodelay(true);
@@ -203,20 +193,28 @@ impl Worker {
             let cid = server.next_cid();
             let label = ConnectionLabel::new(kind, peer, None, cid);
             let egress = io.egress().clone();
-            let shared = ClientShared::new(server.clone(), cid, peer, egress, index, label);
+            let shared = ClientShared::new(server.core().clone(), cid, peer, egress, index, label);
             if let Some(hub) = hub {
                 let shared = Arc::new(shared.connected_by(ConnectionType::Mqtt));
                 let room = server.client_opened(&shared);
                 let hub = hub.clone();
-                let made = mqtt::Connection::accepted(hub, shared, &settings, room, io);
+                let made =
+                    mqtt::Connection::accepted(server.clone(), hub, shared, &settings, room, io);
                 return Connection::Mqtt(Box::new(made));
             }
             let shared = Arc::new(shared);
             let room = server.client_opened(&shared);
-            Connection::Client(Box::new(Client::accepted(shared, &settings, room, None, io)))
+            Connection::Client(Box::new(Client::accepted(
+                server.clone(),
+                shared,
+                &settings,
+                room,
+                None,
+                io,
+            )))
         });
         if let Err(e) = made {
-            self.server.release_reactor(self.index);
+            self.server.reactors.release(self.index);
             self.server.log.errorf(format_args!("Client connection could not be registered: {e}"));
         }
     }
@@ -230,7 +228,7 @@ impl Worker {
     ) {
         let server = self.server.clone();
         let Some(cluster) = server.cluster().filter(|_| !server.is_shutting_down()).cloned() else {
-            return server.release_reactor(self.index);
+            return server.reactors.release(self.index);
         };
         let _ = stream.set_nodelay(true);
         let limits = link_limits(&server, server.options().cluster.write_deadline);
@@ -241,7 +239,7 @@ impl Worker {
             Connection::Route(Box::new(route))
         });
         if let Err(e) = made {
-            self.server.release_reactor(self.index);
+            self.server.reactors.release(self.index);
             self.server.log.errorf(format_args!("Route connection could not be registered: {e}"));
         }
     }
@@ -256,7 +254,7 @@ impl Worker {
         let server = self.server.clone();
         let leafnodes = server.leafnodes().filter(|_| !server.is_shutting_down()).cloned();
         let Some(leafnodes) = leafnodes else {
-            return server.release_reactor(self.index);
+            return server.reactors.release(self.index);
         };
         let _ = stream.set_nodelay(true);
         let limits = link_limits(&server, server.options().leafnode.write_deadline);
@@ -267,7 +265,7 @@ impl Worker {
             Connection::Leaf(Box::new(leaf))
         });
         if let Err(e) = made {
-            self.server.release_reactor(self.index);
+            self.server.reactors.release(self.index);
             self.server.log.errorf(format_args!("Leafnode could not be registered: {e}"));
         }
     }
@@ -282,7 +280,7 @@ impl Worker {
         let server = self.server.clone();
         let gateways = server.gateways().filter(|_| !server.is_shutting_down()).cloned();
         let Some(gateways) = gateways else {
-            return server.release_reactor(self.index);
+            return server.reactors.release(self.index);
         };
         let _ = stream.set_nodelay(true);
         let limits = link_limits(&server, server.options().gateway.write_deadline);
@@ -293,7 +291,7 @@ impl Worker {
             Connection::Gateway(Box::new(gateway))
         });
         if let Err(e) = made {
-            self.server.release_reactor(self.index);
+            self.server.reactors.release(self.index);
             self.server.log.errorf(format_args!("Gateway could not be registered: {e}"));
         }
     }
@@ -353,7 +351,7 @@ impl Worker {
         };
         let label = ConnectionLabel::new(kind, peer, upgrade.forwarded_for, cid);
         let egress = io.egress().clone();
-        let shared = ClientShared::new(server.clone(), cid, peer, egress, self.index, label);
+        let shared = ClientShared::new(server.core().clone(), cid, peer, egress, self.index, label);
         let shared = Arc::new(shared.connected_by(connected_by));
         if let Some(address) = opening.proxied {
             shared.set_proxied(address);
@@ -364,10 +362,10 @@ impl Worker {
         let room = server.client_opened(&shared);
         let settings = server.settings();
         if let Some(hub) = hub {
-            let made = mqtt::Connection::accepted(hub, shared, &settings, room, io);
+            let made = mqtt::Connection::accepted(server.clone(), hub, shared, &settings, room, io);
             return Connection::Mqtt(Box::new(made));
         }
-        let client = Client::accepted(shared, &settings, room, upgrade.cookies, io);
+        let client = Client::accepted(server.clone(), shared, &settings, room, upgrade.cookies, io);
         Connection::Client(Box::new(client))
     }
 }
@@ -383,13 +381,13 @@ impl Service for Worker {
         stream: TcpStream,
         peer: SocketAddr,
     ) {
-        let index = self.server.choose_reactor();
+        let index = self.server.reactors.choose();
         if index == self.index {
             return self.message(core, Message::Adopt(listener, stream, peer));
         }
-        match self.server.reactor(index) {
+        match self.server.reactors.get(index) {
             Some(reactor) => reactor.send(Message::Adopt(listener, stream, peer)),
-            None => self.server.release_reactor(index),
+            None => self.server.reactors.release(index),
         }
     }
 
@@ -442,7 +440,7 @@ impl Service for Worker {
     fn handshake(&mut self, token: Token, handshake: Handshake) {
         let (server, index) = (self.server.clone(), self.index);
         let stepped = self.server.ocsp.step_handshake(handshake, move |handshake, refusal| {
-            if let Some(reactor) = server.reactor(index) {
+            if let Some(reactor) = server.reactors.get(index) {
                 reactor.send(Message::HandshakeStepped(token, handshake, refusal));
             }
         });
@@ -599,13 +597,13 @@ impl Service for Worker {
                     Connection::Client(_) | Connection::Mqtt(_) | Connection::Opening(_) => {}
                 });
             }
-            Message::Close(token, reason) => {
+            Message::Notice(token, Notice::Close(reason)) => {
                 core.with(self, token, |_, conn, io| match conn {
                     Connection::Leaf(leaf) => leaf.close(io, reason),
                     client => client.with_client(io, |c, io| c.close(io, reason)),
                 });
             }
-            Message::PasswordChecked(token, matches) => {
+            Message::Notice(token, Notice::PasswordChecked(matches)) => {
                 core.with(self, token, |_, conn, io| match conn {
                     Connection::Route(route) => route.password_checked(io, matches),
                     Connection::Leaf(leaf) => leaf.password_checked(io, matches),
@@ -624,7 +622,7 @@ impl Service for Worker {
                     }
                 });
             }
-            Message::Refuse(token) => {
+            Message::Notice(token, Notice::Refuse) => {
                 self.with_client(core, token, |c, io| c.refuse_over_limit(io));
             }
             Message::Reloaded(reloaded, done) => {
@@ -639,25 +637,25 @@ impl Service for Worker {
                 });
                 drop(done);
             }
-            Message::AccountFetched(token, fetched) => {
+            Message::Notice(token, Notice::AccountFetched(fetched)) => {
                 core.with(self, token, |_, conn, io| match conn {
                     Connection::Leaf(leaf) => leaf.account_fetched(io, fetched),
                     client => client.with_client(io, |c, io| c.account_fetched(io, fetched)),
                 });
             }
-            Message::CalloutAnswered(token, outcome) => {
+            Message::Notice(token, Notice::CalloutAnswered(outcome)) => {
                 core.with(self, token, |_, conn, io| match conn {
                     Connection::Leaf(leaf) => leaf.callout_answered(io, *outcome),
                     client => client.with_client(io, |c, io| c.callout_answered(io, *outcome)),
                 });
             }
-            Message::Expel(token, reason, text) => {
+            Message::Notice(token, Notice::Expel(reason, text)) => {
                 core.with(self, token, |_, conn, io| match conn {
                     Connection::Leaf(leaf) => leaf.expel(io, reason, text),
                     client => client.with_client(io, |c, io| c.expel(io, reason, text)),
                 });
             }
-            Message::AccountChanged(token) => {
+            Message::Notice(token, Notice::AccountChanged) => {
                 core.with(self, token, |_, conn, io| match conn {
                     Connection::Leaf(leaf) => leaf.account_changed(io),
                     client => client.with_client(io, |c, io| c.account_changed(io)),
@@ -698,7 +696,7 @@ impl Service for Worker {
 
     fn pass_ended(&mut self, took: Duration) {
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        self.server.note_pass(self.index, nanos);
+        self.server.reactors.note_pass(self.index, nanos);
         // What clients sent; connections to other servers will have a batch of their own.
         self.server.stats.link_traffic.add(&self.fanout.take_forwarded());
         let t = std::mem::take(&mut self.traffic);

@@ -10,13 +10,13 @@ mod owned;
 
 pub use owned::OwnedMessage;
 
-use crate::connections::client::ClientShared;
-use crate::connections::links::Link;
-use crate::connections::mqtt::receiver::Receiver;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::internal::Endpoint;
 use crate::core::latency::Requests;
 use crate::core::message_trace::{HOP, Tracer, Undelivered};
+use crate::core::peers::ClientShared;
+use crate::core::peers::Link;
+use crate::core::peers::mqtt::MqttReceiver;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, SubjectHash, Subscription as _};
 use bytes::Bytes;
@@ -435,7 +435,7 @@ impl Fanout {
                         stager,
                         account,
                         sub,
-                        receiver,
+                        &**receiver,
                         origin,
                         message,
                         &mut *share,
@@ -563,7 +563,7 @@ impl Fanout {
                 self.serve_internal(stager, endpoint, sub, origin, message, &mut *share)
             }
             Destination::Mqtt(receiver) => {
-                self.serve_mqtt(stager, account, sub, receiver, origin, message, &mut *share)
+                self.serve_mqtt(stager, account, sub, &**receiver, origin, message, &mut *share)
             }
             Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => {
                 self.serve_import(stager, sub, origin, message, &mut *share)
@@ -598,7 +598,7 @@ impl Fanout {
         stager: &mut Stager,
         account: &Account,
         sub: &Arc<Subscription>,
-        receiver: &Receiver,
+        receiver: &dyn MqttReceiver,
         origin: &Origin<'_>,
         message: &Message<'_>,
         share: Share<'_>,
@@ -608,9 +608,9 @@ impl Fanout {
         };
         let sent =
             tracer.only || receiver.serve(self, stager, account, sub, origin, message, share);
-        if let Some(session) = receiver.session() {
+        if let Some(client) = receiver.client() {
             let undelivered = (!sent).then_some(Undelivered::Denied);
-            tracer.reached(&session.client, account, sub, undelivered);
+            tracer.reached(client, account, sub, undelivered);
         }
         self.tracer = Some(tracer);
         sent

@@ -1,10 +1,10 @@
 //! Subscriptions, and where their messages go.
 
-use crate::connections::client::ClientShared;
-use crate::connections::links::Remote;
-use crate::connections::mqtt::receiver::Receiver;
 use crate::core::account::{Account, Responses, ServiceImport, StreamImport};
 use crate::core::internal::Endpoint;
+use crate::core::peers::ClientShared;
+use crate::core::peers::Remote;
+use crate::core::peers::mqtt::MqttReceiver;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 
@@ -13,7 +13,7 @@ pub enum Destination {
     /// An application's connection.
     Client(Arc<ClientShared>),
     /// A client that speaks MQTT.
-    Mqtt(Box<Receiver>),
+    Mqtt(Box<dyn MqttReceiver>),
     /// A part of this server.
     Internal(Endpoint),
     /// A connection to another server: a route, gateway or leafnode.

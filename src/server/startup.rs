@@ -89,7 +89,7 @@ fn obey(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
     log.noticef(format_args!("Trapped \"{}\" signal", signal.name()));
     match signal {
         ServerSignal::Interrupt => server.shutdown(),
-        ServerSignal::Terminate if server.is_lame_duck() => {}
+        ServerSignal::Terminate if server.lifetime.is_lame_duck() => {}
         ServerSignal::Terminate => server.shutdown(),
         ServerSignal::User1 => {
             if let Err(e) = log.reopen() {

@@ -5,4 +5,5 @@ pub mod jetstream;
 pub mod monitor;
 pub mod operator;
 pub mod profile;
+pub mod server;
 pub mod system;

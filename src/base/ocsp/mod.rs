@@ -28,7 +28,6 @@ use crate::base::config::options::Options;
 use crate::base::config::options::tls::OcspPeerOptions;
 use crate::base::logging::Logger;
 use crate::base::tls::verifier::{self, Refusal};
-use crate::services::system::System;
 use cache::Cache;
 use certificate::Certificate;
 use eventloop::Handshake;
@@ -51,8 +50,17 @@ pub struct Ocsp {
     cache: RwLock<Option<Arc<Cache>>>,
     /// Where handshakes wait.
     pub pool: Arc<Pool>,
-    /// Who is told of refused clients.
-    system: OnceLock<Arc<System>>,
+    /// Publishes events about refused clients.
+    events: OnceLock<Arc<dyn OcspEvents>>,
+}
+
+/// Publishes events about certificates whose status is not good.
+pub trait OcspEvents: Send + Sync {
+    /// A peer of that kind was refused because of its certificate's status.
+    fn ocsp_peer_rejected(&self, kind: &'static str, peer: &Certificate, reason: &str);
+
+    /// A certificate in the chain of a peer is not good.
+    fn ocsp_link_invalid(&self, peer: &Certificate, link: &Certificate, reason: &str);
 }
 
 impl std::fmt::Debug for Ocsp {
@@ -70,14 +78,14 @@ impl Ocsp {
             fetcher: Arc::default(),
             cache: RwLock::new(None),
             pool: Arc::default(),
-            system: OnceLock::new(),
+            events: OnceLock::new(),
         })
     }
 
     /// Says whom to tell of refused clients.
-    pub fn set_system(&self, system: Arc<System>) {
+    pub fn set_events(&self, events: Arc<dyn OcspEvents>) {
         // There is one at most.
-        let _ = self.system.set(system);
+        let _ = self.events.set(events);
     }
 
     /// The cache, if there is one.
@@ -143,8 +151,8 @@ impl Ocsp {
                 self.fetcher.get_from_any(responders, request, timeout, &trying)
             },
             invalid: &|peer, link, reason| {
-                if let Some(system) = self.system.get() {
-                    system.ocsp_link_invalid(peer, link, reason);
+                if let Some(events) = self.events.get() {
+                    events.ocsp_link_invalid(peer, link, reason);
                 }
             },
             now,
@@ -152,8 +160,8 @@ impl Ocsp {
         if judge.admits(&chains) {
             return Ok(());
         }
-        match (chains.first().and_then(|chain| chain.first()), self.system.get()) {
-            (Some(peer), Some(system)) => system.ocsp_peer_rejected("Client", peer, REJECTED),
+        match (chains.first().and_then(|chain| chain.first()), self.events.get()) {
+            (Some(peer), Some(events)) => events.ocsp_peer_rejected("Client", peer, REJECTED),
             (None, Some(_)) => self.log.errorf(format_args!(
                 "Peer certificate is nil, cannot send OCSP peer reject event"
             )),

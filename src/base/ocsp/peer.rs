@@ -10,8 +10,8 @@ use super::fetch::web_endpoints;
 use super::request::request;
 use super::response::{Response, Status};
 use crate::base::config::options::tls::OcspPeerOptions;
+use crate::base::format::GoDuration;
 use crate::base::logging::Logger;
-use crate::connections::client::GoDuration;
 use jiff::{SignedDuration, Timestamp};
 use std::time::Duration;
 

@@ -14,10 +14,9 @@ use super::fetch::Fetcher;
 use super::request::request;
 use super::response::{Response, Status};
 use crate::base::config::options::ocsp::{OcspMode, OcspOptions};
+use crate::base::format::GoDuration;
 use crate::base::logging::Logger;
 use crate::base::process::errno::error_text;
-use crate::connections::client::GoDuration;
-use crate::server::Server;
 use data_encoding::HEXLOWER;
 use eventloop::rustls::sign::CertifiedKey;
 use jiff::Timestamp;
@@ -263,17 +262,21 @@ impl Staple {
 
     // ---- the thread ----
 
-    /// Starts the thread that keeps the status fresh, until [`Staple::stop`].
+    /// Starts the thread that keeps the status fresh, until [`Staple::stop`]. The thread calls
+    /// `shut_down` if the server must not go on with the status that it gets.
     ///
     /// # Errors
     /// When the system has no thread to give.
-    pub fn start(self: &Arc<Staple>, server: &Arc<Server>) -> std::io::Result<()> {
+    pub fn start(
+        self: &Arc<Staple>,
+        shut_down: impl FnOnce() + Send + 'static,
+    ) -> std::io::Result<()> {
         self.log.noticef(format_args!("OCSP Stapling enabled for {} connections", self.kind));
-        let (staple, server) = (self.clone(), server.clone());
+        let staple = self.clone();
         let thread = std::thread::Builder::new().name("ocsp-staple".to_owned());
         thread.spawn(move || {
             if staple.watch() {
-                server.shutdown();
+                shut_down();
             }
         })?;
         Ok(())

@@ -26,6 +26,7 @@ pub mod dn;
 pub mod failure;
 pub mod p521;
 pub mod peer;
+pub mod plain_http;
 pub mod rate;
 pub mod resumption;
 pub mod secp384_mlkem;

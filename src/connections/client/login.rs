@@ -6,11 +6,11 @@ use crate::base::closed::ClosedState;
 use crate::base::logging::ConnectIdentity;
 use crate::base::logging::label::user_label;
 use crate::core::account::Account;
+use crate::core::auth::callout::Outcome;
 use crate::core::auth::login::{Occasion, Step};
+use crate::core::auth::token_user::Fetched;
 use crate::core::auth::{Denial, User};
-use crate::services::callout::Outcome;
-use crate::services::operator::desk::TOO_MANY_CONNECTIONS;
-use crate::services::operator::user::Fetched;
+use crate::core::server::TOO_MANY_CONNECTIONS;
 use eventloop::Io;
 use parser::encode;
 use std::sync::Arc;
@@ -71,9 +71,9 @@ impl Client {
             Step::Granted(occasion, user) => self.logged_in(io, user.as_ref(), occasion),
             Step::Refused(denial, hears) => {
                 self.update_details();
-                if let Some(system) = self.shared.server.system() {
+                if let Some(events) = self.shared.server.events() {
                     let account = hears.as_ref().unwrap_or(&self.account);
-                    system.refused_in_account(&self.shared, account, denial.reason.text());
+                    events.refused_in_account(&self.shared, account, denial.reason.text());
                 }
                 self.auth_violation(io, &denial);
             }
@@ -177,8 +177,8 @@ impl Client {
         self.account = account;
         self.apply_limits();
         self.account.add_client(self.shared.cid)?;
-        if let Some(system) = self.shared.server.system() {
-            system.connections_changed(&self.account);
+        if let Some(events) = self.shared.server.events() {
+            events.connections_changed(&self.account);
         }
         Ok(())
     }
@@ -217,8 +217,8 @@ impl Client {
 
     /// Those who listen hear that it was let in.
     pub(super) fn tell_connected(&self) {
-        if let Some(system) = self.shared.server.system() {
-            system.connected(&self.shared, &self.account);
+        if let Some(events) = self.shared.server.events() {
+            events.connected(&self.shared, &self.account);
         }
     }
 
@@ -312,8 +312,8 @@ impl Client {
         self.shared.error(format_args!("authentication error{who}"));
         self.send_error(io, "Authorization Violation");
         let server = &self.shared.server;
-        if let Some(system) = server.system() {
-            system.refused(server, &self.shared, account, denial.reason);
+        if let Some(events) = server.events() {
+            events.refused(&self.shared, account, denial.reason);
         }
         self.close(io, denial.reason);
     }

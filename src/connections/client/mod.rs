@@ -3,24 +3,20 @@
 //! Owned by one reactor; [`ClientShared`] is the part that others see. Implements spec 01 §3 to §9.
 
 pub(crate) mod changes;
-mod closed;
 mod hosted;
-mod info;
 mod login;
 mod opening;
 mod reload;
-mod shared;
 mod traced;
 
-pub use closed::{ClosedClient, ClosedClients, ShownSubscription};
 pub(crate) use hosted::Standing;
-pub use info::ClientInfo;
-pub use shared::{ClientShared, Details, Traits};
 
 use crate::base::closed::ClosedState;
+use crate::base::format::GoDuration;
 use crate::base::info::judge_client_info;
 use crate::base::logging::trace::Direction;
 use crate::base::process::errno::{connection_error, error_text};
+use crate::connections::server::ServerConnections;
 use crate::connections::websocket::close_code;
 use crate::connections::websocket::upgrade::Cookies;
 use crate::core::account::imports::shadows;
@@ -30,8 +26,9 @@ use crate::core::auth::permissions::Permissions;
 use crate::core::auth::verdicts::Verdicts;
 use crate::core::delivery::{Fanout, Kind, Matched, Message, Origin};
 use crate::core::message_trace::trigger::may_ask;
+use crate::core::peers::ClientShared;
+use crate::core::server::Settings;
 use crate::core::subscription::{Destination, Subscription};
-use crate::server::Settings;
 use ::sublist::Subscription as _;
 use ::sublist::subject::is_valid_literal_subject;
 use bytes::Bytes;
@@ -42,7 +39,6 @@ use parser::encode;
 use parser::quote::quote;
 use parser::redact::redact_connect;
 use std::collections::HashSet;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -89,6 +85,7 @@ const PUBLISH_CACHED: usize = 128;
 
 /// A client connection.
 pub struct Client {
+    server: Arc<ServerConnections>,
     shared: Arc<ClientShared>,
     account: Arc<Account>,
     parser: Parser,
@@ -135,13 +132,13 @@ impl Client {
     /// A connection that was just accepted. With `room` unset there are as many as there may be,
     /// and it is refused.
     pub fn accepted(
+        server: Arc<ServerConnections>,
         shared: Arc<ClientShared>,
         settings: &Settings,
         room: bool,
         cookies: Option<Box<Cookies>>,
         io: &mut Io<'_>,
     ) -> Client {
-        let server = shared.server.clone();
         let account = server.global_account().clone();
         shared.debug(format_args!("Client connection created"));
         shared.update_details(|d| d.account.clone_from(&account.name));
@@ -150,6 +147,7 @@ impl Client {
         let authenticator = server.authenticator();
         let nonce = if authenticator.needs_nonce() { server.nonce() } else { String::new() };
         let mut client = Client {
+            server,
             limits: Limits {
                 max_control_line: settings.max_control_line,
                 max_payload: effective_limit(settings.max_payload, account.limits().max_payload),
@@ -201,7 +199,7 @@ impl Client {
     /// The server goes into lame duck mode: a client that understands asynchronous INFO is told.
     pub fn lame_duck(&self, io: &mut Io<'_>) {
         if self.takes_async_info() {
-            let server = self.shared.server.clone();
+            let server = self.server.clone();
             server.write_info(io.reply(), &self.shared, &mut |info| {
                 info.ldm = true;
                 info.connect_urls.clear();
@@ -212,7 +210,7 @@ impl Client {
     /// What the server tells of itself has changed.
     pub fn info_changed(&self, io: &mut Io<'_>) {
         if self.takes_async_info() {
-            let server = self.shared.server.clone();
+            let server = self.server.clone();
             server.write_info(io.reply(), &self.shared, &mut |_| {});
         }
     }
@@ -461,7 +459,7 @@ impl Client {
             self.shared.set_had_first_pong();
             if self.login.options.protocol >= 1 {
                 self.shared.set_takes_async_info();
-                let server = self.shared.server.clone();
+                let server = self.server.clone();
                 let account = &self.account;
                 let max_payload = self.limits.max_payload;
                 server.write_info(io.reply(), &self.shared, &mut |info| {
@@ -998,12 +996,13 @@ impl Client {
         let subscriptions = self.shared.subscriptions();
         self.drop_subscriptions();
         self.account.remove_client(self.shared.cid);
-        if let Some(system) = server.system() {
-            system.disconnected(&self.shared, &self.account, reason);
-            system.connections_changed(&self.account);
+        if let Some(events) = server.events() {
+            events.disconnected(&self.shared, &self.account, reason);
+            events.connections_changed(&self.account);
         }
         // What is still staged for it belongs to its counters.
         io.hand_over_now();
+        self.server.reactors.release(self.shared.reactor);
         server.client_closed(&self.shared, reason, &subscriptions);
         // Caches of deliveries may hold the shared part for long, and permissions can be large.
         self.shared.forget_permissions();
@@ -1037,37 +1036,6 @@ fn tail<'a>(input: &'a [u8], p: &Pub<'a>) -> Option<&'a [u8]> {
 fn to_millis(time: Duration) -> Duration {
     let millis = (time + Duration::from_micros(500)).as_millis();
     Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
-}
-
-/// A duration as the reference prints it.
-pub struct GoDuration(pub Duration);
-
-impl fmt::Display for GoDuration {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nanos = self.0.as_nanos();
-        if nanos == 0 {
-            return f.write_str("0s");
-        }
-        if nanos < 1_000 {
-            return write!(f, "{nanos}ns");
-        }
-        if nanos < 1_000_000 {
-            return write!(f, "{}µs", nanos as f64 / 1e3);
-        }
-        if nanos < 1_000_000_000 {
-            return write!(f, "{}ms", nanos as f64 / 1e6);
-        }
-        let seconds = self.0.as_secs();
-        let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
-        if hours > 0 {
-            write!(f, "{hours}h")?;
-        }
-        if hours > 0 || minutes > 0 {
-            write!(f, "{minutes}m")?;
-        }
-        let rest = (nanos % 60_000_000_000) as f64 / 1e9;
-        write!(f, "{rest}s")
-    }
 }
 
 #[cfg(test)]

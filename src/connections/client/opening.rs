@@ -14,7 +14,7 @@ use crate::base::config::options::auth::ConnectionType;
 use crate::base::process::errno::connection_error;
 use crate::base::tls::failure::Failure;
 use crate::base::tls::{ServerTls, TlsState};
-use crate::server::Settings;
+use crate::core::server::Settings;
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, Io};
 use parser::proxy;
@@ -69,7 +69,7 @@ impl Client {
             self.send_first_info(io, false, false);
             return if room { self.opened(settings, io) } else { self.refuse_over_limit(io) };
         }
-        let tls = self.shared.server.tls_for(self.shared.kind);
+        let tls = self.server.tls_for(self.shared.kind);
         let tls_first = tls.as_ref().is_some_and(|tls| tls.handshake_first);
         let fallback = tls.as_ref().map_or(Duration::ZERO, |tls| tls.fallback);
         if !tls_first {
@@ -105,7 +105,7 @@ impl Client {
             kind @ ConnectionType::Websocket => authenticator.required_for(kind),
             _ => authenticator.announced(),
         };
-        self.shared.server.write_info(io.reply(), &self.shared, &mut |info| {
+        self.server.write_info(io.reply(), &self.shared, &mut |info| {
             info.auth_required = announced;
             info.nonce.push_str(self.login.nonce());
             info.tls_required |= tls_first;
@@ -151,7 +151,7 @@ impl Client {
             self.report_write_error(io, &error);
             return self.close(io, ClosedState::WriteError);
         }
-        let server = self.shared.server.clone();
+        let server = self.server.clone();
         if server.tls_rate().is_some_and(|limit| !limit.admits(Instant::now())) {
             self.send_error(io, "Connection throttling is active. Please try again later.");
             return self.close(io, ClosedState::MaxConnectionsExceeded);

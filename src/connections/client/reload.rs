@@ -11,9 +11,9 @@
 
 use super::{Client, TIMER_AUTH};
 use crate::base::closed::ClosedState;
+use crate::connections::server::Reloaded;
 use crate::core::auth::{Denial, User};
 use crate::core::subscription::{Destination, Subscription};
-use crate::server::Reloaded;
 use ::sublist::Subscription as _;
 use eventloop::Io;
 use parser::quote::quote;

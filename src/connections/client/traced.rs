@@ -1,10 +1,11 @@
 //! Publishing a message that asks to be traced (spec 04 §10).
 
-use super::{Client, ClientShared, Refused};
+use super::{Client, Refused};
 use crate::core::account::TrafficBatch;
 use crate::core::delivery::{Fanout, Kind, Origin, OwnedMessage};
 use crate::core::message_trace::trigger::may_ask;
 use crate::core::message_trace::{Begun, DESTINATION, DISABLED, Ingress, Trace, Tracer};
+use crate::core::peers::ClientShared;
 use eventloop::{Input, Io};
 use parser::client::{ParseError, Pub};
 use parser::headers;
@@ -40,7 +41,7 @@ impl Client {
         trace: bool,
     ) {
         let server = self.shared.server.clone();
-        if server.system().is_none() {
+        if server.events().is_none() {
             // There is nobody to send a trace.
             return self.publish_untraced(fanout, own, io, input, p, trace);
         }
@@ -121,7 +122,7 @@ impl Client {
         let server = self.shared.server.clone();
         let rest = bytes.get(*payload_start..).unwrap_or_default();
         let header = rest.get(..*header_len as usize).unwrap_or(rest);
-        if server.system().is_none() || !may_ask(header) {
+        if server.events().is_none() || !may_ask(header) {
             return;
         }
         let subject = arg.split(u8::is_ascii_whitespace).find(|word| !word.is_empty());

@@ -13,8 +13,8 @@ use crate::base::config::options::compression::{CompressionMode, CompressionOpti
 use crate::base::config::url::Url;
 use crate::base::info::{RUNTIME, VERSION};
 use crate::base::process::host::interface_addresses;
+use crate::connections::server::ServerConnections;
 use crate::connections::worker::Message;
-use crate::server::Server;
 use cluster::links::compression::{DEFAULT_THRESHOLDS, Mode};
 use cluster::links::routes::{Dial, Effect, Order, Peer, Routes, Settings};
 use cluster::links::{ConnectionId, Endpoint};
@@ -105,7 +105,7 @@ fn lists(permission: Option<&SubjectPermission>) -> Option<SubjectLists> {
 }
 
 /// Where clients can connect to this server.
-fn own_connect_urls(server: &Server, options: &Options) -> Vec<String> {
+fn own_connect_urls(server: &ServerConnections, options: &Options) -> Vec<String> {
     let port = server.address().map_or(0, |address| address.port());
     let interfaces = interface_addresses();
     // What is advertised was checked at start.
@@ -115,7 +115,7 @@ fn own_connect_urls(server: &Server, options: &Options) -> Vec<String> {
 }
 
 /// What the options say of routes.
-pub fn settings(server: &Server, options: &Options, address: SocketAddr) -> Settings {
+pub fn settings(server: &ServerConnections, options: &Options, address: SocketAddr) -> Settings {
     let own = server.info();
     let cluster = &options.cluster;
     let (mut host, mut port, mut ip) =
@@ -229,7 +229,7 @@ impl Cluster {
     /// Calls the engine, and has done what it wants done.
     pub fn with<R>(
         &self,
-        server: &Arc<Server>,
+        server: &Arc<ServerConnections>,
         call: impl FnOnce(&mut Routes, Duration) -> R,
     ) -> R {
         let now = self.started.elapsed();
@@ -250,7 +250,7 @@ impl Cluster {
             (result, effects, woken)
         };
         for (reactor, token) in woken {
-            if let Some(reactor) = server.reactor(reactor) {
+            if let Some(reactor) = server.reactors.get(reactor) {
                 reactor.send(Message::FollowOrders(token));
             }
         }
@@ -262,13 +262,13 @@ impl Cluster {
                     self.tell_clients(server, &peer, CountedUrls::add);
                     if let Some(gateways) = server.gateways() {
                         self.tell_of_gateways(server, gateways);
-                        server.tell_reactors(|| Message::InfoChanged);
+                        server.reactors.tell_all(|| Message::InfoChanged);
                     }
                 }
                 Effect::Left(peer) | Effect::Leaving(peer) => {
                     self.tell_clients(server, &peer, CountedUrls::remove);
                     if server.gateways().is_some() {
-                        server.tell_reactors(|| Message::InfoChanged);
+                        server.reactors.tell_all(|| Message::InfoChanged);
                     }
                 }
                 Effect::Named(name) => {
@@ -291,7 +291,7 @@ impl Cluster {
     }
 
     /// Tells the other servers of the cluster which gateways there are.
-    pub fn tell_of_gateways(&self, server: &Arc<Server>, gateways: &Gateways) {
+    pub fn tell_of_gateways(&self, server: &Arc<ServerConnections>, gateways: &Gateways) {
         let mut lines = Vec::new();
         for info in gateways.gossip(server) {
             parser::link::encode::info_line(&mut lines, &info.encode());
@@ -304,7 +304,7 @@ impl Cluster {
     /// A server has come or gone: clients are told where else they can connect.
     fn tell_clients(
         &self,
-        server: &Arc<Server>,
+        server: &Arc<ServerConnections>,
         peer: &Peer,
         change: impl Fn(&mut CountedUrls, &str) -> bool,
     ) {
@@ -323,7 +323,7 @@ impl Cluster {
         if let Some(urls) = urls {
             let own = own_connect_urls(server, &server.options());
             server.change_info(|info| info.connect_urls = own.into_iter().chain(urls).collect());
-            server.tell_reactors(|| Message::InfoChanged);
+            server.reactors.tell_all(|| Message::InfoChanged);
         }
     }
 
@@ -333,7 +333,7 @@ impl Cluster {
     }
 
     /// A connection has ended.
-    pub fn closed(&self, server: &Arc<Server>, id: ConnectionId) {
+    pub fn closed(&self, server: &Arc<ServerConnections>, id: ConnectionId) {
         self.engine.lock().places.remove(&id);
         self.with(server, |routes, now| routes.closed(id, now));
     }
@@ -349,7 +349,12 @@ impl Cluster {
     }
 
     /// Other options hold from now on.
-    pub fn reconfigure(&self, server: &Arc<Server>, options: &Options, tls: Option<Arc<LinkTls>>) {
+    pub fn reconfigure(
+        &self,
+        server: &Arc<ServerConnections>,
+        options: &Options,
+        tls: Option<Arc<LinkTls>>,
+    ) {
         let settings = settings(server, options, self.address);
         *self.tls.write() = tls;
         *self.settings.write() = Arc::new(settings.clone());
@@ -367,7 +372,7 @@ impl Cluster {
     }
 
     /// Tells the others that this server is about to go.
-    pub fn lame_duck(&self, server: &Arc<Server>) {
+    pub fn lame_duck(&self, server: &Arc<ServerConnections>) {
         self.with(server, |routes, _| routes.lame_duck());
     }
 
@@ -377,7 +382,7 @@ impl Cluster {
     }
 
     /// Calls the engine when it is time, until [`Cluster::stop`].
-    pub fn keep_time(&self, server: &Arc<Server>) {
+    pub fn keep_time(&self, server: &Arc<ServerConnections>) {
         loop {
             self.with(server, |routes, now| routes.tick(now));
             let mut engine = self.engine.lock();
@@ -407,7 +412,7 @@ impl Cluster {
 }
 
 /// Connects to another server beside everything else.
-fn dial_in_thread(server: &Arc<Server>, dialed: Dial, endpoint: Endpoint) {
+fn dial_in_thread(server: &Arc<ServerConnections>, dialed: Dial, endpoint: Endpoint) {
     let (own, again) = (server.clone(), dialed.clone());
     let thread = std::thread::Builder::new().name("dial".to_owned());
     let started: io::Result<_> = thread.spawn(move || dial_route(&own, dialed, &endpoint));
@@ -419,7 +424,7 @@ fn dial_in_thread(server: &Arc<Server>, dialed: Dial, endpoint: Endpoint) {
     }
 }
 
-fn dial_route(server: &Arc<Server>, wanted: Dial, endpoint: &Endpoint) {
+fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint) {
     let Some(cluster) = server.cluster() else { return };
     let name = &endpoint.address;
     server.log.debugf(format_args!("Trying to connect to route on {name}"));
@@ -430,13 +435,13 @@ fn dial_route(server: &Arc<Server>, wanted: Dial, endpoint: &Endpoint) {
     match dial(name, server.random_below(u64::MAX), DIAL_TIMEOUT, is_own) {
         Ok((stream, address)) => {
             let dialed = Box::new(Dialed { dial: wanted, name: name.clone() });
-            let index = server.choose_reactor();
-            match server.reactor(index) {
+            let index = server.reactors.choose();
+            match server.reactors.get(index) {
                 Some(reactor) if !server.is_shutting_down() => {
                     let stream = TcpStream::from_std(stream);
                     reactor.send(Message::AdoptRoute(dialed, stream, address));
                 }
-                _ => server.release_reactor(index),
+                _ => server.reactors.release(index),
             }
         }
         Err(error) => {

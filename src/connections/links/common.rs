@@ -1,8 +1,7 @@
 //! What connections to other servers have in common, whatever they are for: a name in the log, TLS, pings,
 //! compression and an end.
 
-use super::link::Link;
-use super::s2::{self, Compression};
+use super::s2::Compression;
 use super::tls::LinkTls;
 use crate::base::closed::ClosedState;
 use crate::base::config::options::listen::WriteTimeout;
@@ -11,11 +10,14 @@ use crate::base::logging::{About, ConnectionKind, ConnectionLabel, Level};
 use crate::base::process::errno::error_text;
 use crate::base::tls::TlsState;
 use crate::base::tls::failure::Failure;
+use crate::connections::server::ServerConnections;
 use crate::connections::worker::Message;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::auth::password::{self, Check};
 use crate::core::delivery::Kind;
-use crate::server::Server;
+use crate::core::peers::compression;
+use crate::core::peers::link::Link;
+use crate::core::server::Notice;
 use cluster::links::Reason;
 use cluster::links::compression::{AutoLevel, Mode};
 use cluster::links::heartbeat::{Beat, Heartbeat};
@@ -78,7 +80,7 @@ pub fn login_time(configured: Duration) -> Duration {
 /// See the module.
 pub struct Common {
     /// The server.
-    pub server: Arc<Server>,
+    pub server: Arc<ServerConnections>,
     /// The reactor that has the connection.
     pub reactor: usize,
     /// The connection's id.
@@ -91,7 +93,7 @@ pub struct Common {
     auto: Option<AutoLevel>,
     is_websocket: bool,
     /// The level of compression, if there is any.
-    pub level: Option<s2::Level>,
+    pub level: Option<compression::Level>,
     /// Output was waiting when the last PING was sent, which makes its answer late.
     pinged_busy: bool,
     /// TLS, from when the handshake has begun.
@@ -129,7 +131,7 @@ impl Common {
     /// A connection that was accepted or dialed. A PING is sent every `interval`, and `max` may be without
     /// an answer.
     pub fn new(
-        server: Arc<Server>,
+        server: Arc<ServerConnections>,
         reactor: usize,
         peer: SocketAddr,
         kind: Kind,
@@ -271,7 +273,7 @@ impl Common {
             None => mode,
         };
         self.auto = thresholds.map(|thresholds| AutoLevel::new(thresholds, round_trip));
-        let level = s2::Level::new(mode);
+        let level = compression::Level::new(mode);
         if self.is_websocket {
             // Frames are compressed, not what is in them.
             let has_spoken = !io.reply().is_empty();
@@ -336,7 +338,7 @@ impl Common {
     // ---- passwords ----
 
     /// Whether a peer's password is the configured one. `None` if that takes a while: the connection is not
-    /// read until [`Message::PasswordChecked`] comes.
+    /// read until [`Notice::PasswordChecked`] comes.
     pub fn check_password(&self, io: &mut Io<'_>, own: &Secret, presented: &str) -> Option<bool> {
         /// Anybody can ask for a hash, which takes a tenth of a second: one at a time is made.
         static HASHING: Mutex<()> = Mutex::new(());
@@ -351,9 +353,9 @@ impl Common {
             let _one = HASHING.lock();
             // Whoever has gone meanwhile costs nothing.
             if !egress.is_closed()
-                && let Some(reactor) = server.reactor(reactor)
+                && let Some(reactor) = server.reactors.get(reactor)
             {
-                reactor.send(Message::PasswordChecked(token, hashed.verify()));
+                reactor.send(Message::Notice(token, Notice::PasswordChecked(hashed.verify())));
             }
         });
         if started.is_err() {
@@ -479,7 +481,7 @@ impl Common {
         if let Some(link) = link {
             self.server.links.remove(link.id);
         }
-        self.server.release_reactor(self.reactor);
+        self.server.reactors.release(self.reactor);
         reason
     }
 }

@@ -10,7 +10,6 @@ use super::common::{
     millis,
 };
 use super::gateways::{DialedGateway, Gateways, Leads};
-use super::link::{Link, Shown};
 use super::remote::RemoteInterest;
 use super::route::{shown_subject, tail_of};
 use super::telling::Telling;
@@ -19,9 +18,10 @@ use super::traced::may_be_traced;
 use crate::base::closed::ClosedState;
 use crate::base::config::url::Url;
 use crate::base::logging::Level;
+use crate::connections::server::ServerConnections;
 use crate::core::account::TrafficBatch;
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
-use crate::server::Server;
+use crate::core::peers::link::{Link, Shown};
 use ::sublist::Subscription as _;
 use cluster::links::gateways::handshake::{judge_connect, judge_info};
 use cluster::links::gateways::interest::{GatewayTeller, TELLS_OF_GATEWAY};
@@ -60,7 +60,7 @@ pub struct Gateway {
 impl Gateway {
     /// A connection that was accepted, or dialed.
     pub fn new(
-        server: Arc<Server>,
+        server: Arc<ServerConnections>,
         gateways: Arc<Gateways>,
         reactor: usize,
         peer: SocketAddr,
@@ -425,7 +425,8 @@ impl Gateway {
             None => (message.subject, None, message.reply),
             Some((reply, subject)) => (subject, Some(message.subject), reply),
         };
-        let (reply, far_reply) = account.take_far_reply(&server, reply, None);
+        let (reply, far_reply) =
+            account.take_far_reply(|hash| server.gateway_to(hash), reply, None);
         let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
         let mut origin = Origin {
             kind: Kind::Gateway,

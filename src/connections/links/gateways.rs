@@ -2,16 +2,16 @@
 //! and the ways back to servers that wait for answers (spec 05 §7).
 
 use super::dialing::{DIAL_TIMEOUT, dial};
-use super::link::Link;
 use super::tls::LinkTls;
 use crate::base::advertise::{join_host_port, parse_host_port};
 use crate::base::config::options::Options;
 use crate::base::config::url::Url;
 use crate::base::identity::name_hash;
 use crate::base::info::VERSION;
+use crate::connections::server::ServerConnections;
 use crate::connections::worker::Message;
 use crate::core::delivery::Kind;
-use crate::server::Server;
+use crate::core::peers::link::Link;
 use cluster::links::Endpoint;
 use cluster::links::gateways::interest::TELLS_OF_GATEWAY;
 use cluster::links::gateways::replies::{self, HASH_LENGTH};
@@ -69,7 +69,7 @@ impl GatewayTls {
     ///
     /// # Errors
     /// The text for the operator.
-    pub fn new(server: &Server, options: &Options) -> Result<GatewayTls, String> {
+    pub fn new(server: &ServerConnections, options: &Options) -> Result<GatewayTls, String> {
         let configured = &options.gateway;
         let urls: Vec<Url> = configured.remotes.iter().flat_map(|r| r.urls.clone()).collect();
         let own = configured.tls.as_ref();
@@ -109,7 +109,7 @@ impl Gateways {
     /// # Errors
     /// TLS cannot be used as configured, or what is to be advertised is no address.
     pub fn new(
-        server: &Server,
+        server: &ServerConnections,
         options: &Options,
         address: SocketAddr,
     ) -> Result<Gateways, String> {
@@ -175,7 +175,7 @@ impl Gateways {
     }
 
     /// What this server tells those of other clusters of itself.
-    pub fn own_info(&self, server: &Server) -> Info {
+    pub fn own_info(&self, server: &ServerConnections) -> Info {
         let (own, options) = (server.info(), server.options());
         let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
         let mut urls: Vec<String> = peers.into_iter().map(|peer| peer.gateway_url).collect();
@@ -246,7 +246,7 @@ impl Gateways {
     }
 
     /// Where a subject with a way back leads.
-    pub fn leads<'a>(&self, server: &Server, subject: &'a [u8]) -> Leads<'a> {
+    pub fn leads<'a>(&self, server: &ServerConnections, subject: &'a [u8]) -> Leads<'a> {
         let Some(way) = replies::way_back(subject) else { return Leads::Nowhere };
         if way.cluster != self.cluster_hash.as_bytes() {
             return Leads::Nowhere;
@@ -263,7 +263,7 @@ impl Gateways {
     }
 
     /// What the servers of this cluster are told of the others, and what those are told of each other.
-    pub fn gossip(&self, server: &Server) -> Vec<Info> {
+    pub fn gossip(&self, server: &ServerConnections) -> Vec<Info> {
         let own = server.info().server_id.clone();
         let state = self.state.lock();
         let others = state.engine.others().filter(|(_, urls)| !urls.is_empty());
@@ -290,7 +290,7 @@ impl Gateways {
     }
 
     /// Connects when it is time, until [`Gateways::stop`].
-    pub fn keep_time(&self, server: &Arc<Server>) {
+    pub fn keep_time(&self, server: &Arc<ServerConnections>) {
         let mut state = self.state.lock();
         while !state.stopped {
             let due = state.engine.due(self.started.elapsed());
@@ -319,7 +319,7 @@ impl Gateways {
         self.changed.notify_all();
     }
 
-    fn dial_in_thread(&self, server: &Arc<Server>, due: Dial) {
+    fn dial_in_thread(&self, server: &Arc<ServerConnections>, due: Dial) {
         let (own, name) = (server.clone(), due.name.clone());
         let thread = std::thread::Builder::new().name("dial".to_owned());
         let started = thread.spawn(move || {
@@ -333,7 +333,7 @@ impl Gateways {
         }
     }
 
-    fn dial(&self, server: &Arc<Server>, due: Dial) {
+    fn dial(&self, server: &Arc<ServerConnections>, due: Dial) {
         let (at, name) = (&due.endpoint.address, &due.name);
         let kind = if due.explicit { "explicit" } else { "implicit" };
         let attempt = due.attempt;
@@ -347,14 +347,14 @@ impl Gateways {
             Ok((stream, address)) => {
                 let tls = self.tls();
                 let tls = tls.of.get(name).or(tls.own.as_ref()).cloned();
-                let index = server.choose_reactor();
-                match server.reactor(index) {
+                let index = server.reactors.choose();
+                match server.reactors.get(index) {
                     Some(reactor) if !server.is_shutting_down() => {
                         let dialed = Box::new(DialedGateway { dial: due, tls });
                         let stream = TcpStream::from_std(stream);
                         reactor.send(Message::AdoptGateway(dialed, stream, address));
                     }
-                    _ => server.release_reactor(index),
+                    _ => server.reactors.release(index),
                 }
             }
             Err(error) => {

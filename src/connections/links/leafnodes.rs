@@ -9,9 +9,10 @@ use crate::base::closed::ClosedState;
 use crate::base::config::options::Options;
 use crate::base::config::options::leafnode::RemoteLeafOptions;
 use crate::base::config::url::Url;
+use crate::connections::server::ServerConnections;
 use crate::connections::worker::Message;
 use crate::core::account::Account;
-use crate::server::Server;
+use crate::core::server::Notice;
 use cluster::links::Endpoint;
 use cluster::links::leafnodes::LOOP_MARK;
 use cluster::links::leafnodes::remotes::{Dial, Place, Remotes};
@@ -48,7 +49,7 @@ impl LeafTls {
     ///
     /// # Errors
     /// The text for the operator.
-    pub fn new(server: &Server, options: &Options) -> Result<LeafTls, String> {
+    pub fn new(server: &ServerConnections, options: &Options) -> Result<LeafTls, String> {
         let configured = &options.leafnode;
         let accepted = configured.tls.as_ref().filter(|_| configured.port.is_set());
         let accepted = accepted.map(|tls| LinkTls::accepting(server, tls, options)).transpose()?;
@@ -164,7 +165,7 @@ impl Leafnodes {
     /// # Errors
     /// TLS cannot be used as configured.
     pub fn new(
-        server: &Server,
+        server: &ServerConnections,
         options: &Options,
         address: Option<SocketAddr>,
     ) -> Result<Option<Leafnodes>, String> {
@@ -212,7 +213,7 @@ impl Leafnodes {
     }
 
     /// Other options hold from now on: remotes come and go, and those that have changed are connected anew.
-    pub fn reconfigure(&self, server: &Server, options: &Options, tls: LeafTls) {
+    pub fn reconfigure(&self, server: &ServerConnections, options: &Options, tls: LeafTls) {
         let mut closed = Vec::new();
         let now = self.started.elapsed();
         {
@@ -245,8 +246,8 @@ impl Leafnodes {
         self.changed.notify_all();
         let connections = self.connections.lock();
         for (reactor, token) in closed.iter().filter_map(|place| connections.get(place)) {
-            if let Some(reactor) = server.reactor(*reactor) {
-                reactor.send(Message::Close(*token, ClosedState::ClientClosed));
+            if let Some(reactor) = server.reactors.get(*reactor) {
+                reactor.send(Message::Notice(*token, Notice::Close(ClosedState::ClientClosed)));
             }
         }
     }
@@ -275,7 +276,7 @@ impl Leafnodes {
     }
 
     /// Where leafnodes can connect: here, and to other servers of the cluster.
-    pub fn urls(&self, server: &Server) -> Vec<String> {
+    pub fn urls(&self, server: &ServerConnections) -> Vec<String> {
         let own = self.acceptor.as_ref().map(Acceptor::url);
         let own = own.filter(|_| !server.options().leafnode.no_advertise);
         let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
@@ -287,14 +288,14 @@ impl Leafnodes {
     }
 
     /// By which this server knows that a connection of the account leads back to it.
-    pub fn mark(&self, server: &Server, account: &Account) -> Arc<[u8]> {
+    pub fn mark(&self, server: &ServerConnections, account: &Account) -> Arc<[u8]> {
         let mut marks = self.marks.lock();
         let make = || [LOOP_MARK, server.random_text(MARK_LENGTH).as_bytes()].concat().into();
         marks.entry(account.id).or_insert_with(make).clone()
     }
 
     /// Connects when it is time, until [`Leafnodes::stop`].
-    pub fn keep_time(&self, server: &Arc<Server>) {
+    pub fn keep_time(&self, server: &Arc<ServerConnections>) {
         let mut engine = self.engine.lock();
         while !engine.stopped {
             let due = engine.remotes.due(self.started.elapsed());
@@ -323,7 +324,7 @@ impl Leafnodes {
         self.changed.notify_all();
     }
 
-    fn dial_in_thread(&self, server: &Arc<Server>, due: Dial) {
+    fn dial_in_thread(&self, server: &Arc<ServerConnections>, due: Dial) {
         let (own, place) = (server.clone(), due.place);
         let thread = std::thread::Builder::new().name("dial".to_owned());
         let started = thread.spawn(move || {
@@ -337,7 +338,7 @@ impl Leafnodes {
         }
     }
 
-    fn dial(&self, server: &Arc<Server>, due: Dial) {
+    fn dial(&self, server: &Arc<ServerConnections>, due: Dial) {
         let found = self.remotes.read().iter().find(|remote| remote.place == due.place).cloned();
         let Some(remote) = found else { return };
         let (name, options) = (&due.endpoint.address, server.options());
@@ -356,13 +357,13 @@ impl Leafnodes {
             Ok((stream, address)) => {
                 let (endpoint, tls) = (due.endpoint, remote.tls.clone());
                 let dialed = DialedLeaf { remote, endpoint, tls };
-                let index = server.choose_reactor();
-                match server.reactor(index) {
+                let index = server.reactors.choose();
+                match server.reactors.get(index) {
                     Some(reactor) if !server.is_shutting_down() => {
                         let stream = TcpStream::from_std(stream);
                         reactor.send(Message::AdoptLeaf(Box::new(dialed), stream, address));
                     }
-                    _ => server.release_reactor(index),
+                    _ => server.reactors.release(index),
                 }
             }
             Err(error) => {

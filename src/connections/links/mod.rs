@@ -8,11 +8,9 @@
 //! - [`gateway`]: one of their connections on its reactor;
 //! - [`leafnodes`]: the leafnode connections of this server as a whole;
 //! - [`leaf`]: one of them on its reactor;
-//! - [`link`](mod@link): a connection as messages are delivered to it, by any thread;
 //! - [`remote`]: what a peer has subscribed to;
 //! - [`telling`]: what a peer is told of subscriptions here;
 //! - [`proxy`]: connecting through an HTTP proxy;
-//! - [`registry`]: all of them, for monitoring;
 //! - [`s2`]: compressing what is sent;
 //! - [`tls`]: encrypting it;
 //! - [`traced`]: messages that are traced.
@@ -24,9 +22,7 @@ pub mod gateway;
 pub mod gateways;
 pub mod leaf;
 pub mod leafnodes;
-pub mod link;
 pub mod proxy;
-pub mod registry;
 pub mod remote;
 pub mod route;
 pub mod s2;
@@ -37,5 +33,3 @@ pub mod traced;
 pub use cluster::Cluster;
 pub use gateways::Gateways;
 pub use leafnodes::Leafnodes;
-pub use link::{Link, Remote};
-pub use registry::Links;

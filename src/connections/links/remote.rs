@@ -2,10 +2,10 @@
 //!
 //! Subscriptions are added to an account many at a time: what one read brought is one change of its sublist.
 
-use super::link::{Link, Remote};
 use crate::core::account::Account;
+use crate::core::peers::link::{Link, Remote};
+use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
-use crate::server::Server;
 use ::sublist::Subscription as _;
 use ahash::RandomState;
 use hashbrown::HashTable;
@@ -76,7 +76,7 @@ impl RemoteInterest {
         if self.ignores_origins { &[] } else { origin }
     }
 
-    fn at(&mut self, server: &Server, name: &[u8]) -> AccountAt {
+    fn at(&mut self, server: &ServerCore, name: &[u8]) -> AccountAt {
         let name = std::str::from_utf8(name).unwrap_or_default();
         if let Some(at) = self.by_name.get(name) {
             return *at;
@@ -89,7 +89,7 @@ impl RemoteInterest {
     }
 
     /// The account of that name, if there is one.
-    pub fn account(&mut self, server: &Server, name: &[u8]) -> Option<&Arc<Account>> {
+    pub fn account(&mut self, server: &ServerCore, name: &[u8]) -> Option<&Arc<Account>> {
         let at = self.at(server, name);
         self.accounts.get(at as usize)?.account.as_ref()
     }
@@ -115,7 +115,7 @@ impl RemoteInterest {
     /// does not. Returns whether the account is known here.
     pub fn subscribe(
         &mut self,
-        server: &Server,
+        server: &ServerCore,
         link: &Arc<Link>,
         account: &[u8],
         what: &Interest<'_>,
@@ -157,7 +157,7 @@ impl RemoteInterest {
     }
 
     /// The peer has ended a subscription. One that it never told of is no mistake.
-    pub fn unsubscribe(&mut self, server: &Server, account: &[u8], what: &Interest<'_>) {
+    pub fn unsubscribe(&mut self, server: &ServerCore, account: &[u8], what: &Interest<'_>) {
         let at = self.at(server, account);
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (at, self.origin(what.origin), what.subject, what.queue);
@@ -191,7 +191,7 @@ impl RemoteInterest {
     }
 
     /// Accounts have come or gone: what was told of them counts now.
-    pub fn accounts_changed(&mut self, server: &Server) {
+    pub fn accounts_changed(&mut self, server: &ServerCore) {
         self.flush();
         let mut changed = HashMap::new();
         for (at, known) in self.accounts.iter_mut().enumerate() {

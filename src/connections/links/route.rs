@@ -12,16 +12,16 @@ use super::common::{
     millis,
 };
 use super::gateways::Leads;
-use super::link::{Link, Screen, Shown};
 use super::remote::RemoteInterest;
 use super::telling::Telling;
 use super::tls::certificate_decides;
 use super::traced::may_be_traced;
 use crate::base::closed::ClosedState;
 use crate::base::logging::Level;
+use crate::connections::server::ServerConnections;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
-use crate::server::Server;
+use crate::core::peers::link::{Link, Screen, Shown};
 use ::sublist::Subscription as _;
 use cluster::links::compression::Mode;
 use cluster::links::interest::{RouteTeller, Subscribed};
@@ -68,7 +68,7 @@ pub struct Route {
 impl Route {
     /// A connection that was accepted, or dialed.
     pub fn new(
-        server: Arc<Server>,
+        server: Arc<ServerConnections>,
         cluster: Arc<Cluster>,
         reactor: usize,
         peer: SocketAddr,
@@ -431,7 +431,8 @@ impl Route {
             // Consumers of streams deliver under another subject than the one that is shown.
             Some((reply, subject)) => (subject, Some(message.subject), reply),
         };
-        let (reply, far_reply) = account.take_far_reply(&self.common.server, reply, None);
+        let (reply, far_reply) =
+            account.take_far_reply(|hash| self.common.server.gateway_to(hash), reply, None);
         let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
         let tail = if plain { tail_of(input.bytes(), message) } else { None };
         let mut message = Message {

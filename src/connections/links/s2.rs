@@ -5,13 +5,12 @@
 //! block at a time, as fast as the protocol takes it. Compressors belong to threads, and an idle connection
 //! keeps no buffer.
 
+use crate::core::peers::compression::Level;
 use bytes::Bytes;
 use cluster::links::compression::Mode;
 use eventloop::{Chunk, Decoded, Farewell, Layer, Staged};
 use minlz::s2::{Encoder, decode_into, decode_len};
 use std::cell::RefCell;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
 
 /// Plain bytes of one block that is sent.
 const BLOCK_BYTES: usize = 256 * 1024;
@@ -30,32 +29,6 @@ const HEADER_BYTES: usize = 8;
 
 thread_local! {
     static ENCODER: RefCell<Encoder> = RefCell::new(Encoder::new());
-}
-
-/// The level of a connection, which can change while it is used.
-#[derive(Clone, Debug)]
-pub struct Level(Arc<AtomicU8>);
-
-const LEVELS: [Mode; 4] = [Mode::Uncompressed, Mode::Fast, Mode::Better, Mode::Best];
-
-impl Level {
-    /// Begins with that mode.
-    pub fn new(mode: Mode) -> Level {
-        let level = Level(Arc::default());
-        level.set(mode);
-        level
-    }
-
-    /// From now on.
-    pub fn set(&self, mode: Mode) {
-        let at = LEVELS.iter().position(|level| *level == mode).unwrap_or(1);
-        self.0.store(at as u8, Ordering::Relaxed);
-    }
-
-    /// The mode in use.
-    pub fn get(&self) -> Mode {
-        LEVELS.get(usize::from(self.0.load(Ordering::Relaxed))).copied().unwrap_or(Mode::Fast)
-    }
 }
 
 /// See the module.
@@ -293,7 +266,7 @@ mod tests {
     #[test]
     fn what_is_packed_at_any_level_is_unpacked_wherever_it_is_cut() {
         let text: Vec<u8> = (0..700_000_u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
-        for mode in LEVELS {
+        for mode in [Mode::Uncompressed, Mode::Fast, Mode::Better, Mode::Best] {
             let mut layer = Compression::new(Level::new(mode), Vec::new());
             let (short, long) = (b"PING\r\n", &text[..]);
             let mut bytes = encoded(&mut layer, short);

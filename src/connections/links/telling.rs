@@ -5,11 +5,11 @@
 //! hundreds of thousands of subscriptions neither fill the output nor hold up the reactor.
 
 use super::common::TIMER_TELL;
+use crate::connections::server::ServerConnections;
 use crate::connections::worker::Message;
 use crate::core::account::Account;
 use crate::core::account::interest::Follower;
 use crate::core::subscription::Subscription;
-use crate::server::Server;
 use ::sublist::tally::Change;
 use eventloop::{Io, Token};
 use parking_lot::Mutex;
@@ -27,7 +27,7 @@ const TELL_AGAIN_MS: u64 = 5;
 /// Accounts with news for one connection.
 struct News {
     accounts: Mutex<Vec<u32>>,
-    server: Arc<Server>,
+    server: Arc<ServerConnections>,
     reactor: usize,
     token: Token,
 }
@@ -45,7 +45,7 @@ impl News {
     }
 
     fn tell_again(&self) {
-        if let Some(reactor) = self.server.reactor(self.reactor) {
+        if let Some(reactor) = self.server.reactors.get(self.reactor) {
             reactor.send(Message::TellInterest(self.token));
         }
     }
@@ -63,7 +63,7 @@ pub struct Telling {
 
 impl Telling {
     /// A connection that follows no account yet.
-    pub fn new(server: &Arc<Server>, reactor: usize, token: Token) -> Telling {
+    pub fn new(server: &Arc<ServerConnections>, reactor: usize, token: Token) -> Telling {
         let news = News { accounts: Mutex::default(), server: server.clone(), reactor, token };
         Telling {
             news: Arc::new(news),
@@ -92,7 +92,7 @@ impl Telling {
     /// new.
     pub fn follow_all(
         &mut self,
-        server: &Server,
+        server: &ServerConnections,
         wanted: impl Fn(&Account) -> bool,
         mut begins: impl FnMut(&Account),
     ) {

@@ -6,7 +6,7 @@ use crate::base::config::url::{Url, split_host_port};
 use crate::base::tls::dn::DistinguishedName;
 use crate::base::tls::peer::Candidate;
 use crate::base::tls::{ServerTls, TlsState, client};
-use crate::server::Server;
+use crate::connections::server::ServerConnections;
 use eventloop::Io;
 use eventloop::rustls::{ClientConfig, CommonState};
 use std::collections::BTreeSet;
@@ -72,7 +72,7 @@ impl LinkTls {
     /// # Errors
     /// The text for the operator.
     pub fn new(
-        server: &Server,
+        server: &ServerConnections,
         tls: &TlsOptions,
         all: &Options,
         urls: &[Url],
@@ -85,7 +85,11 @@ impl LinkTls {
     ///
     /// # Errors
     /// The text for the operator.
-    pub fn accepting(server: &Server, tls: &TlsOptions, all: &Options) -> Result<LinkTls, String> {
+    pub fn accepting(
+        server: &ServerConnections,
+        tls: &TlsOptions,
+        all: &Options,
+    ) -> Result<LinkTls, String> {
         let made = ServerTls::new(tls, all, &server.ocsp)?;
         for warning in &made.warnings {
             server.log.warnf(format_args!("{warning}"));

@@ -34,7 +34,7 @@ impl Common {
     ) {
         let server = &self.server;
         let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
-        let link = self.link.as_ref().filter(|_| server.system().is_some());
+        let link = self.link.as_ref().filter(|_| server.events().is_some());
         let Some(link) = link else {
             fanout.deliver(io.stager, account, origin, message, share);
             return;

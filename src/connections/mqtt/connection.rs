@@ -16,11 +16,14 @@ use super::subscribing::Subscribing;
 use super::trace;
 use crate::base::closed::ClosedState;
 use crate::base::jwt::decode_user;
-use crate::connections::client::{Client, ClientShared, Standing};
+use crate::connections::client::{Client, Standing};
+use crate::connections::server::Reloaded;
+use crate::connections::server::ServerConnections;
 use crate::core::account::TrafficBatch;
 use crate::core::auth::ConnectOptions;
 use crate::core::delivery::Fanout;
-use crate::server::{Reloaded, Settings};
+use crate::core::peers::ClientShared;
+use crate::core::server::Settings;
 use eventloop::{Cause, Input, Io, Taken};
 use parser::mqtt::encode::{self, PINGRESP, connack_v311};
 use parser::mqtt::{
@@ -146,13 +149,14 @@ pub struct Connection {
 impl Connection {
     /// A connection that was just accepted; see [`Client::accepted`].
     pub fn accepted(
+        server: Arc<ServerConnections>,
         hub: Arc<Hub>,
         shared: Arc<ClientShared>,
         settings: &Settings,
         room: bool,
         io: &mut Io<'_>,
     ) -> Connection {
-        let client = Client::accepted(shared, settings, room, None, io);
+        let client = Client::accepted(server, shared, settings, room, None, io);
         io.arm(TIMER_KEEP_ALIVE, CONNECT_MS);
         Connection {
             client,
@@ -527,7 +531,9 @@ impl Connection {
         let limit = peer.receive_maximum.min(self.hub.max_ack_pending());
         let deliveries = Deliveries::new(limit, peer.version == Version::V5);
         let (version, hash) = (peer.version, peer.hash);
-        let session = Session::new(shared, version, hash, peer.max_packet_bytes, deliveries);
+        let reactors = self.hub.reactors.clone();
+        let session =
+            Session::new(shared, reactors, version, hash, peer.max_packet_bytes, deliveries);
         self.session = Some(session);
         self.stage = Stage::Open;
         if peer.keep_alive_ms > 0 {

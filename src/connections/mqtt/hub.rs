@@ -17,14 +17,15 @@ use crate::base::closed::ClosedState;
 use crate::base::config::options::Options;
 use crate::base::identity::node_hash;
 use crate::base::tls::ServerTls;
+use crate::connections::reactors::Reactors;
 use crate::connections::worker::Message;
 use crate::core::account::{Account, Mapped};
 use crate::core::delivery::Kind;
 use crate::core::internal::{
     self, Client, Context, Inbox, Interest, Mail, Outgoing, Received, Wake,
 };
+use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
-use crate::server::{Server, StartError};
 use parking_lot::{Mutex, RwLock};
 use parser::mqtt::QoS;
 use parser::mqtt::topic::from_subject;
@@ -63,6 +64,8 @@ pub struct Names {
 
 /// See the module.
 pub struct Hub {
+    /// For messages to connections.
+    pub reactors: Arc<Reactors>,
     /// The hash of the server's name.
     pub server_hash: String,
     /// Whose publishes JetStream answers.
@@ -100,7 +103,12 @@ fn consumers(o: &Options) -> ConsumerSettings {
 
 impl Hub {
     /// For the port that the options ask for, if they do. `name` is the server's.
-    pub fn new(o: &Options, name: &str, tls: Option<Arc<ServerTls>>) -> Option<Arc<Hub>> {
+    pub fn new(
+        o: &Options,
+        name: &str,
+        tls: Option<Arc<ServerTls>>,
+        reactors: Arc<Reactors>,
+    ) -> Option<Arc<Hub>> {
         let m = &o.mqtt;
         if !m.port.is_set() {
             return None;
@@ -108,6 +116,7 @@ impl Hub {
         let timeout = u64::try_from(m.js_api_timeout.as_nanos() / 1_000_000).unwrap_or(0);
         let consumers = consumers(o);
         Some(Arc::new(Hub {
+            reactors,
             server_hash: node_hash(name),
             publishers: Arc::default(),
             api_timeout_ms: if timeout == 0 { API_TIMEOUT.as_millis() as u64 } else { timeout },
@@ -124,7 +133,7 @@ impl Hub {
     }
 
     /// Starts the thread.
-    pub(crate) fn start(self: &Arc<Hub>, server: &Arc<Server>) -> Result<(), StartError> {
+    pub(crate) fn start(self: &Arc<Hub>, server: &Arc<ServerCore>) -> std::io::Result<()> {
         let hub = self.clone();
         let inbox = self.mail.inbox().clone();
         internal::spawn(server, "mqtt", inbox, move |context| Driver::new(hub, context).run())?;
@@ -399,7 +408,7 @@ impl Driver {
                 }
                 Effect::Tell(connection, outcome) => {
                     let Some(client) = server.client(connection) else { continue };
-                    if let Some(reactor) = server.reactor(client.reactor) {
+                    if let Some(reactor) = self.hub.reactors.get(client.reactor) {
                         let event = Box::new(Event::Outcome(outcome));
                         reactor.send(Message::Mqtt(client.token(), event));
                     }

@@ -12,12 +12,14 @@
 //! A user property is a header of its own, so that applications of NATS see it as they expect. One that
 //! cannot be a header as it is, or would mean something to a server, stands in `Nmqtt-User-Property`.
 
+pub use crate::core::peers::mqtt::{Published, published};
+
+use crate::core::peers::mqtt::{PUBLISH, START};
 use data_encoding::BASE64;
 use parser::encode::Decimal;
 use parser::headers::{self, VERSION_LINE};
-use parser::mqtt::{Properties, Property, QoS, publish_flags};
+use parser::mqtt::{Properties, Property, publish_flags};
 
-const PUBLISH: &[u8] = b"Nmqtt-Pub";
 const SUBJECT: &[u8] = b"Nmqtt-Subject";
 const MAPPED: &[u8] = b"Nmqtt-Mapped";
 const RELEASE: &[u8] = b"Nmqtt-PubRel";
@@ -31,19 +33,8 @@ const USER_PROPERTY: &[u8] = b"Nmqtt-User-Property";
 const PUBLISHER: &[u8] = b"Nmqtt-Publisher";
 /// Headers that are not for applications begin with one of these.
 const RESERVED: [&[u8]; 2] = [b"Nmqtt-", b"Nats-"];
-/// The beginning of every message that a server has made of a PUBLISH.
-const START: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:";
 /// Bytes of the header of a message that has nothing but its QoS.
 pub const PLAIN_HEADER_BYTES: usize = START.len() + 5;
-
-/// How a client has published a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Published {
-    /// How surely it was to arrive.
-    pub qos: QoS,
-    /// It was published to be retained.
-    pub retain: bool,
-}
 
 /// What a header says besides that.
 #[derive(Clone, Copy, Debug, Default)]
@@ -162,19 +153,6 @@ fn put_user_property(out: &mut Vec<u8>, name: &str, value: &str) {
     put(out, USER_PROPERTY, encoded.as_bytes());
 }
 
-/// How a message was published, if it comes from a client of MQTT.
-#[inline]
-pub fn published(header: &[u8]) -> Option<Published> {
-    let value = match header.strip_prefix(START) {
-        Some(value) => value,
-        None if header.is_empty() => return None,
-        None => headers::get(header, PUBLISH)?,
-    };
-    let qos = QoS::from_number(value.first()?.wrapping_sub(b'0'))?;
-    let flags = value.get(1).and_then(|digit| char::from(*digit).to_digit(16)).unwrap_or(0);
-    Some(Published { qos, retain: flags & u32::from(publish_flags::RETAIN) != 0 })
-}
-
 /// The subject that a staged message is for, and that before a mapping.
 pub fn staged_subjects(header: &[u8]) -> Option<(&[u8], &[u8])> {
     let subject = headers::get(header, SUBJECT).filter(|subject| !subject.is_empty())?;
@@ -259,6 +237,7 @@ pub fn properties(header: &[u8], mut give: impl FnMut(Property<'_>)) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use parser::mqtt::QoS;
     use parser::mqtt::encode::put_properties;
     use parser::mqtt::{Framing, Packet, Version, decode, frame};
 

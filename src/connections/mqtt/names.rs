@@ -1,6 +1,8 @@
 //! What sessions, streams and subjects of MQTT are called in NATS (spec 09 §16.1 and §19). All names
 //! are the reference's: its servers use the same streams and consumers.
 
+pub use crate::core::peers::mqtt::MESSAGES_PREFIX;
+
 use crate::base::identity::name_hash;
 use crate::base::json;
 use serde::Serialize;
@@ -20,8 +22,6 @@ pub const RETAINED: &str = "$MQTT_rmsgs";
 
 /// Every subject of MQTT's own begins with this.
 pub const PREFIX: &str = "$MQTT.";
-/// Before the subject of a message in [`MESSAGES`].
-pub const MESSAGES_PREFIX: &str = "$MQTT.msgs.";
 /// Before the subject of a message in [`RETAINED`].
 pub const RETAINED_PREFIX: &str = "$MQTT.rmsgs.";
 /// Before a subject that a consumer delivers to.

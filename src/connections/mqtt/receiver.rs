@@ -14,7 +14,9 @@ use super::sparkplug::{self, Certificate};
 use crate::connections::worker;
 use crate::core::account::Account;
 use crate::core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
-use crate::core::subscription::Subscription;
+use crate::core::peers::ClientShared;
+use crate::core::peers::mqtt::MqttReceiver;
+use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use bytes::Bytes;
 use eventloop::Stager;
@@ -23,6 +25,7 @@ use parser::mqtt::encode::{self, PublishHead, put_properties};
 use parser::mqtt::topic::from_subject;
 use parser::mqtt::{PacketId, Property, QoS, Version, packet_type};
 use smallvec::SmallVec;
+use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -218,25 +221,21 @@ fn now_millis() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl Receiver {
-    /// The session that it belongs to.
-    pub fn session(&self) -> Option<&Arc<Session>> {
+impl MqttReceiver for Receiver {
+    fn client(&self) -> Option<&Arc<ClientShared>> {
         match self {
             Receiver::Live(session, _)
             | Receiver::Consumer(session, ..)
-            | Receiver::Releases(session) => Some(session),
+            | Receiver::Releases(session) => Some(&session.client),
             Receiver::Answers(_) => None,
         }
     }
 
-    /// Whether its subject is one that the client has asked for.
-    pub fn is_live(&self) -> bool {
+    fn is_live(&self) -> bool {
         matches!(self, Receiver::Live(..))
     }
 
-    /// Delivers a message. Whether it was taken.
-    #[expect(clippy::too_many_arguments)] // Those of all destinations.
-    pub fn serve(
+    fn serve(
         &self,
         fanout: &mut Fanout,
         stager: &mut Stager,
@@ -273,6 +272,14 @@ impl Receiver {
                 true
             }
         }
+    }
+}
+
+impl Receiver {
+    /// The receiver of a subscription, if that is one of MQTT.
+    pub fn of(sub: &Subscription) -> Option<&Receiver> {
+        let Destination::Mqtt(receiver) = &sub.to else { return None };
+        (&**receiver as &dyn Any).downcast_ref()
     }
 }
 
@@ -555,7 +562,7 @@ fn answer(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) {
     }
     // The connection has to go on with it.
     let client = &session.client;
-    if let Some(reactor) = client.server.reactor(client.reactor) {
+    if let Some(reactor) = session.reactors.get(client.reactor) {
         let event = Event::Answer { what: *what, id, answer: payload.into() };
         reactor.send(worker::Message::Mqtt(client.token(), Box::new(event)));
     }

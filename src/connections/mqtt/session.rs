@@ -2,7 +2,8 @@
 
 use super::deliveries::Deliveries;
 use super::names::IdHash;
-use crate::connections::client::ClientShared;
+use crate::connections::reactors::Reactors;
+use crate::core::peers::ClientShared;
 use parking_lot::{Mutex, RwLock};
 use parser::mqtt::Version;
 use std::collections::HashMap;
@@ -25,6 +26,8 @@ struct Held {
 pub struct Session {
     /// The connection.
     pub client: Arc<ClientShared>,
+    /// For messages to the connection on its reactor.
+    pub reactors: Arc<Reactors>,
     /// What it speaks.
     pub version: Version,
     /// What its client id is known by.
@@ -46,6 +49,7 @@ impl Session {
     /// The session of a client that takes packets up to that length.
     pub fn new(
         client: Arc<ClientShared>,
+        reactors: Arc<Reactors>,
         version: Version,
         hash: IdHash,
         max_packet_bytes: usize,
@@ -53,6 +57,7 @@ impl Session {
     ) -> Arc<Session> {
         Arc::new(Session {
             client,
+            reactors,
             version,
             hash,
             max_packet_bytes,

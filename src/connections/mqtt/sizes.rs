@@ -4,7 +4,7 @@ fn sizes() {
     size!(
         super::Connection,
         crate::connections::client::Client,
-        crate::connections::client::ClientShared,
+        crate::core::peers::ClientShared,
         super::session::Session,
         super::deliveries::Deliveries,
         super::connection::Peer,

@@ -241,13 +241,8 @@ impl Connection {
     /// The subscription for messages as they are published that has this sid.
     fn live(&self, sid: &str) -> Option<(Arc<Subscription>, Arc<Filter>)> {
         let sub = self.shared().subscription(sid.as_bytes())?;
-        let filter = match &sub.to {
-            Destination::Mqtt(receiver) => match &**receiver {
-                Receiver::Live(_, filter) => filter.clone(),
-                _ => return None,
-            },
-            _ => return None,
-        };
+        let Receiver::Live(_, filter) = Receiver::of(&sub)? else { return None };
+        let filter = filter.clone();
         Some((sub, filter))
     }
 
@@ -415,8 +410,7 @@ impl Connection {
             return;
         }
         for sub in self.shared().subscriptions() {
-            let Destination::Mqtt(receiver) = &sub.to else { continue };
-            if let Receiver::Consumer(session, of, consumer) = &**receiver
+            if let Some(Receiver::Consumer(session, of, consumer)) = Receiver::of(&sub)
                 && Arc::ptr_eq(of, filter)
             {
                 session.deliveries.lock().abandon(*consumer);

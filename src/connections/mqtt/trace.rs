@@ -1,7 +1,7 @@
 //! Protocol traces of MQTT, worded as the reference does (spec 09 §28).
 
 use crate::base::logging::trace::Direction;
-use crate::connections::client::ClientShared;
+use crate::core::peers::ClientShared;
 use parser::mqtt::topic::from_subject;
 use parser::mqtt::{Connect, Filters, PacketId, Publish, QoS, topic};
 

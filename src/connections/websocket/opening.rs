@@ -6,9 +6,9 @@ use super::upgrade::{Protocol, Refusal, Upgrade};
 use crate::base::process::errno::connection_error;
 use crate::base::tls::TlsState;
 use crate::base::tls::failure::Failure;
+use crate::base::tls::plain_http::{NOT_HTTPS, is_plain_http};
 use crate::connections::client::TIMER_PING;
-use crate::server::Server;
-use crate::services::monitor::http::{NOT_HTTPS, is_plain_http};
+use crate::connections::server::ServerConnections;
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, Io, Taken};
 use parser::proxy;
@@ -36,7 +36,7 @@ enum Stage {
 
 /// See the module.
 pub struct Opening {
-    server: Arc<Server>,
+    server: Arc<ServerConnections>,
     port: Arc<Port>,
     /// The reactor that was chosen for it.
     reactor: usize,
@@ -63,7 +63,7 @@ fn taken(used: usize) -> Taken {
 impl Opening {
     /// A connection that was just accepted.
     pub fn accepted(
-        server: Arc<Server>,
+        server: Arc<ServerConnections>,
         port: Arc<Port>,
         reactor: usize,
         peer: SocketAddr,
@@ -272,7 +272,7 @@ impl Opening {
                 self.handshake_failed(&failure.text);
             }
         }
-        self.server.release_reactor(self.reactor);
+        self.server.reactors.release(self.reactor);
     }
 }
 

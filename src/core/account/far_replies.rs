@@ -5,9 +5,8 @@
 //! as the other cluster may not have heard of the subscription that waits for the answer.
 
 use super::Account;
-use crate::connections::links::Link;
+use crate::core::peers::Link;
 use crate::core::subscription::{Destination, Subscription};
-use crate::server::Server;
 use ::sublist::Matches;
 use cluster::links::gateways::replies::way_back;
 use parking_lot::Mutex;
@@ -88,16 +87,16 @@ impl FarReplies {
 impl Account {
     /// Takes the way back off a reply subject that has one, and remembers it. Returns the subject that
     /// applications see, and the whole one for other servers of this cluster. `from` is the leafnode connection
-    /// that the request came on: a hub knows the rest of the way.
+    /// that the request came on: a hub knows the rest of the way. `to_cluster` finds the gateway to the cluster
+    /// with a hash.
     pub fn take_far_reply<'a>(
         &self,
-        server: &Server,
+        to_cluster: impl FnOnce(&[u8]) -> Option<Arc<Link>>,
         reply: &'a [u8],
         from: Option<&Arc<Link>>,
     ) -> (&'a [u8], Option<&'a [u8]>) {
         let Some(way) = way_back(reply) else { return (reply, None) };
-        let link = server.gateways().and_then(|gateways| gateways.to_cluster(way.cluster));
-        let link = link.or_else(|| from.cloned());
+        let link = to_cluster(way.cluster).or_else(|| from.cloned());
         if let Some(link) = link {
             let until = Instant::now() + CROSSES_WITHIN;
             self.far.remember(way.subject, FarReply { subject: reply.into(), link, until });

@@ -10,11 +10,11 @@ use super::{Attempt, Decision, Denial, User, who};
 use crate::base::closed::ClosedState;
 use crate::base::config::secret::Secret;
 use crate::base::config::text::{quote, quote_list};
-use crate::connections::client::ClientShared;
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
-use crate::services::callout::request::Presented;
-use crate::services::callout::{Ask, Outcome, Subjected};
-use crate::services::operator::user::Fetched;
+use crate::core::auth::callout::Presented;
+use crate::core::auth::callout::{Ask, Outcome, Subjected};
+use crate::core::auth::token_user::Fetched;
+use crate::core::peers::ClientShared;
 use jiff::Timestamp;
 use std::sync::Arc;
 
@@ -300,7 +300,7 @@ impl Login {
             };
             let account = user.map(|user| user.account.clone());
             let ask = Ask { client: client.clone(), presented, subjected };
-            if server.clone().call_out(ask) {
+            if server.call_out(ask) {
                 self.phase = Phase::CallingOut(occasion, account);
                 return Step::Waits;
             }

@@ -7,12 +7,15 @@
 //! The order in which ways to authenticate are tried is part of the protocol; see
 //! [`Authenticator::decide`].
 
+pub mod callout;
 mod connect;
 pub mod login;
+pub mod operators;
 pub mod password;
 pub mod permissions;
 pub mod pool;
 pub mod screen;
+pub mod token_user;
 pub mod verdicts;
 
 pub use connect::ConnectOptions;
@@ -30,9 +33,9 @@ use crate::base::nkey;
 use crate::base::tls::dn::DistinguishedName;
 use crate::base::tls::peer::{Candidate, Peer};
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
-use crate::services::callout::{Policy, Subjected};
-use crate::services::operator::user::{Fetched, TokenUser};
-use crate::services::operator::{self, Operators};
+use crate::core::auth::callout::{Policy, Subjected};
+use crate::core::auth::operators::Operators;
+use crate::core::auth::token_user::{Fetched, TokenUser};
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use jiff::Timestamp;
 use nkeys::KeyPair;
@@ -438,7 +441,7 @@ impl Authenticator {
             return Decision::Granted(None);
         }
         if let Some(operators) = &self.operators {
-            return operator::user::decide(operators, attempt, trusted_proxy);
+            return token_user::decide(operators, attempt, trusted_proxy);
         }
         let anonymous = attempt.options.user.is_empty()
             && attempt.options.pass.is_empty()

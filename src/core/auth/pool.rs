@@ -8,8 +8,8 @@
 //! waits (see [`Turns`]).
 
 use super::password::Hashed;
-use crate::connections::client::ClientShared;
-use crate::connections::worker::Message;
+use crate::core::peers::ClientShared;
+use crate::core::server::Notice;
 use parking_lot::{Condvar, Mutex};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
@@ -122,7 +122,7 @@ impl HashPool {
         Ok(())
     }
 
-    /// Checks the password of a connection; its reactor gets [`Message::PasswordChecked`].
+    /// Checks the password of a connection; its reactor gets [`Notice::PasswordChecked`].
     pub fn check(&self, client: Arc<ClientShared>, hashed: Hashed) {
         let (address, id) = (client.peer().ip(), client.cid);
         self.queue.lock().jobs.push(address, id, Job { client, hashed });
@@ -168,9 +168,7 @@ impl HashPool {
                 continue;
             }
             let matches = hashed.verify();
-            if let Some(reactor) = client.server.reactor(client.reactor) {
-                reactor.send(Message::PasswordChecked(client.token(), matches));
-            }
+            client.notify(Notice::PasswordChecked(matches));
         }
     }
 }

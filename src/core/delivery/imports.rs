@@ -6,13 +6,12 @@
 //! back do not go round for ever.
 
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
-use crate::connections::client::ClientInfo;
-use crate::connections::mqtt::message::published;
-use crate::connections::mqtt::names::MESSAGES_PREFIX;
 use crate::core::account::responses::{Response, reply_subject};
 use crate::core::account::{Account, Mapped, Responses, ServiceExport, ServiceImport};
 use crate::core::latency::{Failure, Tracked, sampling};
 use crate::core::message_trace::{DESTINATION, DISABLED, Tracer};
+use crate::core::peers::ClientInfo;
+use crate::core::peers::mqtt::{MESSAGES_PREFIX, published};
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Stager;
@@ -109,7 +108,7 @@ impl Fanout {
             Destination::Mqtt(receiver) => {
                 self.is_imported = true;
                 let taken =
-                    self.serve_mqtt(stager, importer, parent, receiver, origin, &message, share);
+                    self.serve_mqtt(stager, importer, parent, &**receiver, origin, &message, share);
                 self.is_imported = false;
                 taken
             }

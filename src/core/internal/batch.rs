@@ -4,10 +4,10 @@
 //! message keeps header and body in the read block they arrived in.
 
 use super::client::Endpoint;
-use crate::connections::client::ClientShared;
 use crate::core::account::Account;
 use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
 use crate::core::message_trace::storing::Storage;
+use crate::core::peers::ClientShared;
 use crate::core::subscription::{Destination, Subscription};
 use bytes::Bytes;
 use parser::headers;

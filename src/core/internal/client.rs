@@ -4,8 +4,8 @@ use super::inbox::Inbox;
 use crate::core::account::Account;
 use crate::core::delivery::{Kind, Message, Origin, Share};
 use crate::core::message_trace::Tracer;
+use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
-use crate::server::Server;
 use ::sublist::SublistError;
 use eventloop::Stager;
 use std::sync::Arc;
@@ -77,7 +77,7 @@ impl Interest {
 impl Client {
     /// A client of that kind, whose messages arrive in `inbox`.
     pub fn new(
-        server: &Server,
+        server: &ServerCore,
         kind: Kind,
         account: &Arc<Account>,
         inbox: &Arc<Inbox>,

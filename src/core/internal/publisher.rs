@@ -3,7 +3,7 @@
 use super::client::Client;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::delivery::{Fanout, Message, Origin, SHARE_ABOVE_BYTES};
-use crate::server::Server;
+use crate::core::server::ServerCore;
 use bytes::Bytes;
 use eventloop::{Egress, HOLD_ABOVE_BYTES, HandOver, Stager};
 use parser::encode::Decimal;
@@ -28,7 +28,7 @@ pub struct Outgoing<'a> {
 /// Traffic counts as spec 01 §15 has it: what internal clients send is not received from anybody,
 /// what it is delivered as counts for the account and the server.
 pub struct Publisher {
-    server: Arc<Server>,
+    server: Arc<ServerCore>,
     fanout: Fanout,
     stager: Stager,
     /// What follows the subject id in `MSG`, of the message being sent.
@@ -40,7 +40,7 @@ pub struct Publisher {
 
 impl Publisher {
     /// A context for the calling thread.
-    pub fn new(server: Arc<Server>) -> Publisher {
+    pub fn new(server: Arc<ServerCore>) -> Publisher {
         let seed = server.random_below(u64::MAX);
         Publisher {
             server,
@@ -55,7 +55,7 @@ impl Publisher {
     }
 
     /// The server.
-    pub fn server(&self) -> &Arc<Server> {
+    pub fn server(&self) -> &Arc<ServerCore> {
         &self.server
     }
 

@@ -3,7 +3,7 @@
 use super::batch::Batch;
 use super::inbox::{Inbox, Wake};
 use super::publisher::Publisher;
-use crate::server::Server;
+use crate::core::server::ServerCore;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io;
@@ -24,7 +24,7 @@ pub struct Context {
 
 impl Context {
     /// The context of the calling thread, which owns `inbox`.
-    pub fn new(server: Arc<Server>, inbox: Arc<Inbox>) -> Context {
+    pub fn new(server: Arc<ServerCore>, inbox: Arc<Inbox>) -> Context {
         Context { inbox, publisher: Publisher::new(server), batches: VecDeque::new() }
     }
 
@@ -34,7 +34,7 @@ impl Context {
     }
 
     /// The server.
-    pub fn server(&self) -> &Arc<Server> {
+    pub fn server(&self) -> &Arc<ServerCore> {
         self.publisher.server()
     }
 
@@ -101,7 +101,7 @@ impl<T> Mail<T> {
 /// # Errors
 /// When the system has no thread to give.
 pub fn spawn(
-    server: &Arc<Server>,
+    server: &Arc<ServerCore>,
     name: &str,
     inbox: Arc<Inbox>,
     run: impl FnOnce(Context) + Send + 'static,
@@ -117,12 +117,12 @@ pub fn spawn(
 /// # Errors
 /// When the system has no thread to give.
 pub fn spawn_owner(
-    server: &Arc<Server>,
+    server: &Arc<ServerCore>,
     name: &str,
     inbox: Arc<Inbox>,
     run: impl FnOnce() + Send + 'static,
 ) -> io::Result<()> {
-    let handle = std::thread::Builder::new().name(name.to_owned()).spawn(run)?;
-    server.add_internal(inbox, handle);
+    server.lifetime.spawn(name, run)?;
+    server.lifetime.add_inbox(inbox);
     Ok(())
 }

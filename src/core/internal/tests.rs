@@ -5,19 +5,19 @@ use crate::base::config::options::Options;
 use crate::base::logging::Logger;
 use crate::core::account::Account;
 use crate::core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES};
-use crate::server::Server;
+use crate::core::server::ServerCore;
 use bytes::Bytes;
 use eventloop::{Intake, Stager};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-fn server() -> Arc<Server> {
+fn server() -> Arc<ServerCore> {
     let options = Arc::new(Options { no_system_account: true, ..Options::with_defaults() });
-    Server::new(options, Arc::new(Logger::new())).expect("a server")
+    ServerCore::new(options, Arc::new(Logger::new())).expect("a server")
 }
 
-fn client(server: &Arc<Server>, kind: Kind) -> Arc<Client> {
+fn client(server: &Arc<ServerCore>, kind: Kind) -> Arc<Client> {
     Client::new(server, kind, server.global_account(), &Inbox::new())
 }
 

@@ -3,7 +3,7 @@
 //! The server of the responder times the service itself and tells the other one, which knows the whole way.
 
 use super::{Measurement, Report, Responder, Tracked, sampling::HeaderMap};
-use crate::connections::client::ClientShared;
+use crate::core::peers::ClientShared;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;

@@ -12,10 +12,10 @@ pub mod sampling;
 
 pub use halves::{Half, Halves, Requests};
 
-use crate::connections::client::{ClientInfo, ClientShared};
+use crate::base::format::{Time, nanos};
 use crate::core::account::{Account, ServiceExport};
-use crate::services::monitor::format::{Time, nanos};
-use crate::services::system::{Order, System};
+use crate::core::events::Events;
+use crate::core::peers::{ClientInfo, ClientShared};
 use sampling::HeaderMap;
 use serde::Serialize;
 use std::sync::{Arc, OnceLock};
@@ -176,7 +176,7 @@ impl Report {
 /// Where results are left: one for all accounts of a server.
 #[derive(Default)]
 pub struct Results {
-    system: OnceLock<Arc<System>>,
+    system: OnceLock<Arc<dyn Events>>,
     /// What reply subjects of measured requests end with: the name of this server.
     suffix: OnceLock<Vec<u8>>,
     /// Requests of other servers' clients that are measured.
@@ -185,7 +185,7 @@ pub struct Results {
 
 impl Results {
     /// From now on results are published, by a server of that name.
-    pub fn connect(&self, system: Arc<System>, server_name: &str) {
+    pub fn connect(&self, system: Arc<dyn Events>, server_name: &str) {
         // A server starts once.
         let hash = crate::base::identity::node_hash(server_name);
         let _ = self.suffix.set(format!(".{hash}.T").into_bytes());
@@ -219,7 +219,7 @@ impl Results {
     ) {
         let report = self.report(account, export, || tracked.answered_elsewhere());
         if let (Some(system), Some(report)) = (self.system.get(), report) {
-            system.leave(Order::HalfLatency(Box::new(Half::Ours(report, reply.to_vec()))));
+            system.half_measured(Half::Ours(report, reply.to_vec()));
         }
     }
 
@@ -229,7 +229,7 @@ impl Results {
         if let Some(system) = self.system.get()
             && let Some(told) = self.requests.answered(&account.name, reply, responder)
         {
-            system.leave(Order::HalfLatency(Box::new(Half::Theirs(told))));
+            system.half_measured(Half::Theirs(told));
         }
     }
 
@@ -254,7 +254,7 @@ impl Results {
         if let (Some(system), Some(report)) =
             (self.system.get(), self.report(account, export, measure))
         {
-            system.leave(Order::Latency(Box::new(report)));
+            system.measured(report);
         }
     }
 

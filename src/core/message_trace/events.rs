@@ -1,8 +1,8 @@
 //! What a trace tells (spec 04 §10.3). Field order is that of the JSON.
 
 use super::HeaderMap;
-use crate::services::monitor::format::{Time, is_default};
-use crate::services::system::events::ServerInfo;
+use crate::base::format::{Time, is_default};
+use crate::core::events::ServerInfo;
 use serde::Serialize;
 use std::time::SystemTime;
 

@@ -9,15 +9,15 @@ pub mod storing;
 pub mod trigger;
 
 use crate::base::config::text::quote;
-use crate::connections::client::ClientShared;
-use crate::connections::links::Link;
+use crate::base::encoding::Encoding;
 use crate::core::account::Account;
 use crate::core::delivery::{Kind, Origin};
+use crate::core::events::ServerInfo;
 use crate::core::internal::{Outgoing, Publisher};
+use crate::core::peers::ClientShared;
+use crate::core::peers::Link;
+use crate::core::server::ServerCore;
 use crate::core::subscription::Subscription;
-use crate::server::Server;
-use crate::services::system::encoding::Encoding;
-use crate::services::system::events::ServerInfo;
 use ::sublist::Subscription as _;
 use events::{Detail, Event, Message, Request};
 use std::collections::BTreeMap;
@@ -328,8 +328,8 @@ impl Tracer {
 
     /// What is to be published, by the account's own client. Nothing without a system account:
     /// then there is nobody to send it.
-    pub fn finish(self, server: &Server) -> Option<Trace> {
-        let stamp = ServerInfo::stamp(server, server.system()?.next_seq());
+    pub fn finish(self, server: &ServerCore) -> Option<Trace> {
+        let stamp = ServerInfo::stamp(server, server.events()?.next_seq());
         let message =
             Message { server: stamp, request: self.request, hops: self.hops, events: self.events };
         // Plain structures in memory always serialise.

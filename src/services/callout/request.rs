@@ -6,34 +6,20 @@ use crate::base::jwt::authorization::{
 };
 use crate::base::jwt::{Base, decode_user};
 use crate::base::tls::certificates;
-use crate::connections::client::ClientShared;
 use crate::core::auth::ConnectOptions;
-use crate::server::Server;
+use crate::core::auth::callout::Presented;
+use crate::core::peers::ClientShared;
+use crate::core::server::ServerCore;
 use data_encoding::BASE64;
 use eventloop::rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-/// What the connection's reactor knows and the thread that asks does not.
-#[derive(Clone, Debug)]
-pub struct Presented {
-    /// What it sent.
-    pub options: ConnectOptions,
-    /// The challenge in its INFO.
-    pub nonce: String,
-    /// As whom it presents itself.
-    pub user: String,
-    /// The name and the tags of the user of its token.
-    pub name_tag: String,
-    /// See `name_tag`.
-    pub tags: Vec<String>,
-}
-
 /// A request about a connection. `subject` is who is expected to answer, `user_key` the key under
 /// which the user is to be known, and times are seconds since the epoch.
 #[must_use]
 pub fn build(
-    server: &Server,
+    server: &ServerCore,
     client: &ClientShared,
     presented: &Presented,
     subject: &str,
@@ -96,7 +82,7 @@ fn token_of(client: &ClientShared, o: &ConnectOptions) -> String {
     if o.jwt.is_empty() && is_token() { o.pass.clone() } else { o.jwt.clone() }
 }
 
-fn tls(server: &Server, client: &ClientShared) -> Option<TlsInformation> {
+fn tls(server: &ServerCore, client: &ClientShared) -> Option<TlsInformation> {
     let state = client.tls()?;
     let presented: Vec<String> = state.presented.iter().map(|der| pem(der)).collect();
     let options = server.options();

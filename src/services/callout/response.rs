@@ -13,7 +13,7 @@ use crate::base::jwt::{
 use crate::core::account::Account;
 use crate::core::account::trust::Trust;
 use crate::core::auth::User;
-use crate::services::operator::user::{connection_types, user_of};
+use crate::core::auth::token_user::{connection_types, user_of};
 use jiff::Timestamp;
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,22 +1,25 @@
 //! The thread that asks authorization services and waits for their answers.
 
-use super::policy::{Policy, Subjected};
-use super::request::{Presented, build};
+use super::XKEY_HEADER;
+use super::request::build;
 use super::response::{Arrival, Authority, Expectation, Refusal, judge, no_account, place};
-use super::{Outcome, SUBJECT, XKEY_HEADER};
 use crate::base::closed::ClosedState;
 use crate::base::config::text::quote;
 use crate::base::jwt::UserClaims;
-use crate::connections::client::ClientShared;
-use crate::connections::worker::Message;
 use crate::core::account::Account;
+use crate::core::auth::callout::{Ask, Callouts};
+use crate::core::auth::callout::{Outcome, SUBJECT};
+use crate::core::auth::callout::{Policy, Subjected};
 use crate::core::delivery::Kind;
 use crate::core::internal::{
     self, Client, Context, Inbox, Interest, Mail, Outgoing, Received, Wake,
 };
-use crate::server::Server;
+use crate::core::peers::ClientShared;
+use crate::core::server::Notice;
+use crate::core::server::ServerCore;
 use jiff::Timestamp;
 use nkeys::{KeyPair, XKey};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
@@ -32,16 +35,6 @@ pub enum Order {
     Ask(Box<Ask>),
     /// The account is there into which the user of that request is put, or the reason why not.
     Fetched(Vec<u8>, Result<(), String>),
-}
-
-/// A connection about which a service is to be asked.
-pub struct Ask {
-    /// The connection.
-    pub client: Arc<ClientShared>,
-    /// What it sent.
-    pub presented: Presented,
-    /// Who is asked.
-    pub subjected: Subjected,
 }
 
 /// The account in which it is, from the side of this thread.
@@ -80,7 +73,7 @@ struct Thread {
 ///
 /// # Errors
 /// When the system has no thread to give.
-pub fn start(server: &Arc<Server>) -> io::Result<Arc<Mail<Order>>> {
+fn start(server: &Arc<ServerCore>) -> io::Result<Arc<Mail<Order>>> {
     let inbox = Inbox::new();
     let orders = Arc::new(Mail::new(inbox.clone()));
     let own = orders.clone();
@@ -88,6 +81,27 @@ pub fn start(server: &Arc<Server>) -> io::Result<Arc<Mail<Order>>> {
         Thread { context, orders: own, seats: HashMap::new(), pending: HashMap::new() }.run();
     })?;
     Ok(orders)
+}
+
+/// The way to the thread, which the first login that needs it starts.
+#[derive(Default)]
+pub struct CalloutThread(Mutex<Option<Arc<Mail<Order>>>>);
+
+impl Callouts for CalloutThread {
+    fn ask(&self, ask: Ask) -> bool {
+        let server = &ask.client.server;
+        let orders = match &mut *self.0.lock() {
+            Some(orders) => orders.clone(),
+            none => match start(server) {
+                Ok(orders) => none.insert(orders).clone(),
+                Err(e) => {
+                    server.log.errorf(format_args!("No thread for authorization callouts: {e}"));
+                    return false;
+                }
+            },
+        };
+        orders.send(Order::Ask(Box::new(ask))).is_ok()
+    }
 }
 
 impl Thread {
@@ -114,7 +128,7 @@ impl Thread {
         }
     }
 
-    fn server(&self) -> Arc<Server> {
+    fn server(&self) -> Arc<ServerCore> {
         self.context.server().clone()
     }
 
@@ -340,7 +354,7 @@ impl Thread {
     fn say_refused(&mut self, pending: &Pending, refusal: &Refusal) {
         let server = self.server();
         server.log.warnf(format_args!("{}", refusal.text));
-        if let Some(system) = server.system() {
+        if let Some(system) = server.events() {
             let Pending { ask, account, .. } = pending;
             system.refused_in_account(&ask.client, account, &refusal.text);
         }
@@ -362,7 +376,7 @@ impl Thread {
                 "Authorization callout response not received in time on account {}",
                 quote(&pending.account.name)
             ));
-            if let Some(system) = server.system() {
+            if let Some(system) = server.events() {
                 system.refused_in_account(&pending.ask.client, &pending.account, "");
             }
             tell(&pending.ask.client, Outcome::Refused(ClosedState::AuthenticationViolation));
@@ -371,7 +385,5 @@ impl Thread {
 }
 
 fn tell(client: &Arc<ClientShared>, outcome: Outcome) {
-    if let Some(reactor) = client.server.reactor(client.reactor) {
-        reactor.send(Message::CalloutAnswered(client.token(), Box::new(outcome)));
-    }
+    client.notify(Notice::CalloutAnswered(Box::new(outcome)));
 }

@@ -6,7 +6,7 @@ use crate::core::delivery::Kind;
 use crate::core::internal::{
     Client, Inbox, Interest, Manner, Outgoing as Message, Publisher, Watch,
 };
-use crate::server::Server;
+use crate::core::server::ServerCore;
 use ahash::RandomState;
 use jetstream::api::subjects::is_direct;
 use jetstream::server::{ClientId, Delivery, Level, Outgoing, Outside, Target};
@@ -86,7 +86,7 @@ fn target_of(tag: u64) -> Option<Target> {
 }
 
 impl Subscriptions {
-    pub fn new(server: &Server, inbox: &Arc<Inbox>, clustered: bool) -> Subscriptions {
+    pub fn new(server: &ServerCore, inbox: &Arc<Inbox>, clustered: bool) -> Subscriptions {
         let system = server.system_account();
         Subscriptions {
             inbox: inbox.clone(),
@@ -123,7 +123,7 @@ impl Subscriptions {
         self.last_tag
     }
 
-    fn client(&mut self, server: &Server, account: &str, id: ClientId) -> Option<Arc<Client>> {
+    fn client(&mut self, server: &ServerCore, account: &str, id: ClientId) -> Option<Arc<Client>> {
         if let Some((name, last, client)) = &self.last_sender
             && *last == id
             && name == account

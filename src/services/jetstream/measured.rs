@@ -1,6 +1,6 @@
 //! A disk that counts how long it takes to make something durable.
 
-use crate::services::monitor::histogram::Histogram;
+use crate::base::histogram::Histogram;
 use jetstream::disk::{DirEntry, Disk, DiskFile, Metadata, OpenMode, RealDisk};
 use std::io;
 use std::path::Path;

@@ -17,10 +17,10 @@ mod worker;
 pub(crate) use settings::facts;
 pub use settings::{StartError, check as check_options};
 
+use crate::base::histogram::{Histogram, Snapshot};
 use crate::base::nkey::{self, KeyType};
 use crate::core::internal::{Inbox, Mail};
-use crate::server::Server;
-use crate::services::monitor::histogram::{Histogram, Snapshot};
+use crate::services::server::ServerServices;
 use jetstream::server::usage::ServerUsage;
 use jetstream::server::{AccountFacts, AccountsInUse, JetStream, Level, Outside, Settings};
 use jetstream::time::Timestamp;
@@ -200,7 +200,7 @@ impl Handle {
 }
 
 /// Whether an account may use JetStream on this server.
-pub fn is_enabled_for(server: &Server, account: &str) -> bool {
+pub fn is_enabled_for(server: &ServerServices, account: &str) -> bool {
     let enabled = server.jetstream().is_some_and(|handle| handle.is_enabled());
     enabled
         && settings::accounts(server, &server.options())
@@ -219,7 +219,7 @@ pub fn stored_accounts(handle: &Handle) -> Vec<String> {
 
 /// Lets accounts do what the configuration says of them now. Returns when that is so. With operators,
 /// claims say it.
-pub fn follow_accounts(server: &Server) {
+pub fn follow_accounts(server: &ServerServices) {
     let Some(handle) = server.jetstream() else { return };
     if server.authenticator().operators().is_some() {
         return;
@@ -241,7 +241,7 @@ pub fn follow_accounts(server: &Server) {
 
 /// Has the claims of accounts fetched that something is stored for, so that their streams are there
 /// before anybody of theirs is.
-pub fn fetch_stored_accounts(server: &Server) {
+pub fn fetch_stored_accounts(server: &ServerServices) {
     let Some(handle) = server.jetstream() else { return };
     for name in stored_accounts(&handle) {
         let loaded = server.account(&name).is_some_and(|account| account.trust().is_some());
@@ -256,7 +256,7 @@ pub fn fetch_stored_accounts(server: &Server) {
 ///
 /// # Errors
 /// What keeps it from starting, as the reference words it.
-pub fn start(server: &Arc<Server>) -> Result<Option<Arc<Handle>>, StartError> {
+pub fn start(server: &Arc<ServerServices>) -> Result<Option<Arc<Handle>>, StartError> {
     let options = server.options();
     if !options.jetstream.enabled {
         return Ok(None);

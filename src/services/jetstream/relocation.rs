@@ -3,14 +3,14 @@
 
 use super::StartError;
 use crate::base::nkey::{KeyType, is_public};
-use crate::server::Server;
+use crate::core::server::ServerCore;
 use std::path::Path;
 
 /// Moves what looks like an account's directory from beside `dir` into it, if `dir` is empty.
 ///
 /// # Errors
 /// When a directory cannot be moved.
-pub(super) fn relocate_accounts(server: &Server, dir: &Path) -> Result<(), StartError> {
+pub(super) fn relocate_accounts(server: &ServerCore, dir: &Path) -> Result<(), StartError> {
     let is_empty = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
     let Some(parent) = dir.parent().filter(|_| is_empty) else { return Ok(()) };
     let Ok(entries) = std::fs::read_dir(parent) else { return Ok(()) };
@@ -33,7 +33,7 @@ pub(super) fn relocate_accounts(server: &Server, dir: &Path) -> Result<(), Start
 
 /// Whether a directory of that name belongs to an account of this server. With a resolver, the
 /// account need not be known yet.
-fn is_account(server: &Server, name: &str) -> bool {
+fn is_account(server: &ServerCore, name: &str) -> bool {
     server.account(name).is_some()
         || (server.options().account_resolver.is_some() && is_public(KeyType::Account, name))
 }

@@ -1,7 +1,7 @@
 //! Who sent a request, as advisories tell it (spec 07c §C8).
 
-use crate::connections::client::ClientInfo;
 use crate::core::internal::Received;
+use crate::core::peers::ClientInfo;
 use jetstream::server::Requester;
 use serde_json::Value;
 

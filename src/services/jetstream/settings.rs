@@ -5,7 +5,7 @@ use crate::base::config::options::jetstream::{JetStreamOptions, StoreCipher};
 use crate::base::process::limits;
 use crate::base::process::version::VERSION;
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
-use crate::server::Server;
+use crate::core::server::ServerCore;
 use cluster::meta::placement::Rules;
 use cluster::server::Settings as ClusterSettings;
 use jetstream::api::responses::AccountLimits;
@@ -35,7 +35,7 @@ impl fmt::Display for StartError {
 impl std::error::Error for StartError {}
 
 /// The settings of this server. The store directory is made, and checked.
-pub(super) fn of(server: &Server, options: &Options) -> Result<Settings, StartError> {
+pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, StartError> {
     let o = &options.jetstream;
     refuse_tpm(o)?;
     let store_dir = match store_dir(options) {
@@ -103,7 +103,7 @@ fn is_clustered(options: &Options) -> bool {
 }
 
 /// What JetStream has to know of the cluster, if there is one.
-pub(super) fn of_cluster(server: &Server, options: &Options) -> Option<ClusterSettings> {
+pub(super) fn of_cluster(server: &ServerCore, options: &Options) -> Option<ClusterSettings> {
     if !is_clustered(options) {
         return None;
     }
@@ -280,7 +280,7 @@ pub(crate) fn facts(account: &Account, limits: Option<Tiers>, is_system: bool) -
 }
 
 /// The accounts that may use JetStream, and those that may not: the system's is among these.
-pub(super) fn accounts(server: &Server, options: &Options) -> Vec<AccountFacts> {
+pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountFacts> {
     let system = server.system_account_name();
     // Mappings alone make the global account no configured one.
     let is_configured = |name: &str| name != system && name != GLOBAL_ACCOUNT;

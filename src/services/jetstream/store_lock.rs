@@ -6,7 +6,7 @@
 //! for writing, as far as `/proc` shows them.
 
 use super::StartError;
-use crate::server::Server;
+use crate::core::server::ServerCore;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use std::ffi::OsStr;
@@ -27,7 +27,7 @@ pub(super) struct StoreLock {
 ///
 /// # Errors
 /// When another process has it.
-pub(super) fn take(server: &Server, dir: &Path) -> Result<Option<StoreLock>, StartError> {
+pub(super) fn take(server: &ServerCore, dir: &Path) -> Result<Option<StoreLock>, StartError> {
     let locked = File::open(dir)
         .map_err(|error| error.raw_os_error().map_or(Errno::EIO, Errno::from_raw))
         .and_then(|directory| {

@@ -21,12 +21,12 @@ use super::requester::Sender;
 use super::settings::{self, StartError, accounts, encryption_name};
 use super::store_lock::StoreLock;
 use super::{Counts, Handle};
+use crate::base::histogram::FIRST_NANOS;
+use crate::base::histogram::Histogram;
 use crate::base::process::banner;
 use crate::core::internal::{self, Batch, Inbox, Publisher};
 use crate::core::message_trace::{self, Tracer};
-use crate::server::Server;
-use crate::services::monitor::histogram::Histogram;
-use crate::services::monitor::metrics::FIRST_NANOS;
+use crate::services::server::ServerServices;
 use cluster::server::{Member, Work};
 use eventloop::{Egress, HOLD_UNTIL_BYTES};
 use jetstream::api_level::API_LEVEL;
@@ -150,7 +150,7 @@ struct Worker {
 
 /// Starts the threads when everything stored is back.
 pub(super) fn start(
-    server: &Arc<Server>,
+    server: &Arc<ServerServices>,
     settings: Settings,
     lock: Option<StoreLock>,
 ) -> Result<Arc<Handle>, StartError> {
@@ -172,7 +172,7 @@ pub(super) fn start(
         engine: Member::alone(engine),
         clock: Clock::start(),
         subscriptions: Subscriptions::new(server, &inbox, clustered),
-        publisher: Publisher::new(server.clone()),
+        publisher: Publisher::new(server.core().clone()),
         handle: handle.clone(),
         batches: VecDeque::new(),
         slow: Vec::new(),
@@ -195,12 +195,12 @@ pub(super) fn start(
     inbox.wake();
     server.log.noticef(format_args!(
         "Took {} to start JetStream",
-        crate::connections::client::GoDuration(began.elapsed())
+        crate::base::format::GoDuration(began.elapsed())
     ));
     Ok(handle)
 }
 
-fn announce(server: &Server, settings: &Settings) {
+fn announce(server: &ServerServices, settings: &Settings) {
     let dir = settings.store_dir.display().to_string();
     let facts = banner::JetStreamFacts {
         no_art: false,
@@ -428,7 +428,7 @@ impl Worker {
             let server = self.publisher.server();
             server.log.errorf(format_args!("JetStream is shut down: {error}"));
             self.handle.disable(&error.to_string());
-            server.jetstream_ended();
+            server.change_info(|info| info.jetstream = false);
         }
     }
 }

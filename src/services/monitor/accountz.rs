@@ -1,15 +1,15 @@
 //! `/accountz` (spec 04 §3.7): the accounts, and all about one of them.
 
-use super::format::{Time, is_default};
 use super::jetstream::running;
-use super::token::ShownToken;
 use crate::base::config::options::account::ResponseType;
+use crate::base::format::{Time, is_default};
 use crate::base::jwt::{AccountClaims, Issue, Level, decode_account};
 use crate::core::account::responses::Response;
 use crate::core::account::shares::Terms;
 use crate::core::account::{Account, Definition, ServiceExport, ServiceImport};
+use crate::core::peers::token::ShownToken;
 use crate::core::subscription::Destination as To;
-use crate::server::Server;
+use crate::services::server::ServerServices;
 use ::sublist::SublistStats;
 use ::sublist::transform::SubjectMapping;
 use serde::Serialize;
@@ -296,7 +296,7 @@ pub struct Accountz {
 ///
 /// # Errors
 /// The text of the 400 answer.
-pub fn accountz(server: &Server, name: &str) -> Result<Accountz, String> {
+pub fn accountz(server: &ServerServices, name: &str) -> Result<Accountz, String> {
     let mut document = Accountz {
         server_id: server.info().server_id.clone(),
         now: Time::utc(SystemTime::now()),
@@ -315,7 +315,7 @@ pub fn accountz(server: &Server, name: &str) -> Result<Accountz, String> {
 }
 
 /// All about an account.
-pub fn account_info(server: &Server, account: &Account) -> AccountInfo {
+pub fn account_info(server: &ServerServices, account: &Account) -> AccountInfo {
     let stats = account.sublist().stats();
     let definition = account.definition();
     let trust = account.trust().unwrap_or_default();

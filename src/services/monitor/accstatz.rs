@@ -1,8 +1,8 @@
 //! `/accstatz` (spec 04 §3.8): traffic of the accounts.
 
-use super::format::Time;
+use crate::base::format::Time;
 use crate::core::account::Account;
-use crate::server::Server;
+use crate::services::server::ServerServices;
 use serde::Serialize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -83,7 +83,7 @@ pub struct Accstatz {
 
 impl Accstatz {
     /// The statistics of these accounts; those without connections are in it if `unused` is set.
-    pub fn of(server: &Server, accounts: Vec<Arc<Account>>, unused: bool) -> Accstatz {
+    pub fn of(server: &ServerServices, accounts: Vec<Arc<Account>>, unused: bool) -> Accstatz {
         let used = accounts.iter().filter(|a| unused || a.is_used());
         Accstatz {
             server_id: server.info().server_id.clone(),
@@ -99,6 +99,6 @@ impl Accstatz {
 }
 
 /// Takes the snapshot; accounts without connections are in it if `unused` is set.
-pub fn accstatz(server: &Server, unused: bool) -> Accstatz {
+pub fn accstatz(server: &ServerServices, unused: bool) -> Accstatz {
     Accstatz::of(server, server.accounts(), unused)
 }

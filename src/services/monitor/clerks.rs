@@ -3,7 +3,7 @@
 
 use super::endpoints;
 use super::request::{Method, Request};
-use crate::server::Server;
+use crate::services::server::ServerServices;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ impl Clerks {
     ///
     /// # Errors
     /// When the system has no thread to give.
-    pub fn start(server: &Arc<Server>) -> io::Result<Clerks> {
+    pub fn start(server: &Arc<ServerServices>) -> io::Result<Clerks> {
         Ok(Clerks {
             probes: hire(server, "monitor-probes", 1)?,
             documents: hire(server, "monitor-docs", DOCUMENT_CLERKS)?,
@@ -57,7 +57,7 @@ impl Clerks {
     }
 }
 
-fn hire(server: &Arc<Server>, name: &str, count: usize) -> io::Result<Sender<Job>> {
+fn hire(server: &Arc<ServerServices>, name: &str, count: usize) -> io::Result<Sender<Job>> {
     let (sender, receiver) = channel();
     let receiver = Arc::new(Mutex::new(receiver));
     for _ in 0..count {
@@ -68,7 +68,7 @@ fn hire(server: &Arc<Server>, name: &str, count: usize) -> io::Result<Sender<Job
     Ok(sender)
 }
 
-fn work(server: &Server, jobs: &Mutex<Receiver<Job>>) {
+fn work(server: &ServerServices, jobs: &Mutex<Receiver<Job>>) {
     loop {
         // Who waits for a job keeps the others from waiting for the same one.
         let Ok((request, done)) = jobs.lock().recv() else { return };
@@ -85,6 +85,8 @@ mod tests {
     use super::*;
     use crate::base::config::options::Options;
     use crate::base::logging::Logger;
+    use crate::connections::server::ServerConnections;
+    use crate::core::server::ServerCore;
     use crate::services::monitor::http::{Event, HttpConnection};
     use std::sync::mpsc::channel;
     use std::time::Instant;
@@ -101,7 +103,8 @@ mod tests {
     #[test]
     fn probes_do_not_wait_for_documents() {
         let options = Arc::new(Options { no_system_account: true, ..Options::with_defaults() });
-        let server = Server::new(options, Arc::new(Logger::new())).expect("a server");
+        let core = ServerCore::new(options, Arc::new(Logger::new())).expect("a server");
+        let server = ServerServices::new(ServerConnections::new(core).unwrap());
         let clerks = Clerks::start(&server).expect("threads");
         let (busy, release) = channel::<()>();
         let release = Arc::new(Mutex::new(release));

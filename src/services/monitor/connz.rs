@@ -3,17 +3,17 @@
 //! A snapshot collects the connections (a pointer each), sorts them by one number, and builds
 //! entries for the page asked for only. Ties are in the order of connection ids.
 
-use super::format::{Time, is_default, since, uptime};
 use super::request::Query;
 use super::subsz::SubDetail;
-use super::token::ShownToken;
 use super::{parameters, parameters::Subscriptions};
 use crate::base::config::text::SignedDuration;
+use crate::base::format::{Time, is_default, since, uptime};
 use crate::base::tls::PeerCertificate;
-use crate::connections::client::{ClientShared, ClosedClient, Details, ShownSubscription};
 use crate::core::account::GLOBAL_ACCOUNT;
 use crate::core::delivery::Kind;
-use crate::server::Server;
+use crate::core::peers::token::ShownToken;
+use crate::core::peers::{ClientShared, ClosedClient, Details, ShownSubscription};
+use crate::services::server::ServerServices;
 use ::sublist::Subscription as _;
 use ::sublist::subject::subjects_collide;
 use serde::Serialize;
@@ -458,7 +458,7 @@ fn instant(at: SystemTime) -> i128 {
 ///
 /// # Errors
 /// The text of the 400 answer.
-pub fn connz(server: &Server, options: &ConnzOptions) -> Result<Connz, String> {
+pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, String> {
     let sort = Sort::parse(&options.sort)?;
     if options.state != State::Closed {
         match sort {
@@ -509,7 +509,7 @@ pub fn connz(server: &Server, options: &ConnzOptions) -> Result<Connz, String> {
 
 /// The connections asked for, and how many there are before filters other than the account's.
 fn choose(
-    server: &Server,
+    server: &ServerServices,
     options: &ConnzOptions,
     filter: Option<&str>,
 ) -> (usize, Vec<Connection>) {
@@ -579,7 +579,12 @@ fn has_interest(client: &ClientShared, filter: &str) -> bool {
     subscriptions.iter().any(|s| subjects_collide(filter.as_bytes(), s.subject()))
 }
 
-fn describe(server: &Server, options: &ConnzOptions, c: &Connection, now: SystemTime) -> ConnInfo {
+fn describe(
+    server: &ServerServices,
+    options: &ConnzOptions,
+    c: &Connection,
+    now: SystemTime,
+) -> ConnInfo {
     let (tls_version, tls_cipher_suite, tls_first) = c.tls().unwrap_or_default();
     let details = c.with_details(Details::clone);
     let end = c.stop().unwrap_or(now);

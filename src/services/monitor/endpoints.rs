@@ -10,12 +10,12 @@ use super::{
     Counted, accountz, accstatz, debug, links, metrics, parameters, queues, root, statusz, varz,
 };
 use crate::base::json;
-use crate::server::Server;
+use crate::services::server::ServerServices;
 use parser::quote::quoted;
 use serde::Serialize;
 
 /// Answers a request.
-pub fn answer(server: &Server, request: &Request) -> Response {
+pub fn answer(server: &ServerServices, request: &Request) -> Response {
     let base_path = normalize_base_path(&server.options().http_base_path);
     let endpoint = match request.resolve(&base_path) {
         Resolution::Endpoint(endpoint) => endpoint,
@@ -27,7 +27,7 @@ pub fn answer(server: &Server, request: &Request) -> Response {
 
 /// The answer of an endpoint, or the text of a 400.
 fn document(
-    server: &Server,
+    server: &ServerServices,
     endpoint: &str,
     request: &Request,
     base_path: &str,
@@ -132,7 +132,7 @@ fn jsz_options(query: &Query) -> Result<JszOptions, String> {
     Ok(JszOptions { leader_only, raft, wanted: asked.into() })
 }
 
-fn health(server: &Server, query: &Query) -> Result<Response, String> {
+fn health(server: &ServerServices, query: &Query) -> Result<Response, String> {
     let js_enabled = parameters::bool(query, "js-enabled")?;
     if js_enabled {
         server

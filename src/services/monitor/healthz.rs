@@ -2,8 +2,8 @@
 
 use super::jetstream::running;
 use super::response::Status;
-use crate::server::Server;
 use crate::services::jetstream::{Handle, stored_accounts};
+use crate::services::server::ServerServices;
 use jetstream::server::Unhealthy;
 use serde::Serialize;
 
@@ -108,7 +108,7 @@ impl Healthz {
 }
 
 /// Checks the server's health.
-pub fn healthz(server: &Server, options: &HealthzOptions) -> (Status, Healthz) {
+pub fn healthz(server: &ServerServices, options: &HealthzOptions) -> (Status, Healthz) {
     match check(server, options) {
         Ok(()) => (
             Status::Ok,
@@ -135,7 +135,7 @@ struct Failure {
 
 /// What is stored for accounts that the configuration does not have (any more). Operators' accounts
 /// need not be loaded to be there.
-fn unknown_accounts(server: &Server, handle: &Handle) -> Vec<HealthError> {
+fn unknown_accounts(server: &ServerServices, handle: &Handle) -> Vec<HealthError> {
     if server.authenticator().operators().is_some() {
         return Vec::new();
     }
@@ -152,7 +152,7 @@ fn unknown_accounts(server: &Server, handle: &Handle) -> Vec<HealthError> {
     names.into_iter().map(error).collect()
 }
 
-fn check(server: &Server, options: &HealthzOptions) -> Result<(), Failure> {
+fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failure> {
     let bad_request = |error: &str| Failure {
         code: Status::BadRequest,
         status: "error",

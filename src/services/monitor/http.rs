@@ -29,20 +29,6 @@ pub const MAX_SKIPPED_BODY_BYTES: u64 = 256 << 10;
 /// Longest a head may take: from accept for the first, from its first byte for later ones.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes that tell a plain request from a TLS record.
-pub const HTTP_VERB_BYTES: usize = 5;
-/// What a plain request begins with.
-const HTTP_VERBS: [&[u8; HTTP_VERB_BYTES]; 5] = [b"GET /", b"HEAD ", b"POST ", b"PUT /", b"OPTIO"];
-/// The answer to one on a port for HTTPS.
-pub const NOT_HTTPS: &[u8] =
-    b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
-
-/// Whether a peer of a port for HTTPS speaks HTTP without TLS; None until its first bytes tell.
-pub fn is_plain_http(bytes: &[u8]) -> Option<bool> {
-    let verb = bytes.get(..HTTP_VERB_BYTES)?;
-    Some(HTTP_VERBS.iter().any(|known| known.as_slice() == verb))
-}
-
 /// What the engine asks of its driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {

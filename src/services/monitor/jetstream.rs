@@ -1,7 +1,7 @@
 //! What several documents show of JetStream (spec 04 §3.2).
 
-use crate::server::Server;
 use crate::services::jetstream::Handle;
+use crate::services::server::ServerServices;
 use jetstream::api_level::API_LEVEL;
 use jetstream::config::StorageType;
 use jetstream::server::{Commit, Totals};
@@ -80,7 +80,7 @@ fn nanos(d: std::time::Duration) -> i64 {
 }
 
 /// How JetStream is configured.
-pub fn config(server: &Server, handle: &Handle) -> Config {
+pub fn config(server: &ServerServices, handle: &Handle) -> Config {
     let (settings, options) = (handle.settings(), server.options());
     let o = &options.jetstream;
     Config {
@@ -115,7 +115,7 @@ pub fn stats(handle: &Handle, accounts: usize) -> Stats {
 }
 
 /// The limits that are configured.
-pub fn limits(server: &Server) -> Limits {
+pub fn limits(server: &ServerServices) -> Limits {
     let options = server.options();
     let l = &options.jetstream.limits;
     Limits {
@@ -143,7 +143,7 @@ pub struct JetStream {
 
 impl JetStream {
     /// As it is now.
-    pub fn of(server: &Server) -> JetStream {
+    pub fn of(server: &ServerServices) -> JetStream {
         let Some(handle) = running(server) else { return JetStream::default() };
         JetStream {
             config: Some(config(server, &handle)),
@@ -163,7 +163,7 @@ impl JetStream {
 }
 
 /// JetStream if it runs.
-pub fn running(server: &Server) -> Option<Arc<Handle>> {
+pub fn running(server: &ServerServices) -> Option<Arc<Handle>> {
     server.jetstream().filter(|handle| handle.is_enabled())
 }
 

@@ -1,9 +1,9 @@
 //! `/jsz` (spec 04 §3.9).
 
-use super::format::{Time, is_default};
 use super::jetstream::{Config, Limits, Stats, config, limits, running, stats, totals};
-use crate::server::Server;
+use crate::base::format::{Time, is_default};
 use crate::services::jetstream::Handle;
+use crate::services::server::ServerServices;
 use jetstream::server::{AccountDetail, Wanted};
 use parser::quote::quoted;
 use serde::Serialize;
@@ -94,7 +94,7 @@ pub struct Jsz {
 ///
 /// # Errors
 /// The text of the 400 answer.
-pub fn jsz(server: &Server, options: &JszOptions) -> Result<Jsz, String> {
+pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String> {
     let mut document = Jsz {
         stats: Stats::default(),
         server_id: server.info().server_id.clone(),
@@ -143,7 +143,7 @@ const STREAMS_AT_ONCE: usize = 64;
 /// What is wanted of accounts, with at most that many streams in all. The worker is asked again and
 /// again: what it does is not held up by the whole of it.
 pub fn account_details(
-    server: &Server,
+    server: &ServerServices,
     handle: &Handle,
     wanted: &Wanted,
     max_streams: usize,
@@ -186,7 +186,7 @@ pub fn account_details(
 }
 
 /// Shows the name for people, if the account has one.
-fn tag(server: &Server, detail: &mut AccountDetail) {
+fn tag(server: &ServerServices, detail: &mut AccountDetail) {
     if let Some(account) = server.account(&detail.id) {
         detail.name = account.name_tag();
     }
@@ -196,7 +196,11 @@ fn tag(server: &Server, detail: &mut AccountDetail) {
 ///
 /// # Errors
 /// The text of the answer: JetStream is off, or not for that account.
-pub fn jsz_of_account(server: &Server, name: &str, asked: Asked) -> Result<AccountDetail, String> {
+pub fn jsz_of_account(
+    server: &ServerServices,
+    name: &str,
+    asked: Asked,
+) -> Result<AccountDetail, String> {
     let Some(handle) = running(server) else { return Err("jetstream not enabled".to_owned()) };
     if server.account(name).is_none() {
         return Err(format!("account {} not found", quoted(name)));

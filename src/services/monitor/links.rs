@@ -1,16 +1,17 @@
 //! `/routez`, `/gatewayz` and `/leafz` (spec 04 §3.3 to §3.5): the connections to other servers.
 
-use super::format::{Time, is_default, since, uptime};
 use super::parameters::Subscriptions;
 use super::subsz::SubDetail;
 use crate::base::config::options::auth::SubjectPermission;
 use crate::base::config::text::SignedDuration;
-use crate::connections::client::ShownSubscription;
-use crate::connections::links::{Gateways, Link};
+use crate::base::format::{Time, is_default, since, uptime};
+use crate::connections::links::Gateways;
 use crate::core::account::Account;
 use crate::core::delivery::Kind;
+use crate::core::peers::Link;
+use crate::core::peers::ShownSubscription;
 use crate::core::subscription::{Destination, Subscription};
-use crate::server::Server;
+use crate::services::server::ServerServices;
 use ::sublist::Subscription as _;
 use serde::Serialize;
 use std::collections::{BTreeMap, HashMap};
@@ -58,7 +59,7 @@ impl Traffic {
 }
 
 /// The subscriptions that peers have told of, by connection.
-fn told(server: &Server) -> HashMap<u64, Vec<Arc<Subscription>>> {
+fn told(server: &ServerServices) -> HashMap<u64, Vec<Arc<Subscription>>> {
     let mut all: HashMap<u64, Vec<Arc<Subscription>>> = HashMap::new();
     for account in server.accounts() {
         let found = account.sublist().scan(Vec::new, |found, s: &Arc<Subscription>| {
@@ -127,7 +128,7 @@ fn round_trip(link: &Link) -> String {
 }
 
 /// Takes the snapshot for `/routez`.
-pub fn routez(server: &Server, subscriptions: Subscriptions) -> Routez {
+pub fn routez(server: &ServerServices, subscriptions: Subscriptions) -> Routez {
     let info = server.info();
     let options = server.options();
     let permissions = options.cluster.permissions.as_ref();
@@ -231,7 +232,7 @@ impl GatewayzOptions {
     /// account.
     fn accounts(
         &self,
-        server: &Server,
+        server: &ServerServices,
         link: &Link,
         told: &HashMap<String, Vec<Arc<Subscription>>>,
     ) -> Vec<GatewayAccount> {
@@ -269,7 +270,7 @@ impl GatewayzOptions {
 }
 
 /// The subscriptions that the peer of one connection has told of, by account.
-fn told_on(server: &Server, link: &Link) -> HashMap<String, Vec<Arc<Subscription>>> {
+fn told_on(server: &ServerServices, link: &Link) -> HashMap<String, Vec<Arc<Subscription>>> {
     let its = |account: Arc<Account>| {
         let found = account.sublist().scan(Vec::new, |found, s: &Arc<Subscription>| {
             if matches!(&s.to, Destination::Link(remote) if remote.link.id == link.id) {
@@ -307,7 +308,7 @@ pub struct Gatewayz {
 }
 
 /// Takes the snapshot for `/gatewayz`.
-pub fn gatewayz(server: &Server, options: &GatewayzOptions) -> Gatewayz {
+pub fn gatewayz(server: &ServerServices, options: &GatewayzOptions) -> Gatewayz {
     let name = options.name.as_str();
     let now = SystemTime::now();
     let gateways = server.gateways();
@@ -394,7 +395,7 @@ pub struct Leafz {
 }
 
 /// Takes the snapshot for `/leafz`: of one account only, if it is named.
-pub fn leafz(server: &Server, subscriptions: bool, account: &str) -> Leafz {
+pub fn leafz(server: &ServerServices, subscriptions: bool, account: &str) -> Leafz {
     let told = if subscriptions { told(server) } else { HashMap::new() };
     let leaf = |link: Arc<Link>| {
         let shown = &link.shown;

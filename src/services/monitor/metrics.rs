@@ -18,9 +18,7 @@ mod jetstream;
 use super::accountz::accountz;
 use super::accstatz::{AccountStat, accstatz};
 use super::connz::{ConnInfo, ConnzOptions, DEFAULT_LIMIT, connz};
-use super::format::since;
 use super::healthz::{HealthzOptions, healthz};
-use super::histogram::{Histogram, Snapshot};
 use super::links::{GatewayzOptions, gatewayz, routez};
 use super::parameters;
 use super::parameters::Subscriptions;
@@ -30,10 +28,13 @@ use super::statusz::certificate_days;
 use super::subsz::{SubszOptions, subsz};
 use super::varz::varz;
 use crate::base::config::text::parse_duration;
+use crate::base::format::since;
+use crate::base::histogram::FIRST_NANOS;
+use crate::base::histogram::{Histogram, Snapshot};
 use crate::base::process::limits;
 use crate::base::process::usage::ProcessStat;
 use crate::core::delivery::Kind;
-use crate::server::Server;
+use crate::services::server::ServerServices;
 use families::{Families, labelled};
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -51,8 +52,6 @@ const SERVER_PREFIX: &str = "gnatsd";
 
 /// The first class of histograms of bytes.
 const FIRST_BYTES: u64 = 1024;
-/// The first class of histograms of times, in nanoseconds.
-pub const FIRST_NANOS: u64 = 1_000;
 /// Times are measured in nanoseconds and shown in seconds.
 const NANOS_PER_SECOND: f64 = 1e9;
 
@@ -112,7 +111,7 @@ impl Figures {
 ///
 /// # Errors
 /// The text of the 400 answer.
-pub fn metrics(server: &Server, query: &Query, format: Format) -> Result<Vec<u8>, String> {
+pub fn metrics(server: &ServerServices, query: &Query, format: Format) -> Result<Vec<u8>, String> {
     let connections = parameters::bool(query, "connections")?;
     let details = parameters::bool(query, "accounts")?;
     let consumers = parameters::bool(query, "consumers")?;
@@ -141,7 +140,7 @@ pub fn metrics(server: &Server, query: &Query, format: Format) -> Result<Vec<u8>
         each_connection(&mut figures, server)?;
     }
     jetstream::all(&mut figures, server, consumers)?;
-    figures.histogram("reactor_pass_seconds", &server.pass_durations(), NANOS_PER_SECOND);
+    figures.histogram("reactor_pass_seconds", &server.reactors.pass_durations(), NANOS_PER_SECOND);
     let Figures { mut families, labels, .. } = figures;
     if let Some(system) = server.system() {
         families.counter(SERVER_PREFIX, "system_events_dropped", &labels, system.dropped());
@@ -149,7 +148,7 @@ pub fn metrics(server: &Server, query: &Query, format: Format) -> Result<Vec<u8>
     Ok(families.encode(format))
 }
 
-fn general(figures: &mut Figures, server: &Server) {
+fn general(figures: &mut Figures, server: &ServerServices) {
     let fields = fields(&varz(server));
     figures.numbers("varz", &fields);
     figures.texts("varz", &fields, &["server_id", "server_name", "version"]);
@@ -161,7 +160,7 @@ fn general(figures: &mut Figures, server: &Server) {
 }
 
 /// When the certificate for clients expires: alerts are made of the days that are left.
-fn certificate(figures: &mut Figures, server: &Server) {
+fn certificate(figures: &mut Figures, server: &ServerServices) {
     if let Some(days) = certificate_days(server) {
         figures.gauge("tls_certificate_days_left", days);
     }
@@ -182,7 +181,7 @@ fn process(families: &mut Families, start: SystemTime) {
     }
 }
 
-fn health(figures: &mut Figures, server: &Server) {
+fn health(figures: &mut Figures, server: &ServerServices) {
     let probes = [
         ("healthz", HealthzOptions::default()),
         (
@@ -222,7 +221,7 @@ fn wide(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-fn accounts(figures: &mut Figures, server: &Server) {
+fn accounts(figures: &mut Figures, server: &ServerServices) {
     let accounts = accstatz(server, true).account_statz.into_iter().take(MAX_ACCOUNTS);
     let name = figures.name.as_str();
     let accounts = accounts.map(|account| {
@@ -257,7 +256,7 @@ const ACCOUNT_DETAILS: [(&str, &str); 15] = [
     ("limit_leaf", "/decoded_jwt/nats/limits/leaf"),
 ];
 
-fn each_account(figures: &mut Figures, server: &Server) {
+fn each_account(figures: &mut Figures, server: &ServerServices) {
     let mut accounts = server.accounts();
     accounts.sort_by(|a, b| a.name.cmp(&b.name));
     for account in accounts.iter().take(MAX_ACCOUNTS) {
@@ -290,7 +289,7 @@ const SUMS: [Figure<ConnInfo>; 6] = [
     ("out_bytes", |c| c.out_bytes),
 ];
 
-fn all_connections(figures: &mut Figures, server: &Server) {
+fn all_connections(figures: &mut Figures, server: &ServerServices) {
     let mut sums = [0_i64; SUMS.len()];
     let (pending, rtt) = (Histogram::new(FIRST_BYTES), Histogram::new(FIRST_NANOS));
     let clients = server.clients();
@@ -326,7 +325,7 @@ fn all_connections(figures: &mut Figures, server: &Server) {
     figures.histogram("connection_rtt_seconds", &rtt.snapshot(), NANOS_PER_SECOND);
 }
 
-fn each_connection(figures: &mut Figures, server: &Server) -> Result<(), String> {
+fn each_connection(figures: &mut Figures, server: &ServerServices) -> Result<(), String> {
     let options = ConnzOptions { auth: true, limit: MAX_CONNECTIONS, ..ConnzOptions::default() };
     let now = jiff::Timestamp::now().as_millisecond();
     let name = figures.name.as_str();

@@ -24,9 +24,7 @@ pub mod clerks;
 pub mod connz;
 pub mod debug;
 pub mod endpoints;
-pub mod format;
 pub mod healthz;
-pub mod histogram;
 pub mod history;
 pub mod http;
 pub mod jetstream;
@@ -41,7 +39,6 @@ pub mod root;
 pub mod service;
 pub mod statusz;
 pub mod subsz;
-pub mod token;
 pub mod usage;
 pub mod varz;
 

@@ -2,8 +2,8 @@
 
 use super::jetstream::running;
 use super::jsz::{Asked, account_details};
-use crate::server::Server;
 use crate::services::jetstream::Handle;
+use crate::services::server::ServerServices;
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ const EMPTY: [&str; 3] = ["SendQ", "System recvQ Pings", "delayed API responses"
 /// The queues whose name contains `filter`, and of those the ones that are not empty, unless all
 /// are asked for. A request by message is in the queue of requests itself.
 pub fn queues(
-    server: &Server,
+    server: &ServerServices,
     all: bool,
     filter: &str,
     asked_by_message: bool,
@@ -53,7 +53,7 @@ pub fn queues(
 
 /// The queues that the reference has for each stream and consumer. What waits for those waits in the
 /// one inbox, so these are always empty.
-fn of_streams(server: &Server, handle: &Handle) -> impl Iterator<Item = String> {
+fn of_streams(server: &ServerServices, handle: &Handle) -> impl Iterator<Item = String> {
     let asked = Asked {
         accounts: true,
         streams: true,

@@ -7,13 +7,15 @@
 //! no byte of for [`WRITE_DEADLINE_MS`] is given up with the connection.
 
 use super::clerks::{Answer, Clerks};
-use super::http::{Event, HTTP_VERB_BYTES, HttpConnection, NOT_HTTPS, is_plain_http};
+use super::http::{Event, HttpConnection};
+use crate::base::listen::{ListenError, host_port, listen};
 use crate::base::process::banner;
 use crate::base::process::errno::error_text;
 use crate::base::process::limits;
 use crate::base::tls::failure::Failure;
+use crate::base::tls::plain_http::{HTTP_VERB_BYTES, NOT_HTTPS, is_plain_http};
 use crate::base::tls::verifier::{self, Refusal};
-use crate::server::{ListenError, Server, host_port, listen};
+use crate::services::server::ServerServices;
 use eventloop::{
     Cause, Core, DeadlineAction, Egress, Handshake, Input, Io, Limits, ListenerId, Reactor, Sender,
     Service, Slots, Taken, TcpListener, TcpStream, Token,
@@ -109,7 +111,7 @@ impl Port {
 ///
 /// # Errors
 /// See [`MonitorError`].
-pub fn start(server: &Arc<Server>) -> Result<Option<(Port, JoinHandle<()>)>, MonitorError> {
+pub fn start(server: &Arc<ServerServices>) -> Result<Option<(Port, JoinHandle<()>)>, MonitorError> {
     let options = server.options();
     let (http, https) = (options.http_port, options.https_port);
     match (http.is_set(), https.is_set()) {
@@ -205,7 +207,7 @@ pub struct Peer {
 
 impl Peer {
     /// Tells a peer of the HTTPS port that speaks TLS from one that speaks HTTP.
-    fn sniff(&mut self, server: &Server, io: &mut Io<'_>, bytes: &[u8]) -> Taken {
+    fn sniff(&mut self, server: &ServerServices, io: &mut Io<'_>, bytes: &[u8]) -> Taken {
         let mut taken = Taken { used: 0, wanted: HTTP_VERB_BYTES, more: false, secure: false };
         let Some(is_plain) = is_plain_http(bytes) else { return taken };
         if is_plain {
@@ -236,7 +238,7 @@ impl Peer {
         taken
     }
 
-    fn report(&self, server: &Server, reason: &str) {
+    fn report(&self, server: &ServerServices, reason: &str) {
         let at = self.address;
         server.log.errorf(format_args!("monitoring: TLS handshake error from {at}: {reason}"));
     }
@@ -309,7 +311,7 @@ impl Peer {
 
 /// The monitoring port's part of the server.
 pub struct MonitorService {
-    server: Arc<Server>,
+    server: Arc<ServerServices>,
     /// Connections are encrypted.
     secure: bool,
     /// For handshakes and answers that come back.

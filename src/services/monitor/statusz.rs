@@ -5,14 +5,14 @@
 //! Rates are what counters have grown by since the last look. The first look after a while takes two,
 //! [`FIRST_PAUSE`] apart. Looks cost at most a [`SHARE`]th of the time, however many watch.
 
-use super::format::{since, uptime};
 use super::healthz::{HealthzOptions, healthz};
 use super::history::{Counters, INTERVAL, per_second, rates};
 use super::jetstream::{running, totals as stored};
 use super::jsz::{Asked, account_details};
+use crate::base::format::{since, uptime};
 use crate::base::json;
-use crate::connections::client::ClientShared;
-use crate::server::Server;
+use crate::core::peers::ClientShared;
+use crate::services::server::ServerServices;
 use jetstream::config::StorageType;
 use jetstream::server::StreamDetail;
 use jetstream::time::Timestamp;
@@ -163,7 +163,7 @@ struct Stream {
 }
 
 /// The document.
-pub fn statusz(server: &Server) -> Vec<u8> {
+pub fn statusz(server: &ServerServices) -> Vec<u8> {
     let status = &server.monitor.status;
     let fresh = |until: Instant| Instant::now() < until;
     let made = |good: &dyn Fn(Instant) -> bool| {
@@ -200,7 +200,7 @@ pub fn statusz(server: &Server) -> Vec<u8> {
 }
 
 /// Looks at everything, and notes what the next look compares with.
-fn look(server: &Server, seen: &mut Seen) -> Statusz {
+fn look(server: &ServerServices, seen: &mut Seen) -> Statusz {
     let now = Instant::now();
     let passed = seen.at.map_or(Duration::MAX, |at| now.saturating_duration_since(at));
     let info = server.info();
@@ -232,7 +232,7 @@ fn look(server: &Server, seen: &mut Seen) -> Statusz {
 }
 
 /// Days until the certificate for clients expires, rounded down; `None` without one.
-pub fn certificate_days(server: &Server) -> Option<i64> {
+pub fn certificate_days(server: &ServerServices) -> Option<i64> {
     const DAY: i64 = 86_400;
     let end = server.tls()?.not_after?;
     let seconds = |d: Duration| i64::try_from(d.as_secs()).unwrap_or(i64::MAX);
@@ -250,7 +250,11 @@ fn counters(client: &ClientShared) -> Counters {
 }
 
 /// The connections with the largest part of the traffic.
-fn clients(server: &Server, seen: &mut HashMap<u64, Counters>, passed: Duration) -> Vec<Client> {
+fn clients(
+    server: &ServerServices,
+    seen: &mut HashMap<u64, Counters>,
+    passed: Duration,
+) -> Vec<Client> {
     let mut now = HashMap::new();
     let mut all = Vec::new();
     let (mut messages, mut bytes) = (0.0, 0.0);
@@ -295,7 +299,7 @@ fn clients(server: &Server, seen: &mut HashMap<u64, Counters>, passed: Duration)
 }
 
 /// Streams and consumers, those that are behind first.
-fn storage(server: &Server, seen: &mut Seen, passed: Duration) -> Option<Storage> {
+fn storage(server: &ServerServices, seen: &mut Seen, passed: Duration) -> Option<Storage> {
     let handle = running(server)?;
     let totals = stored(&handle);
     let asked = Asked {

@@ -1,12 +1,12 @@
 //! `/subsz` (spec 04 §3.6): statistics of the subscriptions, and the subscriptions.
 
 use super::connz::DEFAULT_LIMIT;
-use super::format::{Time, is_default};
 use super::parameters;
 use super::request::Query;
-use crate::connections::client::ShownSubscription;
+use crate::base::format::{Time, is_default};
+use crate::core::peers::ShownSubscription;
 use crate::core::subscription::{Destination, Subscription};
-use crate::server::Server;
+use crate::services::server::ServerServices;
 use ::sublist::subject::{is_valid_publish_subject, match_literal};
 use ::sublist::{SublistStats, Subscription as _};
 use serde::Serialize;
@@ -103,7 +103,7 @@ pub struct Subsz {
 ///
 /// # Errors
 /// The text of the 400 answer.
-pub fn subsz(server: &Server, options: &SubszOptions) -> Result<Subsz, String> {
+pub fn subsz(server: &ServerServices, options: &SubszOptions) -> Result<Subsz, String> {
     let test = options.test.as_bytes();
     if !test.is_empty() && !is_valid_publish_subject(test) {
         return Err(format!(
@@ -169,7 +169,7 @@ fn is_local(subscription: &Subscription) -> bool {
 fn cid_of(subscription: &Subscription) -> Option<u64> {
     match &subscription.to {
         Destination::Client(client) => Some(client.cid),
-        Destination::Mqtt(receiver) => receiver.session().map(|session| session.client.cid),
+        Destination::Mqtt(receiver) => receiver.client().map(|client| client.cid),
         Destination::Link(remote) => Some(remote.link.id),
         Destination::Shadow(shadow) => cid_of(&shadow.parent),
         Destination::Internal(endpoint) => Some(endpoint.client.id()),

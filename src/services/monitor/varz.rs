@@ -4,7 +4,6 @@
 //! keeps its first document and renews parts of it, which cannot be told from this except that its
 //! fields that no reload changes are those of the start.
 
-use super::format::{Time, is_default, nanos, uptime};
 use super::jetstream::JetStream;
 use crate::base::config;
 use crate::base::config::options::Options;
@@ -13,12 +12,14 @@ use crate::base::config::options::leafnode::RemoteLeafOptions;
 use crate::base::config::options::listen::WriteTimeout;
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::url::Url;
+use crate::base::format::{Time, is_default, nanos, uptime};
 use crate::base::jwt::{OperatorClaims, decode_operator};
-use crate::base::process::banner::KNOWN_FEATURE_FLAGS;
 use crate::connections::websocket::Port;
 use crate::core::account::Traffic;
 use crate::core::delivery::Kind;
-use crate::server::{KindCounters, Server};
+use crate::core::events::feature_flags;
+use crate::core::server::KindCounters;
+use crate::services::server::ServerServices;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -51,7 +52,7 @@ macro_rules! document {
 
 document! {
     /// The document at `/varz`.
-    pub struct Varz(server: &Server) with {
+    pub struct Varz(server: &ServerServices) with {
         let (info, o) = (server.info(), server.options());
         let used = server.monitor.usage.look(Instant::now());
         let stats = &server.stats;
@@ -110,7 +111,7 @@ document! {
         uptime: String = uptime(server.started.elapsed()),
         mem: u64 = used.resident_bytes,
         cores: usize = cores,
-        gomaxprocs: usize = server.reactors(),
+        gomaxprocs: usize = server.reactors.count(),
         cpu: f64 = used.cpu_percent,
         connections: usize = server.client_count(),
         total_connections: u64 = stats.total_connections.load(Ordering::Relaxed),
@@ -184,7 +185,7 @@ struct OcspPeerCache {
 }
 
 impl OcspPeerCache {
-    fn of(server: &Server) -> Option<OcspPeerCache> {
+    fn of(server: &ServerServices) -> Option<OcspPeerCache> {
         let cache = server.ocsp.cache()?;
         let stats = cache.stats()?;
         Some(OcspPeerCache {
@@ -237,7 +238,7 @@ struct DiskIoWait {
 }
 
 document! {
-    struct Cluster(o: &Options, name: &str, server: &Server) with {
+    struct Cluster(o: &Options, name: &str, server: &ServerServices) with {
         let c = &o.cluster;
         let open = server.cluster();
     } {
@@ -269,7 +270,7 @@ document! {
 }
 
 document! {
-    struct Gateway(o: &Options, server: &Server) with {
+    struct Gateway(o: &Options, server: &ServerServices) with {
         let g = &o.gateway;
         let open = server.gateways();
     } {
@@ -316,7 +317,7 @@ document! {
 }
 
 document! {
-    struct Leaf(o: &Options, server: &Server) with {
+    struct Leaf(o: &Options, server: &ServerServices) with {
         let l = &o.leafnode;
         let acceptor = server.leafnodes().and_then(|leafnodes| leafnodes.acceptor.as_ref());
     } {
@@ -374,7 +375,7 @@ struct Deny {
 }
 
 document! {
-    struct Mqtt(o: &Options, server: &Server) with {
+    struct Mqtt(o: &Options, server: &ServerServices) with {
         let m = &o.mqtt;
     } {
         #[serde(skip_serializing_if = "String::is_empty")]
@@ -457,7 +458,7 @@ struct Proxy {
 
 impl RemoteGateway {
     /// Those that are configured, with the servers that are known by now, and those that were heard of.
-    fn all(o: &Options, server: &Server) -> Vec<RemoteGateway> {
+    fn all(o: &Options, server: &ServerServices) -> Vec<RemoteGateway> {
         let mut all: Vec<RemoteGateway> = o.gateway.remotes.iter().map(RemoteGateway::of).collect();
         let known = server.gateways().map(|gateways| gateways.known()).unwrap_or_default();
         for (name, urls) in known {
@@ -505,14 +506,6 @@ fn write_timeout(policy: WriteTimeout) -> &'static str {
     }
 }
 
-/// The known feature flags as they are in force; unknown ones are not shown.
-pub fn feature_flags(o: &Options) -> BTreeMap<&'static str, bool> {
-    let in_force = |(name, default): &(&'static str, bool)| {
-        (*name, o.feature_flags.get(*name).copied().unwrap_or(*default))
-    };
-    KNOWN_FEATURE_FLAGS.iter().map(in_force).collect()
-}
-
 /// Messages and bytes received and delivered.
 fn traffic(t: &Traffic) -> [i64; 4] {
     let load = |n: &AtomicI64| n.load(Ordering::Relaxed);
@@ -520,7 +513,7 @@ fn traffic(t: &Traffic) -> [i64; 4] {
 }
 
 /// Messages and bytes received and delivered: of everything, and of clients alone.
-pub fn totals(server: &Server) -> ([i64; 4], [i64; 4]) {
+pub fn totals(server: &ServerServices) -> ([i64; 4], [i64; 4]) {
     let stats = &server.stats;
     let clients = traffic(&stats.client_traffic);
     let links = traffic(&stats.link_traffic);
@@ -529,6 +522,6 @@ pub fn totals(server: &Server) -> ([i64; 4], [i64; 4]) {
 }
 
 /// Takes the snapshot.
-pub fn varz(server: &Server) -> Varz {
+pub fn varz(server: &ServerServices) -> Varz {
     Varz::of(server)
 }

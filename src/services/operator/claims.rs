@@ -1,7 +1,5 @@
 //! Making an account what its claims say (spec 03 §13 and §25).
 
-use super::Operators;
-use super::user::{clamp, permissions};
 use crate::base::config::options::account::{
     MapDestination, Mapping, ResponseType, ServiceImport, ServiceLatency, StreamImport,
 };
@@ -17,7 +15,9 @@ use crate::core::account::shares::{
 };
 use crate::core::account::trust::Trust;
 use crate::core::account::{Account, AccountLimits, Definition, Mappings};
+use crate::core::auth::operators::Operators;
 use crate::core::auth::permissions::Permissions;
+use crate::core::auth::token_user::{clamp, permissions};
 use crate::core::message_trace::AccountDestination;
 use ::sublist::gsl::SimpleSublist;
 use ::sublist::subject::is_valid_publish_subject;

@@ -2,23 +2,21 @@
 //! requests about them (spec 03 §13 and §22.4).
 //!
 //! It may wait for disks, and waits for no server ([`loading`]). Connections that need an account
-//! leave an [`Order`] and are told by [`Message::AccountFetched`].
+//! leave an [`Order`] and are told by [`Notice::AccountFetched`].
 
-use super::Operators;
 use super::claims::{self, ActivationCheck, definition, next_activation_end, verify};
 use super::resolver::fetches::Fetches;
 use super::resolver::{FetchError, Resolver, warn_of_claims};
-use crate::base::closed::ClosedState;
 use crate::base::jwt::AccountClaims;
 use crate::base::logging::Logger;
-use crate::connections::client::ClientShared;
-use crate::connections::worker::Message;
 use crate::core::account::linking::Unlinked;
 use crate::core::account::trust::Trust;
 use crate::core::account::{Account, AccountLimits, Accounts, Definition};
+use crate::core::auth::operators::Operators;
+use crate::core::auth::token_user::{AccountFetcher, Done};
 use crate::core::delivery::Kind;
 use crate::core::internal::{self, Context, Inbox, Mail, Wake};
-use crate::server::Server;
+use crate::services::server::ServerServices;
 use jiff::Timestamp;
 use loading::{Loading, Then};
 use parser::quote::quote;
@@ -26,7 +24,6 @@ use requests::Packing;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender, SyncSender};
 use std::time::{Duration, Instant};
 
@@ -39,12 +36,6 @@ const REFETCH_AFTER: Duration = Duration::from_secs(1);
 const SLOW_FETCH: Duration = Duration::from_secs(1);
 /// Time between two attempts to fetch the system account.
 const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(1);
-/// The account has more connections than it may have.
-pub const TOO_MANY_CONNECTIONS: &str = "maximum account active connections exceeded";
-
-/// What is done with an account that was to be fetched.
-pub type Done = Box<dyn FnOnce(Result<(), String>) + Send>;
-
 /// What others ask of the desk.
 pub enum Order {
     /// Somebody waits for an account.
@@ -169,7 +160,7 @@ pub fn prepare_system_account(
 }
 
 struct Desk {
-    server: Arc<Server>,
+    server: Arc<ServerServices>,
     operators: Operators,
     resolver: Resolver,
     /// How a server of claims is asked, if there is one.
@@ -199,7 +190,7 @@ struct Desk {
 /// # Errors
 /// When the system has no thread to give.
 pub fn start(
-    server: &Arc<Server>,
+    server: &Arc<ServerServices>,
     operators: Operators,
     resolver: Resolver,
     bootstraps: bool,
@@ -584,18 +575,13 @@ impl Desk {
     }
 }
 
-impl Server {
-    /// Has an account fetched for a connection, which is told when that is done. `false` if there
-    /// is nobody to do it.
-    pub fn fetch_account(&self, account: String, client: Arc<ClientShared>) -> bool {
-        let done = move |fetched| {
-            if let Some(reactor) = client.server.reactor(client.reactor) {
-                reactor.send(Message::AccountFetched(client.token(), fetched));
-            }
-        };
-        self.fetch_account_then(account, Box::new(done))
+impl AccountFetcher for Mail<Order> {
+    fn fetch(&self, account: String, done: Done) -> bool {
+        self.send(Order::Fetch { account, done }).is_ok()
     }
+}
 
+impl ServerServices {
     /// The configuration has been read again: so are the claims that it brings. Returns when all
     /// connections are told of what that changes.
     pub fn reload_claims(&self, preloaded: &BTreeMap<String, String>, resolver: Option<Resolver>) {
@@ -608,41 +594,6 @@ impl Server {
             while wait.recv_timeout(look_again) == Err(RecvTimeoutError::Timeout)
                 && !orders.inbox().is_closed()
             {}
-        }
-    }
-
-    /// Has an account fetched for somebody else. `false` if there is nobody to do it.
-    pub fn fetch_account_then(&self, account: String, done: Done) -> bool {
-        let order = Order::Fetch { account, done };
-        self.desk().is_some_and(|orders| orders.send(order).is_ok())
-    }
-
-    /// Closes the newest connections of an account that are beyond its limits, which are those of the whole
-    /// cluster. Other servers do the same, so that more may go than have to; they come back.
-    pub fn expel_over_limit(&self, account: &Account) {
-        let (limits, elsewhere) = (account.limits(), account.elsewhere.total());
-        let leafnodes = account.leafnodes.load(Ordering::Relaxed);
-        let reason = ClosedState::MaxAccountConnectionsExceeded;
-        if let Ok(limit) = usize::try_from(limits.max_connections) {
-            let clients = account.client_ids();
-            let over = (clients.len() + leafnodes + elsewhere.clients).saturating_sub(limit);
-            for cid in clients.into_iter().rev().take(over) {
-                let Some(client) = self.client(cid) else { continue };
-                if let Some(reactor) = self.reactor(client.reactor) {
-                    reactor.send(Message::Expel(client.token(), reason, TOO_MANY_CONNECTIONS));
-                }
-            }
-        }
-        if let Ok(limit) = usize::try_from(limits.max_leafnodes) {
-            let over = (leafnodes + elsewhere.leafnodes).saturating_sub(limit);
-            let all = if over > 0 { self.links.of_kind(Kind::Leaf) } else { Vec::new() };
-            let its = all.into_iter().filter(|link| link.shown.account == account.name).rev();
-            for link in its.take(over) {
-                if let Some(reactor) = self.reactor(link.reactor) {
-                    let token = link.egress.token();
-                    reactor.send(Message::Expel(token, reason, TOO_MANY_CONNECTIONS));
-                }
-            }
         }
     }
 }

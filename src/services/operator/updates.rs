@@ -4,8 +4,8 @@
 
 use crate::base::jwt::decode_account;
 use crate::base::logging::Logger;
-use crate::server::Server;
-use crate::services::system::events::ServerInfo;
+use crate::core::events::ServerInfo;
+use crate::core::server::ServerCore;
 use serde::Serialize;
 
 /// The answer to a request about claims.
@@ -78,7 +78,7 @@ pub fn check(account: &str, body: &[u8]) -> Result<String, Outcome> {
 }
 
 /// What a server without operators makes of them: it trusts nobody's.
-pub fn refused(server: &Server, account: &str, body: &[u8]) -> Outcome {
+pub fn refused(server: &ServerCore, account: &str, body: &[u8]) -> Outcome {
     match check(account, body) {
         Err(outcome) => outcome,
         Ok(_) if server.account(account).is_none() => {

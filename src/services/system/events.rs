@@ -1,15 +1,14 @@
 //! What is published in the system account (spec 04 §4.1 and §5). Field order is that of the JSON.
 
 use crate::base::closed::ClosedState;
-use crate::connections::client::{ClientInfo, ClientShared};
+use crate::base::format::Time;
 use crate::core::account::Account;
-use crate::server::Server;
+use crate::core::events::ServerInfo;
+use crate::core::peers::{ClientInfo, ClientShared};
+use crate::core::server::ServerCore;
 use crate::services::monitor::accstatz::AccountStat;
-use crate::services::monitor::format::Time;
-use crate::services::monitor::varz::feature_flags;
 use serde::Serialize;
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
@@ -47,66 +46,6 @@ pub fn connections_subjects(account: &str) -> [String; 2] {
 /// Where the server tells of itself: `STATSZ`, `SHUTDOWN`, `LAMEDUCK`.
 pub fn server_subject(server_id: &str, what: &str) -> String {
     format!("$SYS.SERVER.{server_id}.{what}")
-}
-
-/// The `server` block of everything that is published.
-#[derive(Clone, Debug, Serialize)]
-pub struct ServerInfo {
-    name: String,
-    host: String,
-    id: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    cluster: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    domain: String,
-    ver: &'static str,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    tags: Vec<String>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    metadata: BTreeMap<String, String>,
-    feature_flags: BTreeMap<&'static str, bool>,
-    jetstream: bool,
-    flags: u64,
-    seq: u64,
-    time: Time,
-}
-
-/// JetStream is enabled.
-const FLAG_JETSTREAM: u64 = 1;
-/// Snapshots of streams in binary form are understood.
-const FLAG_BINARY_SNAPSHOT: u64 = 2;
-/// Assets of an account may be replicated in the account itself.
-const FLAG_ACCOUNT_NRG: u64 = 4;
-
-impl ServerInfo {
-    /// The block of message number `seq`.
-    pub fn stamp(server: &Server, seq: u64) -> ServerInfo {
-        let (info, options) = (server.info(), server.options());
-        let jetstream = options.jetstream.enabled;
-        let cluster = match options.gateway.name.as_str() {
-            "" => &info.cluster,
-            name => name,
-        };
-        ServerInfo {
-            name: info.server_name.clone(),
-            host: info.host.clone(),
-            id: info.server_id.clone(),
-            cluster: cluster.to_owned(),
-            domain: options.jetstream.domain.clone(),
-            ver: info.version,
-            tags: options.server_tags.clone(),
-            metadata: options.server_metadata.clone(),
-            feature_flags: feature_flags(&options),
-            jetstream,
-            flags: if jetstream {
-                FLAG_JETSTREAM | FLAG_BINARY_SNAPSHOT | FLAG_ACCOUNT_NRG
-            } else {
-                0
-            },
-            seq,
-            time: Time::utc(SystemTime::now()),
-        }
-    }
 }
 
 /// Messages and bytes of a connection.
@@ -250,7 +189,7 @@ impl ConnectionsEvent {
 }
 
 /// All accounts that have connections, but the global one.
-pub fn accounts_in_use(server: &Server) -> Vec<Arc<Account>> {
+pub fn accounts_in_use(server: &ServerCore) -> Vec<Arc<Account>> {
     let mut accounts = server.accounts();
     let global = server.global_account().id;
     accounts.retain(|account| account.id != global && account.is_used());

@@ -3,7 +3,7 @@
 
 use super::events::accounts_in_use;
 use crate::core::account::Account;
-use crate::server::Server;
+use crate::core::server::ServerCore;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ impl Heartbeat {
 
     /// The accounts to tell of now: those that have connections, if the time has come, and else
     /// none.
-    pub fn due(&mut self, now: Instant, server: &Server) -> Vec<Arc<Account>> {
+    pub fn due(&mut self, now: Instant, server: &ServerCore) -> Vec<Arc<Account>> {
         if now < self.next {
             return Vec::new();
         }
@@ -45,13 +45,13 @@ mod tests {
     use crate::base::config::options::Options;
     use crate::base::logging::Logger;
 
-    fn server() -> Arc<Server> {
+    fn server() -> Arc<ServerCore> {
         let options = Arc::new(Options::with_defaults());
         Server::new(options, Arc::new(Logger::new())).expect("a server")
     }
 
     /// Looks every second, and counts how often an account was told of.
-    fn told(heartbeat: &mut Heartbeat, server: &Server, from: Instant, seconds: u64) -> usize {
+    fn told(heartbeat: &mut Heartbeat, server: &ServerCore, from: Instant, seconds: u64) -> usize {
         let times = (1..=seconds).map(|s| from + Duration::from_secs(s));
         times.map(|now| heartbeat.due(now, server).iter().filter(|a| a.name == "A").count()).sum()
     }

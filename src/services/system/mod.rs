@@ -5,7 +5,6 @@
 //! * [`others`]: what other servers tell;
 //! * [`requests`]: what is asked, decoded and filtered;
 //! * [`services`]: the answers, most of them the documents of [`crate::services::monitor`];
-//! * [`encoding`]: compressed answers;
 //! * [`stats`]: the server's own statistics, and when they are sent;
 //! * [`thread`]: the thread that owns all of this;
 //! * [`tracing`]: what of it stands in the log.
@@ -17,7 +16,6 @@
 //! Here connections that end are still told of, services still answer and the shutdown is still
 //! announced; only what would make other servers think that this one is back is left out.
 
-pub mod encoding;
 pub mod events;
 mod heartbeat;
 pub mod ocsp;
@@ -32,14 +30,16 @@ mod user_info;
 
 use crate::base::closed::ClosedState;
 use crate::base::logging::Logger;
+use crate::base::ocsp::OcspEvents;
 use crate::base::ocsp::certificate::Certificate;
-use crate::connections::client::{ClientInfo, ClientShared};
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
+use crate::core::events::Events;
 use crate::core::internal::{Client, Inbox};
 use crate::core::latency::{Half, Report};
+use crate::core::peers::{ClientInfo, ClientShared};
 use crate::core::subscription::{Destination, Subscription};
-use crate::server::Server;
 use crate::services::monitor::accstatz::AccountStat;
+use crate::services::server::ServerServices;
 use ::sublist::Matches;
 use events::Ended;
 use ocsp::OcspEvent;
@@ -117,7 +117,7 @@ impl System {
     ///
     /// # Errors
     /// When the system has no thread to give.
-    pub fn start(server: &Arc<Server>) -> io::Result<Option<Arc<System>>> {
+    pub fn start(server: &Arc<ServerServices>) -> io::Result<Option<Arc<System>>> {
         let Some(account) = server.system_account() else { return Ok(None) };
         let inbox = Inbox::new();
         let system = Arc::new(System {
@@ -131,11 +131,11 @@ impl System {
             seq: AtomicU64::new(1),
             ended: AtomicBool::new(false),
         });
-        let own = system.clone();
+        let (own, services) = (system.clone(), server.clone());
         // Subscriptions are there when the server is ready, not some time later.
         let interests = services::subscribe(server, &system.client);
         crate::core::internal::spawn(server, "system", inbox, move |context| {
-            thread::run(context, &own, interests);
+            thread::run(&services, context, &own, interests);
         })?;
         Ok(Some(system))
     }
@@ -152,11 +152,6 @@ impl System {
 
     fn set_others(&self, count: usize) {
         self.others.store(count, Ordering::Relaxed);
-    }
-
-    /// The number of the next message that is stamped.
-    pub fn next_seq(&self) -> u64 {
-        self.seq.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Events that were dropped because too many waited.
@@ -202,75 +197,6 @@ impl System {
         matches.plain().iter().any(other) || !matches.queues().is_empty()
     }
 
-    /// A client was let in, or looked at anew by a reload.
-    pub fn connected(&self, client: &ClientShared, account: &Account) {
-        if self.is_heard(&events::connect_subject(&account.name)) {
-            self.leave(Order::Connected(Box::new(ClientInfo::of_member(client, account))));
-        }
-    }
-
-    /// A client connection has ended.
-    pub fn disconnected(&self, client: &ClientShared, account: &Account, reason: ClosedState) {
-        if self.is_heard(&events::disconnect_subject(&account.name)) {
-            let ended = Ended::now(client, account, reason, SystemTime::now());
-            self.leave(Order::Disconnected(Box::new(ended)));
-        }
-    }
-
-    /// A client was refused.
-    pub fn refused(
-        &self,
-        server: &Server,
-        client: &ClientShared,
-        account: &Account,
-        reason: ClosedState,
-    ) {
-        if self.is_heard(&events::auth_error_subject(&server.info().server_id)) {
-            let ended = Ended::now(client, account, reason, SystemTime::now());
-            self.leave(Order::AuthError(Box::new(ended)));
-        }
-    }
-
-    /// A client was refused for that reason: its account hears of it.
-    pub fn refused_in_account(&self, client: &ClientShared, account: &Arc<Account>, reason: &str) {
-        if account.sublist().has_interest(events::ACCOUNT_AUTH_ERROR_SUBJECT.as_bytes()) {
-            let state = ClosedState::AuthenticationViolation;
-            let ended = Ended::now(client, account, state, SystemTime::now()).because(reason);
-            self.leave(Order::AccountAuthError(Box::new(ended), account.clone()));
-        }
-    }
-
-    /// The number of an account's connections has changed.
-    pub fn connections_changed(&self, account: &Account) {
-        if account.name == GLOBAL_ACCOUNT {
-            return;
-        }
-        if account.client_count() + account.leafnodes.load(Ordering::Relaxed) == 1 {
-            self.leave(Order::AccountUsed(account.name.clone()));
-        }
-        let subjects = events::connections_subjects(&account.name);
-        if subjects.iter().any(|subject| self.is_heard(subject)) {
-            self.leave(Order::Connections(Box::new(AccountStat::of(account))));
-        }
-    }
-
-    /// A client was refused because of its certificate's status.
-    pub fn ocsp_peer_rejected(&self, kind: &'static str, peer: &Certificate, reason: &str) {
-        self.leave(Order::Ocsp(Box::new(OcspEvent::rejected(kind, peer, reason))));
-    }
-
-    /// A certificate in the chain of a client is not good.
-    pub fn ocsp_link_invalid(&self, peer: &Certificate, link: &Certificate, reason: &str) {
-        self.leave(Order::Ocsp(Box::new(OcspEvent::invalid(peer, link, reason))));
-    }
-
-    /// A leafnode is connected: the reference tells other clusters all interest of its account from then on.
-    pub fn leafnode_connected(&self, account: &Account) {
-        if self.is_heard(&events::leafnode_subject(&account.name)) {
-            self.leave(Order::LeafnodeConnected(account.name.clone()));
-        }
-    }
-
     /// Tags, metadata or JetStream have changed.
     pub fn send_stats(&self) {
         self.leave(Order::Statsz);
@@ -289,5 +215,76 @@ impl System {
         self.ended.store(true, Ordering::Relaxed);
         // Its other end is dropped without a word; only the waiting counts.
         let _ = all_done.recv_timeout(SHUTDOWN_WAIT);
+    }
+}
+
+impl Events for System {
+    fn connected(&self, client: &ClientShared, account: &Account) {
+        if self.is_heard(&events::connect_subject(&account.name)) {
+            self.leave(Order::Connected(Box::new(ClientInfo::of_member(client, account))));
+        }
+    }
+
+    fn disconnected(&self, client: &ClientShared, account: &Account, reason: ClosedState) {
+        if self.is_heard(&events::disconnect_subject(&account.name)) {
+            let ended = Ended::now(client, account, reason, SystemTime::now());
+            self.leave(Order::Disconnected(Box::new(ended)));
+        }
+    }
+
+    fn refused(&self, client: &ClientShared, account: &Account, reason: ClosedState) {
+        if self.is_heard(&events::auth_error_subject(&client.server.info().server_id)) {
+            let ended = Ended::now(client, account, reason, SystemTime::now());
+            self.leave(Order::AuthError(Box::new(ended)));
+        }
+    }
+
+    fn refused_in_account(&self, client: &ClientShared, account: &Arc<Account>, reason: &str) {
+        if account.sublist().has_interest(events::ACCOUNT_AUTH_ERROR_SUBJECT.as_bytes()) {
+            let state = ClosedState::AuthenticationViolation;
+            let ended = Ended::now(client, account, state, SystemTime::now()).because(reason);
+            self.leave(Order::AccountAuthError(Box::new(ended), account.clone()));
+        }
+    }
+
+    fn connections_changed(&self, account: &Account) {
+        if account.name == GLOBAL_ACCOUNT {
+            return;
+        }
+        if account.client_count() + account.leafnodes.load(Ordering::Relaxed) == 1 {
+            self.leave(Order::AccountUsed(account.name.clone()));
+        }
+        let subjects = events::connections_subjects(&account.name);
+        if subjects.iter().any(|subject| self.is_heard(subject)) {
+            self.leave(Order::Connections(Box::new(AccountStat::of(account))));
+        }
+    }
+
+    fn leafnode_connected(&self, account: &Account) {
+        if self.is_heard(&events::leafnode_subject(&account.name)) {
+            self.leave(Order::LeafnodeConnected(account.name.clone()));
+        }
+    }
+
+    fn next_seq(&self) -> u64 {
+        self.seq.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    fn measured(&self, report: Report) {
+        self.leave(Order::Latency(Box::new(report)));
+    }
+
+    fn half_measured(&self, half: Half) {
+        self.leave(Order::HalfLatency(Box::new(half)));
+    }
+}
+
+impl OcspEvents for System {
+    fn ocsp_peer_rejected(&self, kind: &'static str, peer: &Certificate, reason: &str) {
+        self.leave(Order::Ocsp(Box::new(OcspEvent::rejected(kind, peer, reason))));
+    }
+
+    fn ocsp_link_invalid(&self, peer: &Certificate, link: &Certificate, reason: &str) {
+        self.leave(Order::Ocsp(Box::new(OcspEvent::invalid(peer, link, reason))));
     }
 }

@@ -1,9 +1,9 @@
 //! What the system account hears of certificates that are not good (spec 03 §11). Field order is that
 //! of the JSON.
 
-use super::events::ServerInfo;
+use crate::base::format::Time;
 use crate::base::ocsp::certificate::Certificate;
-use crate::services::monitor::format::Time;
+use crate::core::events::ServerInfo;
 use data_encoding::BASE64;
 use serde::Serialize;
 use std::time::SystemTime;

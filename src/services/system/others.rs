@@ -5,6 +5,7 @@ use super::events::server_subject;
 use super::thread::Speaker;
 use crate::core::account::elsewhere::Connections;
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
+use crate::core::events::Events;
 use crate::core::internal::Received;
 use crate::core::latency::Halves;
 use serde::{Deserialize, Serialize};

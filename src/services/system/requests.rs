@@ -1,6 +1,6 @@
 //! Requests of the system account: their options, and whom they are for (spec 04 §6.1).
 
-use crate::server::Server;
+use crate::core::server::ServerCore;
 use parser::json_input::{self, INT, Kind, Value};
 
 /// The options of a request that were given.
@@ -113,7 +113,7 @@ impl Options {
     }
 
     /// Whether the request is for that server.
-    pub fn concerns(&self, server: &Server) -> bool {
+    pub fn concerns(&self, server: &ServerCore) -> bool {
         let (info, options) = (server.info(), server.options());
         let exact = self.switch("exact_match");
         let passes = |name: &str, own: &str| {

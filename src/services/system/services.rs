@@ -1,8 +1,7 @@
 //! The services of the system account: which subject asks for what, and the answers (spec 04 §6).
 
 use super::Profiled;
-use super::encoding::Encoding;
-use super::events::{ConnectionsEvent, ServerInfo, server_subject};
+use super::events::{ConnectionsEvent, server_subject};
 use super::requests::{self, Field, Options};
 use super::stats::StatszMessage;
 use super::subscribers;
@@ -10,14 +9,15 @@ use super::thread::Speaker;
 use super::tracing;
 use super::user_info::UserInfo;
 use crate::base::closed::ClosedState;
+use crate::base::encoding::Encoding;
 use crate::base::identity::node_hash;
 use crate::base::json;
 use crate::base::process::errno::error_text;
 use crate::connections::worker::Message;
 use crate::core::delivery::Kind;
+use crate::core::events::ServerInfo;
 use crate::core::internal::{Client, Interest, Received};
-use crate::server::Server;
-use crate::server::reload;
+use crate::core::server::Notice;
 use crate::services::monitor::accountz::{account_info, accountz};
 use crate::services::monitor::accstatz::{AccountStat, Accstatz};
 use crate::services::monitor::connz::{ConnzOptions, State, connz};
@@ -28,6 +28,7 @@ use crate::services::monitor::subsz::{SubszOptions, subsz};
 use crate::services::monitor::{debug, links, queues, varz};
 use crate::services::operator::updates;
 use crate::services::profile::named::Named;
+use crate::services::server::ServerServices;
 use data_encoding::BASE64;
 use serde::Serialize;
 use std::sync::Arc;
@@ -115,7 +116,7 @@ const ACCOUNT_SERVICES: [(&str, Service); 7] = [
 /// The account in `$SYS.REQ.ACCOUNT.<account>.<service>`, counted from 0.
 const ACCOUNT_TOKEN: usize = 3;
 
-fn subscriptions(server: &Server) -> Vec<(String, Service)> {
+fn subscriptions(server: &ServerServices) -> Vec<(String, Service)> {
     let info = server.info();
     let (id, hash) = (&info.server_id, node_hash(&info.server_name));
     let mut all = vec![
@@ -192,7 +193,7 @@ const SERVICES: [Service; 36] = [
 ];
 
 /// Subscribes to everything that is served.
-pub(super) fn subscribe(server: &Server, client: &Arc<Client>) -> Vec<Interest> {
+pub(super) fn subscribe(server: &ServerServices, client: &Arc<Client>) -> Vec<Interest> {
     let mut interests = Vec::new();
     for (at, (subject, service)) in subscriptions(server).into_iter().enumerate() {
         // The reference's first one has number 2.
@@ -264,7 +265,7 @@ pub(super) fn envelope(
 /// A request with its options decoded, where it has some.
 struct Request<'a> {
     message: &'a Received<'a>,
-    server: Arc<Server>,
+    server: Arc<ServerServices>,
 }
 
 impl Request<'_> {
@@ -386,8 +387,8 @@ impl Request<'_> {
         });
         let leafnode = self.server.links.get(cid).filter(|link| link.kind == Kind::Leaf);
         let leafnode = leafnode.is_some_and(|link| {
-            let close = Message::Close(link.egress.token(), ClosedState::Kicked);
-            self.server.reactor(link.reactor).map(|reactor| reactor.send(close)).is_some()
+            let close = Message::Notice(link.egress.token(), Notice::Close(ClosedState::Kicked));
+            self.server.reactors.get(link.reactor).map(|reactor| reactor.send(close)).is_some()
         });
         if kicked || leafnode {
             return Outcome::Done;
@@ -403,7 +404,7 @@ impl Request<'_> {
                 "client does not support Lame Duck Mode or is not ready to receive the notification",
             );
         }
-        if let Some(reactor) = self.server.reactor(client.reactor) {
+        if let Some(reactor) = self.server.reactors.get(client.reactor) {
             reactor.send(Message::TellLameDuck(client.token()));
         }
         Outcome::Done
@@ -479,7 +480,7 @@ impl Request<'_> {
             Service::AccountStatz if self.account() == "PING" => Outcome::Silent,
             Service::AccountStatz => self.account_statz(Some(self.account())),
             Service::PingStatz => self.account_statz(None),
-            Service::Reload => self.filtered(|_| match reload::reload(server) {
+            Service::Reload => self.filtered(|_| match server.request_reload() {
                 Ok(()) => Outcome::Done,
                 Err(text) => Outcome::Failed { text, null: false },
             }),

@@ -1,13 +1,14 @@
 //! The server's own statistics, `STATSZ` (spec 04 §5.3), and when they are sent (§4.3, §4.4).
 
-use super::events::{Data, ServerInfo};
-use crate::connections::links::Link;
+use super::events::Data;
+use crate::base::format::{Time, is_default};
 use crate::core::account::Account;
 use crate::core::delivery::Kind;
-use crate::server::Server;
-use crate::services::monitor::format::{Time, is_default};
+use crate::core::events::ServerInfo;
+use crate::core::peers::Link;
 use crate::services::monitor::jetstream::{JetStream, running};
 use crate::services::monitor::varz::{ByKind, totals};
+use crate::services::server::ServerServices;
 use serde::Serialize;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -85,7 +86,7 @@ impl RouteStat {
 
 impl StatszMessage {
     /// The statistics now.
-    pub fn of(server: &Server, stamp: ServerInfo) -> StatszMessage {
+    pub fn of(server: &ServerServices, stamp: ServerInfo) -> StatszMessage {
         let stats = &server.stats;
         let used = server.monitor.usage.look(Instant::now());
         let (slow, stale) =
@@ -125,7 +126,7 @@ impl StatszMessage {
             routes: server.links.of_kind(Kind::Router).iter().map(RouteStat::of).collect(),
             active_servers: 1 + server.system().map_or(0, |system| system.others()),
             jetstream: jetstream.map(|_| JetStream::of(server).without_directory()),
-            gomaxprocs: server.reactors(),
+            gomaxprocs: server.reactors.count(),
         };
         StatszMessage { server: stamp, statsz }
     }

@@ -3,7 +3,7 @@
 
 use super::events::{
     ACCOUNT_AUTH_ERROR_SUBJECT, ConnectEvent, ConnectionsEvent, DisconnectEvent, LeafnodeEvent,
-    ServerInfo, auth_error_subject, connect_subject, connections_subjects, disconnect_subject,
+    auth_error_subject, connect_subject, connections_subjects, disconnect_subject,
     leafnode_subject, server_subject,
 };
 use super::heartbeat::Heartbeat;
@@ -16,11 +16,12 @@ use crate::base::identity::nuid::Nuid;
 use crate::base::json;
 use crate::core::account::Account;
 use crate::core::delivery::{Kind, Origin};
+use crate::core::events::{Events, ServerInfo};
 use crate::core::internal::{Context, Interest, Outgoing, Received, Wake};
 use crate::core::latency::{Half, Report};
-use crate::server::Server;
 use crate::services::monitor::accstatz::AccountStat;
 use crate::services::profile::CpuProfile;
+use crate::services::server::ServerServices;
 use serde::Serialize;
 use std::io;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use std::time::{Duration, Instant};
 
 /// What the thread needs to say something.
 pub(super) struct Speaker<'a> {
+    server: &'a Arc<ServerServices>,
     context: &'a mut Context,
     system: &'a Arc<System>,
     ids: Nuid,
@@ -41,8 +43,8 @@ pub(super) struct Speaker<'a> {
 
 impl Speaker<'_> {
     /// The server.
-    pub fn server(&self) -> &Arc<Server> {
-        self.context.server()
+    pub fn server(&self) -> &Arc<ServerServices> {
+        self.server
     }
 
     /// The `server` block of the next message.
@@ -244,13 +246,19 @@ impl Speaker<'_> {
 }
 
 /// Speaks until the server ends. `interests` are the thread's subscriptions.
-pub(super) fn run(mut context: Context, system: &Arc<System>, interests: Vec<Interest>) {
+pub(super) fn run(
+    server: &Arc<ServerServices>,
+    mut context: Context,
+    system: &Arc<System>,
+    interests: Vec<Interest>,
+) {
     let random = |bytes: &mut [u8]| {
         // Ids need not be secrets; without randomness they are still different on this server.
         let _ = getrandom::fill(bytes);
     };
     let now = Instant::now();
     let mut speaker = Speaker {
+        server,
         context: &mut context,
         system,
         ids: Nuid::new(Box::new(random)),

@@ -2,7 +2,7 @@
 
 use crate::base::logging::Logger;
 use crate::base::logging::trace::{Direction, Operation, Payload};
-use crate::server::Server;
+use crate::core::server::ServerCore;
 
 /// How the client is named.
 const LABEL: &str = "SYSTEM";
@@ -13,14 +13,14 @@ pub(super) fn is_traced(log: &Logger) -> bool {
 }
 
 /// It has subscribed to that.
-pub(super) fn subscribed(server: &Server, subject: &str, sid: usize) {
+pub(super) fn subscribed(server: &ServerCore, subject: &str, sid: usize) {
     if is_traced(&server.log) {
         operation(server, "SUB", &format!("{subject}  {sid}"));
     }
 }
 
 /// It sends that.
-pub(super) fn sent(server: &Server, subject: &[u8], header: &[u8], body: &[u8]) {
+pub(super) fn sent(server: &ServerCore, subject: &[u8], header: &[u8], body: &[u8]) {
     if !is_traced(&server.log) {
         return;
     }
@@ -35,7 +35,7 @@ pub(super) fn sent(server: &Server, subject: &[u8], header: &[u8], body: &[u8]) 
     }
 }
 
-fn operation(server: &Server, verb: &str, arguments: &str) {
+fn operation(server: &ServerCore, verb: &str, arguments: &str) {
     let arguments = Some(arguments.as_bytes());
     let operation = Operation { direction: Direction::Inbound, verb, arguments };
     server.log.verbose_tracef(format_args!("{LABEL} - {operation}"));

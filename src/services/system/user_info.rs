@@ -1,8 +1,8 @@
 //! What a user is told about itself (spec 03 §12.5).
 
 use crate::base::config::options::auth::{Permissions, SubjectPermission};
-use crate::connections::client::ClientShared;
-use crate::server::Server;
+use crate::core::peers::ClientShared;
+use crate::core::server::ServerCore;
 use serde::Serialize;
 use std::time::{Duration, SystemTime};
 
@@ -78,7 +78,7 @@ fn is_zero(n: &i64) -> bool {
 
 impl UserInfo {
     /// About the user of a connection.
-    pub fn of(server: &Server, client: &ClientShared) -> UserInfo {
+    pub fn of(server: &ServerCore, client: &ClientShared) -> UserInfo {
         let details = client.details();
         let left = details.expires.and_then(|at| at.duration_since(SystemTime::now()).ok());
         let account = server.account(&details.account);

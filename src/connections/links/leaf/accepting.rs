@@ -1,6 +1,7 @@
 //! The side of a leafnode connection that was connected to: it logs the other one in (spec 05 §8.5).
 
 use super::*;
+use crate::core::server::Notice;
 
 impl Leaf {
     /// An INFO of a peer that has connected: it wants compression.
@@ -193,9 +194,9 @@ impl Leaf {
         self.common.log(Level::Error, format_args!("authentication error{who}"));
         encode::error_line(io.reply(), b"Authorization Violation");
         let server = &self.common.server;
-        if let Some(system) = server.system() {
+        if let Some(events) = server.events() {
             let account = server.global_account();
-            system.refused(server, &self.shared, account, denial.reason);
+            events.refused(&self.shared, account, denial.reason);
         }
         self.common.close(io, denial.reason);
     }
@@ -294,9 +295,12 @@ impl Leaf {
                 let text = "Duplicate Remote LeafNode Connection";
                 self.common
                     .log(Level::Notice, format_args!("Replacing connection from same server"));
-                if let Some(reactor) = server.reactor(other.reactor) {
+                if let Some(reactor) = server.reactors.get(other.reactor) {
                     let reason = ClosedState::DuplicateRemoteLeafnodeConnection;
-                    reactor.send(worker::Message::Expel(other.egress.token(), reason, text));
+                    reactor.send(worker::Message::Notice(
+                        other.egress.token(),
+                        Notice::Expel(reason, text),
+                    ));
                 }
             }
         }

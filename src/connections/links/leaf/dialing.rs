@@ -111,9 +111,9 @@ impl Leaf {
         let own = server.info();
         let local = server.account(&options.local_account);
         let has_jetstream = |account: &Arc<Account>| {
-            server.jetstream().is_some_and(|js| js.accounts().with_streams.contains(&account.name))
+            server.has_jetstream.get().is_some_and(|has| has(&account.name))
         };
-        let level = self.common.level.as_ref().map(crate::connections::links::s2::Level::get);
+        let level = self.common.level.as_ref().map(crate::core::peers::compression::Level::get);
         let mut connect = LeafConnect {
             version: VERSION.to_owned(),
             server_id: own.server_id.clone(),

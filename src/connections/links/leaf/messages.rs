@@ -83,7 +83,8 @@ impl Leaf {
         };
         let server = self.common.server.clone();
         let from = Some(&in_use.link);
-        let (reply, far_reply) = in_use.account.take_far_reply(&server, reply, from);
+        let (reply, far_reply) =
+            in_use.account.take_far_reply(|hash| server.gateway_to(hash), reply, from);
         let mut mapped = Vec::new();
         let change = match &in_use.mappings {
             Some(mappings) if route.is_none() => {

@@ -15,7 +15,6 @@ use super::common::{
     millis,
 };
 use super::leafnodes::{DialedLeaf, Leafnodes};
-use super::link::{Link, Screen, Shown};
 use super::remote::RemoteInterest;
 use super::route::{shown_subject, tail_of};
 use super::telling::Telling;
@@ -29,21 +28,22 @@ use crate::base::info::{API_LEVEL, GIT_COMMIT, RUNTIME, VERSION};
 use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
 use crate::base::tls::TlsState;
 use crate::base::tls::peer::Candidate;
-use crate::connections::client::ClientShared;
 use crate::connections::client::changes::{Verdict, judge};
+use crate::connections::server::ServerConnections;
 use crate::connections::websocket::close_code;
 use crate::connections::websocket::dialing::{Dialing, Request};
 use crate::connections::websocket::frames::Framing;
 use crate::connections::worker;
 use crate::core::account::{Account, Mapped, Mappings, TrafficBatch};
+use crate::core::auth::callout::Outcome;
 use crate::core::auth::login::{Login, Occasion, Step};
 use crate::core::auth::password::{self, Check};
 use crate::core::auth::permissions::Permissions;
+use crate::core::auth::token_user::Fetched;
 use crate::core::auth::{Denial, User, screen, verify_signature};
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
-use crate::server::Server;
-use crate::services::callout::Outcome;
-use crate::services::operator::user::Fetched;
+use crate::core::peers::ClientShared;
+use crate::core::peers::link::{Link, Screen, Shown};
 use ::sublist::Subscription as _;
 use ::sublist::subject::subject_has_wildcard;
 use cluster::links::compression::{Mode, level};
@@ -181,7 +181,7 @@ fn lists(permission: Option<&SubjectPermission>, none_is_nothing: bool) -> Optio
 }
 
 /// The cluster that this server is one of, which none of its leafnodes may be of; empty without one.
-fn named_cluster(server: &Server) -> String {
+fn named_cluster(server: &ServerConnections) -> String {
     match server.cluster() {
         Some(_) => server.info().cluster.clone(),
         None => server.options().cluster.name.clone(),
@@ -189,7 +189,7 @@ fn named_cluster(server: &Server) -> String {
 }
 
 /// The cluster that this server is one of for leafnodes: a server by itself goes by its own name.
-fn own_cluster(server: &Server) -> String {
+fn own_cluster(server: &ServerConnections) -> String {
     let options = server.options();
     if server.cluster().is_some() {
         return server.info().cluster.clone();
@@ -201,7 +201,7 @@ fn own_cluster(server: &Server) -> String {
 impl Leaf {
     /// A connection that was accepted, or dialed.
     pub fn new(
-        server: Arc<Server>,
+        server: Arc<ServerConnections>,
         leafnodes: Arc<Leafnodes>,
         reactor: usize,
         peer: SocketAddr,
@@ -238,7 +238,8 @@ impl Leaf {
         };
         let label = ConnectionLabel::new(kind, peer, None, common.id);
         let egress = io.egress().clone();
-        let shared = ClientShared::new(server.clone(), common.id, peer, egress, reactor, label);
+        let shared =
+            ClientShared::new(server.core().clone(), common.id, peer, egress, reactor, label);
         if let Some(Upgraded { tls, proxied, .. }) = upgraded {
             if let Some(tls) = tls {
                 shared.set_tls(tls.clone());
@@ -446,14 +447,14 @@ impl Leaf {
         self.shared.update_details(|details| details.account.clone_from(&account.name));
         self.shared.set_takes_headers(bound.headers);
         account.leafnodes.fetch_add(1, Ordering::Relaxed);
-        if let Some(system) = server.system() {
+        if let Some(events) = server.events() {
             // Those that the leafnode port itself lets in are no users.
             if self.dialed.is_some() || self.login.has_begun() {
-                system.connected(&self.shared, &account);
+                events.connected(&self.shared, &account);
             }
-            system.connections_changed(&account);
+            events.connections_changed(&account);
             if server.gateways().is_some() {
-                system.leafnode_connected(&account);
+                events.leafnode_connected(&account);
             }
         }
         server.links.add(link.clone());
@@ -690,11 +691,11 @@ impl Leaf {
             io.set_farewell(Farewell { code: close_code(reason), reason: reason.text() });
         }
         server.leafnode_closed(&self.shared, reason);
-        if let Some(system) = server.system() {
+        if let Some(events) = server.events() {
             let global = server.global_account();
-            system.disconnected(&self.shared, account.as_ref().unwrap_or(global), reason);
+            events.disconnected(&self.shared, account.as_ref().unwrap_or(global), reason);
             if let Some(account) = &account {
-                system.connections_changed(account);
+                events.connections_changed(account);
             }
         }
         if let Some(dialed) = &self.dialed {

@@ -1,6 +1,6 @@
 //! Families of samples as text: each has one buffer, into which its samples are written as they come.
 
-use crate::services::monitor::histogram::Snapshot;
+use crate::base::histogram::Snapshot;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};

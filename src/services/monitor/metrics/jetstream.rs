@@ -4,9 +4,9 @@
 
 use super::families::{Families, Labels, labelled};
 use super::{Figures, MAX_ACCOUNTS, NANOS_PER_SECOND, fields};
-use crate::server::Server;
 use crate::services::monitor::jetstream::running;
 use crate::services::monitor::jsz::{Asked, JszOptions, account_details, jsz};
+use crate::services::server::ServerServices;
 use serde_json::Value;
 use std::time::SystemTime;
 
@@ -75,7 +75,11 @@ fn sorted<'a>(labels: &Labels<'a>, more: &Labels<'a>) -> Vec<(&'a str, &'a str)>
 }
 
 /// Adds them all.
-pub(super) fn all(figures: &mut Figures, server: &Server, consumers: bool) -> Result<(), String> {
+pub(super) fn all(
+    figures: &mut Figures,
+    server: &ServerServices,
+    consumers: bool,
+) -> Result<(), String> {
     let document = Value::Object(fields(&jsz(server, &JszOptions::default())?));
     let info = server.info();
     let options = server.options();

@@ -10,11 +10,11 @@ use super::requests;
 use super::{BOOTSTRAP_INTERVAL, Desk, Done, Order, SLOW_FETCH, unix_now};
 use crate::base::jwt::AccountClaims;
 use crate::base::nkey::{self, KeyType};
+use crate::core::auth::token_user::SAME_CLAIMS;
 use crate::core::internal::{Interest, Outgoing, Received};
 use crate::services::operator::claims::{exporters, verify};
 use crate::services::operator::resolver::FetchError;
 use crate::services::operator::updates::Outcome;
-use crate::services::operator::user::SAME_CLAIMS;
 use jetstream::server::AccountFacts;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
@@ -240,8 +240,7 @@ impl Desk {
             asked.interest.end();
         }
         let log = &self.server.log;
-        let line =
-            format!("Account [{name}] fetch took {}", crate::connections::client::GoDuration(took));
+        let line = format!("Account [{name}] fetch took {}", crate::base::format::GoDuration(took));
         if took > SLOW_FETCH {
             log.warnf(format_args!("{line}"));
         } else {

@@ -4,11 +4,11 @@ use super::loading::Then;
 use super::{Desk, Resolver, unix_now};
 use crate::base::jwt::{AccountClaims, decode_account, decode_generic};
 use crate::base::nkey::{self, KeyType};
+use crate::core::events::ServerInfo;
 use crate::core::internal::{Outgoing, Received};
 use crate::services::operator::updates::{
     self, Answer, FAILED, Failure, Outcome, SUBJECTS, Status,
 };
-use crate::services::system::events::ServerInfo;
 use parser::quote::quote;
 use serde::Serialize;
 use std::time::Instant;

@@ -1,9 +1,12 @@
 //! Which connections are delegated to an authorization service (spec 03 §26.2).
 
+use super::{ConnectOptions, User};
+use crate::base::closed::ClosedState;
 use crate::base::config::options::auth::{AuthCallout, ConnectionType};
 use crate::base::jwt::account::ExternalAuthorization;
 use crate::core::account::Account;
-use crate::server::Server;
+use crate::core::peers::ClientShared;
+use crate::core::server::ServerCore;
 use std::sync::Arc;
 
 /// Who is asked about a connection.
@@ -49,7 +52,7 @@ impl Policy {
 
     /// The account of the service, unless it is gone.
     #[must_use]
-    pub fn account(&self, server: &Server) -> Option<Arc<Account>> {
+    pub fn account(&self, server: &ServerCore) -> Option<Arc<Account>> {
         match self {
             Policy::Configured(callout) => server.account(&callout.account),
             Policy::Account(account, _) => Some(account.clone()),
@@ -64,6 +67,48 @@ impl Policy {
             Policy::Account(_, external) => &external.xkey,
         }
     }
+}
+
+/// What the connection's reactor knows and the thread that asks does not.
+#[derive(Clone, Debug)]
+pub struct Presented {
+    /// What it sent.
+    pub options: ConnectOptions,
+    /// The challenge in its INFO.
+    pub nonce: String,
+    /// As whom it presents itself.
+    pub user: String,
+    /// The name and the tags of the user of its token.
+    pub name_tag: String,
+    /// See `name_tag`.
+    pub tags: Vec<String>,
+}
+
+/// A connection about which a service is to be asked.
+pub struct Ask {
+    /// The connection.
+    pub client: Arc<ClientShared>,
+    /// What it sent.
+    pub presented: Presented,
+    /// Who is asked.
+    pub subjected: Subjected,
+}
+
+/// What came of asking.
+pub enum Outcome {
+    /// It may connect, as that user; the name, if there is one, is what it is called from now on.
+    Granted(Arc<User>, String),
+    /// It may not, for the reason in the log.
+    Refused(ClosedState),
+}
+
+/// Where requests are published.
+pub const SUBJECT: &str = "$SYS.REQ.USER.AUTH";
+
+/// Asks authorization services about connections.
+pub trait Callouts: Send + Sync {
+    /// Asks about a connection, whose reactor gets the outcome. Returns `false` if nobody can ask.
+    fn ask(&self, ask: Ask) -> bool;
 }
 
 #[cfg(test)]

@@ -5,6 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Classes of a histogram, besides the one for everything larger.
 pub const CLASSES: usize = 12;
 
+/// The first class of histograms of times, in nanoseconds.
+pub const FIRST_NANOS: u64 = 1_000;
+
 /// Counts values in classes of which each reaches four times as far as the one before.
 #[derive(Debug)]
 pub struct Histogram {

@@ -10,8 +10,9 @@ use crate::core::account::imports::remove_shadows;
 use crate::core::auth::permissions::Permissions;
 use crate::core::auth::screen::Screen;
 use crate::core::delivery::Message;
+use crate::core::server::Notice;
+use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
-use crate::server::Server;
 use ::sublist::Subscription as _;
 use eventloop::{Egress, Token};
 use hashbrown::HashTable;
@@ -135,7 +136,7 @@ pub struct ClientShared {
     /// How it is connected.
     pub kind: ConnectionType,
     /// The server.
-    pub server: Arc<Server>,
+    pub server: Arc<ServerCore>,
     /// When it was accepted.
     pub start: SystemTime,
     /// What deliveries have to know of it, one bit each: looked at for every message.
@@ -181,7 +182,7 @@ fn address(sub: &Arc<Subscription>) -> usize {
 impl ClientShared {
     /// A connection that was just accepted.
     pub fn new(
-        server: Arc<Server>,
+        server: Arc<ServerCore>,
         cid: u64,
         peer: SocketAddr,
         egress: Arc<Egress>,
@@ -214,6 +215,11 @@ impl ClientShared {
             details: Mutex::new(Details::default()),
             wanted_end: Mutex::new(None),
         }
+    }
+
+    /// Sends a notice to the connection on its reactor, from any thread.
+    pub fn notify(&self, notice: Notice) {
+        self.server.notify(self.reactor, self.token(), notice);
     }
 
     /// The same connected in that way.
@@ -318,7 +324,7 @@ impl ClientShared {
     }
 
     /// From now on it gets asynchronous INFO.
-    pub(super) fn set_takes_async_info(&self) {
+    pub(crate) fn set_takes_async_info(&self) {
         self.set_trait(TAKES_ASYNC_INFO, true);
     }
 
@@ -337,7 +343,7 @@ impl ClientShared {
 
     /// Frees the permissions of a connection that has ended. Deliveries under way that would have been
     /// checked do not reach it any more.
-    pub(super) fn forget_permissions(&self) {
+    pub(crate) fn forget_permissions(&self) {
         self.set_trait(HAS_ENDED, true);
         *self.screen.lock() = None;
     }

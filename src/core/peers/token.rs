@@ -1,6 +1,6 @@
 //! What several documents show of tokens: of a user's, or of an account's.
 
-use super::format::is_default;
+use crate::base::format::is_default;
 use serde::Serialize;
 
 /// A token and what it says of its bearer. What there is none of is left out.

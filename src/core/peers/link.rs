@@ -1,11 +1,11 @@
 //! A connection to another server as messages are delivered to it, by any thread.
 
-use super::s2::Level;
+use super::compression::Level;
 use crate::base::tls::TlsState;
-use crate::connections::client::ClientShared;
 use crate::core::account::Account;
 use crate::core::auth::screen;
 use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
+use crate::core::peers::ClientShared;
 use cluster::links::forwarding::Side;
 use cluster::links::leafnodes::rules::Subjects;
 use cluster::links::permissions::Permissions;

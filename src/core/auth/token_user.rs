@@ -1,6 +1,6 @@
 //! Whether a connection may be the user of the token it sent (spec 03 §7).
 
-use super::Operators;
+use super::operators::Operators;
 use crate::base::config::options::auth::{
     ConnectionType, ConnectionTypes, Permissions as Configured, ResponsePermission,
     SubjectPermission,
@@ -12,9 +12,9 @@ use crate::base::jwt::user::{Permissions as Claimed, SubjectLists};
 use crate::base::jwt::{UserClaims, decode_user, times};
 use crate::core::account::Account;
 use crate::core::account::trust::Trust;
+use crate::core::auth::callout::{Policy, Subjected};
 use crate::core::auth::permissions::Permissions;
 use crate::core::auth::{Attempt, Decision, Denial, User, verify_signature};
-use crate::services::callout::{Policy, Subjected};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,10 +44,19 @@ pub struct TokenUser {
 }
 
 /// Why an account whose time is over does not come back. Its users are judged by what there is.
-pub(super) const SAME_CLAIMS: &str = "account expired, and its claims are the same";
+pub(crate) const SAME_CLAIMS: &str = "account expired, and its claims are the same";
 
 /// The answer for an account that is not there, or not any more.
 pub type Fetched = Result<(), String>;
+
+/// Called when fetching an account has ended.
+pub type Done = Box<dyn FnOnce(Fetched) + Send>;
+
+/// Fetches the claims of accounts that are not loaded yet.
+pub trait AccountFetcher: Send + Sync {
+    /// Fetches an account and calls `done` on another thread. Returns `false` if the server is stopping.
+    fn fetch(&self, account: String, done: Done) -> bool;
+}
 
 /// Decides about an attempt in operator mode. `trusted_proxy` tells that a trusted proxy vouches for
 /// the connection.
@@ -249,7 +258,7 @@ pub(crate) fn user_of(
 }
 
 /// Limits are kept in 32 bits.
-pub(super) fn clamp(limit: i64) -> i64 {
+pub(crate) fn clamp(limit: i64) -> i64 {
     limit.clamp(i64::from(i32::MIN), i64::from(i32::MAX))
 }
 

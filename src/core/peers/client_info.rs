@@ -2,9 +2,9 @@
 //! of their latency (spec 04 §5.1). Field order is that of the JSON.
 
 use super::ClientShared;
+use crate::base::format::{Time, is_default, nanos};
 use crate::core::account::Account;
-use crate::services::monitor::format::{Time, is_default, nanos};
-use crate::services::monitor::token::ShownToken;
+use crate::core::peers::token::ShownToken;
 use serde::Serialize;
 use std::time::{Duration, SystemTime};
 

@@ -1,7 +1,7 @@
 //! The connections to other servers, for whoever shows or counts them.
 
-use super::link::Link;
 use crate::core::delivery::Kind;
+use crate::core::peers::link::Link;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

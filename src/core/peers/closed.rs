@@ -5,8 +5,8 @@
 //! bounded in number (`max_closed_clients`) and in bytes: names, tokens and subscriptions are as long
 //! as clients make them.
 
-use super::shared::{ClientShared, Details};
 use crate::base::closed::ClosedState;
+use crate::core::peers::client::{ClientShared, Details};
 use crate::core::subscription::Subscription;
 use ::sublist::Subscription as _;
 use std::collections::VecDeque;

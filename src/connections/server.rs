@@ -1,0 +1,268 @@
+//! The server as connections see it: the core, with the reactors, the ports and the links.
+
+use super::links::{Cluster, Gateways, Leafnodes};
+use super::reactors::Reactors;
+use super::worker::Message;
+use super::{mqtt, websocket};
+use crate::base::config::options::auth::ConnectionType;
+use crate::base::config::options::tls::TlsOptions;
+use crate::base::info::Info;
+use crate::base::ocsp::Ocsp;
+use crate::base::tls::{RateLimit, ServerTls};
+use crate::core::peers::{ClientShared, Link};
+use crate::core::server::ServerCore;
+use eventloop::ListenerId;
+use parking_lot::RwLock;
+use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, mpsc};
+
+/// The listener for clients.
+pub const CLIENT_LISTENER: ListenerId = ListenerId(0);
+
+/// The listener for clients over WebSocket.
+pub const WEBSOCKET_LISTENER: ListenerId = ListenerId(1);
+
+/// The listener for servers of the same cluster.
+pub const ROUTE_LISTENER: ListenerId = ListenerId(2);
+
+/// The listener for leafnodes.
+pub const LEAF_LISTENER: ListenerId = ListenerId(3);
+
+/// The listener for gateways.
+pub const GATEWAY_LISTENER: ListenerId = ListenerId(4);
+
+/// The listener for clients of MQTT.
+pub const MQTT_LISTENER: ListenerId = ListenerId(5);
+
+/// What a reload says to the connections.
+pub struct Reloaded {
+    /// The keys of proxies that are trusted no longer.
+    pub untrusted_proxies: Vec<String>,
+}
+
+/// Whether the account of that name has JetStream on this server.
+pub type HasJetStream = Box<dyn Fn(&str) -> bool + Send + Sync>;
+
+/// See the module.
+pub struct ServerConnections {
+    core: Arc<ServerCore>,
+    /// The threads that run the connections.
+    pub reactors: Arc<Reactors>,
+    /// The status of certificates.
+    pub ocsp: Arc<Ocsp>,
+    /// The reactors are about to look which accounts there are.
+    pub accounts_told: AtomicBool,
+    /// TLS for clients and monitoring.
+    tls: RwLock<Option<Arc<ServerTls>>>,
+    tls_rate: Option<RateLimit>,
+    /// The port for clients over WebSocket, if there is one.
+    websocket: Option<Arc<websocket::Port>>,
+    /// Everything about MQTT, if there is a port for it.
+    mqtt: Option<Arc<mqtt::Hub>>,
+    /// Routes to other servers, where there is a cluster.
+    pub(crate) cluster: OnceLock<Arc<Cluster>>,
+    /// Leafnode connections, where there are any.
+    pub(crate) leafnodes: OnceLock<Arc<Leafnodes>>,
+    /// Connections to other clusters, where there are gateways.
+    pub(crate) gateways: OnceLock<Arc<Gateways>>,
+    /// Set by the layer above; a leafnode tells its hub.
+    pub(crate) has_jetstream: OnceLock<HasJetStream>,
+}
+
+impl Deref for ServerConnections {
+    type Target = Arc<ServerCore>;
+
+    fn deref(&self) -> &Arc<ServerCore> {
+        &self.core
+    }
+}
+
+impl ServerConnections {
+    /// Prepares the ports; none is open yet.
+    ///
+    /// # Errors
+    /// The text for the operator: certificates are unusable.
+    pub fn new(core: Arc<ServerCore>) -> Result<Arc<ServerConnections>, String> {
+        let options = core.options();
+        let ocsp = Ocsp::new(core.log.clone());
+        let make_tls = |tls: &Option<TlsOptions>| {
+            let made = tls.as_ref().map(|tls| ServerTls::new(tls, &options, &ocsp));
+            let tls = made.transpose()?.map(Arc::new);
+            match tls.as_ref().and_then(|tls| tls.staple_error.clone()) {
+                Some(error) => Err(error),
+                None => Ok(tls),
+            }
+        };
+        let tls = make_tls(&options.tls)?;
+        let websocket_tls = Some(&options.websocket).filter(|w| w.port.is_set()).map(|w| &w.tls);
+        let websocket_tls = websocket_tls.map(make_tls).transpose()?.flatten();
+        let websocket = websocket::Port::new(&options, websocket_tls);
+        let mqtt_tls = Some(&options.mqtt).filter(|m| m.port.is_set()).map(|m| &m.tls);
+        let mqtt_tls = mqtt_tls.map(make_tls).transpose()?.flatten();
+        let rate = options.tls.as_ref().map_or(0, |tls| tls.connection_rate_limit);
+        let reactors = Arc::new(Reactors::new());
+        let _ = core.hooks.notices.set(reactors.clone());
+        let server = ServerConnections {
+            reactors: reactors.clone(),
+            ocsp,
+            accounts_told: AtomicBool::new(false),
+            tls: RwLock::new(None),
+            tls_rate: RateLimit::new(rate),
+            websocket,
+            mqtt: mqtt::Hub::new(&options, &core.info().server_name, mqtt_tls, reactors),
+            cluster: OnceLock::new(),
+            leafnodes: OnceLock::new(),
+            gateways: OnceLock::new(),
+            has_jetstream: OnceLock::new(),
+            core,
+        };
+        server.replace_tls(tls);
+        Ok(Arc::new(server))
+    }
+
+    /// The layer below.
+    pub fn core(&self) -> &Arc<ServerCore> {
+        &self.core
+    }
+
+    /// Routes to other servers, where there is a cluster.
+    pub fn cluster(&self) -> Option<&Arc<Cluster>> {
+        self.cluster.get()
+    }
+
+    /// Connections to other clusters, where there are gateways.
+    pub fn gateways(&self) -> Option<&Arc<Gateways>> {
+        self.gateways.get()
+    }
+
+    /// The outbound gateway connection to the cluster with that hash.
+    pub fn gateway_to(&self, cluster_hash: &[u8]) -> Option<Arc<Link>> {
+        self.gateways()?.to_cluster(cluster_hash)
+    }
+
+    /// Leafnode connections, where there are any.
+    pub fn leafnodes(&self) -> Option<&Arc<Leafnodes>> {
+        self.leafnodes.get()
+    }
+
+    /// The port for clients over WebSocket, if there is one.
+    pub fn websocket(&self) -> Option<&Arc<websocket::Port>> {
+        self.websocket.as_ref()
+    }
+
+    /// Everything about MQTT, if there is a port for it.
+    pub fn mqtt(&self) -> Option<&Arc<mqtt::Hub>> {
+        self.mqtt.as_ref()
+    }
+
+    /// TLS for clients and monitoring, where it is configured.
+    pub fn tls(&self) -> Option<Arc<ServerTls>> {
+        self.tls.read().clone()
+    }
+
+    /// TLS for clients that connect in that way.
+    pub fn tls_for(&self, kind: ConnectionType) -> Option<Arc<ServerTls>> {
+        match kind {
+            ConnectionType::Mqtt => self.mqtt.as_ref()?.tls(),
+            _ => self.tls(),
+        }
+    }
+
+    /// TLS of all ports that have any.
+    pub fn all_tls(&self) -> Vec<Arc<ServerTls>> {
+        let websocket = self.websocket.as_ref().and_then(|port| port.tls());
+        let mqtt = self.mqtt.as_ref().and_then(|hub| hub.tls());
+        self.tls().into_iter().chain(websocket).chain(mqtt).collect()
+    }
+
+    /// The limit of TLS handshakes per second, where one is configured.
+    pub fn tls_rate(&self) -> Option<&RateLimit> {
+        self.tls_rate.as_ref()
+    }
+
+    /// Uses other certificates or rules for the handshakes to come, or none; what is encrypted
+    /// already stays as it is.
+    pub fn replace_tls(&self, tls: Option<Arc<ServerTls>>) {
+        let allow_non_tls = self.settings().allow_non_tls;
+        self.change_info(|info| {
+            info.tls_required = tls.is_some() && !allow_non_tls;
+            info.tls_verify = tls.as_ref().is_some_and(|tls| tls.verify);
+            info.tls_available = tls.is_some() && allow_non_tls;
+        });
+        *self.tls.write() = tls;
+    }
+
+    /// Begins anew with what is known of clients' certificates.
+    pub fn restart_ocsp_cache(&self) {
+        let verifies = self.all_tls().iter().any(|tls| tls.verifies_status);
+        self.ocsp.restart_cache(&self.options(), verifies);
+    }
+
+    /// Appends the INFO line for a client; `edit` changes what it says.
+    pub fn write_info(
+        &self,
+        out: &mut Vec<u8>,
+        client: &ClientShared,
+        edit: &mut dyn FnMut(&mut Info),
+    ) {
+        let mut info = Info::clone(&self.info());
+        info.client_id = client.cid;
+        info.client_ip = client.peer().ip().to_canonical().to_string();
+        if let Some(port) = self.websocket.as_ref().filter(|_| client.is_websocket()) {
+            let tls = port.tls().is_some();
+            (info.tls_required, info.tls_available) = (tls, tls);
+            info.host.clone_from(&port.host);
+            info.port = port.address().map_or(0, |address| address.port().into());
+            // Those are for clients of the other port.
+            info.connect_urls = self.websocket_urls();
+        }
+        edit(&mut info);
+        // Serialising a plain structure into memory cannot fail.
+        let json = crate::base::json::to_vec(&info).unwrap_or_default();
+        parser::encode::info_line(out, &json);
+    }
+
+    /// What clients over WebSocket are told of servers to connect to, where there are several.
+    fn websocket_urls(&self) -> Vec<String> {
+        let others = match self.cluster() {
+            Some(_) if !self.options().cluster.no_advertise => self.websocket_urls_of_others(),
+            _ => Vec::new(),
+        };
+        let own = self.websocket.as_ref().filter(|_| !others.is_empty());
+        let own = own.map(|port| port.connect_urls().to_vec()).unwrap_or_default();
+        own.into_iter().chain(others).collect()
+    }
+
+    /// Where clients reach the other servers of the cluster over WebSocket.
+    pub fn websocket_urls_of_others(&self) -> Vec<String> {
+        let peers = self.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
+        let mut urls: Vec<String> =
+            peers.into_iter().flat_map(|peer| peer.ws_connect_urls).collect();
+        urls.sort();
+        urls.dedup();
+        urls
+    }
+
+    /// Has connections to other servers told whenever accounts come or go.
+    pub(crate) fn follow_accounts(self: &Arc<Self>) {
+        let server = Arc::downgrade(self);
+        self.account_registry().on_change(Box::new(move || {
+            if let Some(server) = server.upgrade()
+                && !server.accounts_told.swap(true, Ordering::AcqRel)
+            {
+                server.reactors.tell_all(|| Message::AccountsChanged);
+            }
+        }));
+    }
+
+    /// Has every connection looked at with the new options; returns when that has been done.
+    pub fn reload_connections(&self, reloaded: Reloaded) {
+        let reloaded = Arc::new(reloaded);
+        let (done, all_done) = mpsc::channel();
+        self.reactors.tell_all(|| Message::Reloaded(reloaded.clone(), done.clone()));
+        drop(done);
+        // Each reactor drops its end when it is done, or when it is gone.
+        while all_done.recv().is_ok() {}
+    }
+}

@@ -1,0 +1,115 @@
+//! Events for the system account, as connections and delivery report them (spec 04 §4, §5).
+
+use crate::base::closed::ClosedState;
+use crate::base::config::options::Options;
+use crate::base::format::Time;
+use crate::base::process::banner::KNOWN_FEATURE_FLAGS;
+use crate::core::account::Account;
+use crate::core::latency::{Half, Report};
+use crate::core::peers::ClientShared;
+use crate::core::server::ServerCore;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+/// Publishes events in the system account. No method waits, and none builds an event that nobody has
+/// subscribed to.
+pub trait Events: Send + Sync {
+    /// A client has logged in, or a reload has checked its login again.
+    fn connected(&self, client: &ClientShared, account: &Account);
+
+    /// A client connection has ended.
+    fn disconnected(&self, client: &ClientShared, account: &Account, reason: ClosedState);
+
+    /// The server has refused a client.
+    fn refused(&self, client: &ClientShared, account: &Account, reason: ClosedState);
+
+    /// The server has refused a client for that reason; the event is published in `account`.
+    fn refused_in_account(&self, client: &ClientShared, account: &Arc<Account>, reason: &str);
+
+    /// The number of an account's connections has changed.
+    fn connections_changed(&self, account: &Account);
+
+    /// A leafnode is connected: the reference sends other clusters all interest of its account from then on.
+    fn leafnode_connected(&self, account: &Account);
+
+    /// The latency of a service was measured.
+    fn measured(&self, report: Report);
+
+    /// One of the two servers that measure a service has done its part.
+    fn half_measured(&self, half: Half);
+
+    /// The sequence number for the next [`ServerInfo`].
+    fn next_seq(&self) -> u64;
+}
+
+/// The `server` block of everything that is published.
+#[derive(Clone, Debug, Serialize)]
+pub struct ServerInfo {
+    name: String,
+    host: String,
+    id: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    cluster: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    domain: String,
+    ver: &'static str,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tags: Vec<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    metadata: BTreeMap<String, String>,
+    feature_flags: BTreeMap<&'static str, bool>,
+    jetstream: bool,
+    flags: u64,
+    seq: u64,
+    time: Time,
+}
+
+/// JetStream is enabled.
+const FLAG_JETSTREAM: u64 = 1;
+
+/// Snapshots of streams in binary form are understood.
+const FLAG_BINARY_SNAPSHOT: u64 = 2;
+
+/// Assets of an account may be replicated in the account itself.
+const FLAG_ACCOUNT_NRG: u64 = 4;
+
+impl ServerInfo {
+    /// The block of message number `seq`.
+    pub fn stamp(server: &ServerCore, seq: u64) -> ServerInfo {
+        let (info, options) = (server.info(), server.options());
+        let jetstream = options.jetstream.enabled;
+        let cluster = match options.gateway.name.as_str() {
+            "" => &info.cluster,
+            name => name,
+        };
+        ServerInfo {
+            name: info.server_name.clone(),
+            host: info.host.clone(),
+            id: info.server_id.clone(),
+            cluster: cluster.to_owned(),
+            domain: options.jetstream.domain.clone(),
+            ver: info.version,
+            tags: options.server_tags.clone(),
+            metadata: options.server_metadata.clone(),
+            feature_flags: feature_flags(&options),
+            jetstream,
+            flags: if jetstream {
+                FLAG_JETSTREAM | FLAG_BINARY_SNAPSHOT | FLAG_ACCOUNT_NRG
+            } else {
+                0
+            },
+            seq,
+            time: Time::utc(SystemTime::now()),
+        }
+    }
+}
+
+/// The known feature flags as they are in force; unknown ones are not shown.
+pub fn feature_flags(o: &Options) -> BTreeMap<&'static str, bool> {
+    let in_force = |(name, default): &(&'static str, bool)| {
+        (*name, o.feature_flags.get(*name).copied().unwrap_or(*default))
+    };
+    KNOWN_FEATURE_FLAGS.iter().map(in_force).collect()
+}

@@ -1,0 +1,31 @@
+//! The compression level of a link, which its reactor changes and monitoring reads.
+
+use cluster::links::compression::Mode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+
+/// The level of a connection, which can change while it is used.
+#[derive(Clone, Debug)]
+pub struct Level(Arc<AtomicU8>);
+
+const LEVELS: [Mode; 4] = [Mode::Uncompressed, Mode::Fast, Mode::Better, Mode::Best];
+
+impl Level {
+    /// Begins with that mode.
+    pub fn new(mode: Mode) -> Level {
+        let level = Level(Arc::default());
+        level.set(mode);
+        level
+    }
+
+    /// From now on.
+    pub fn set(&self, mode: Mode) {
+        let at = LEVELS.iter().position(|level| *level == mode).unwrap_or(1);
+        self.0.store(at as u8, Ordering::Relaxed);
+    }
+
+    /// The mode in use.
+    pub fn get(&self) -> Mode {
+        LEVELS.get(usize::from(self.0.load(Ordering::Relaxed))).copied().unwrap_or(Mode::Fast)
+    }
+}

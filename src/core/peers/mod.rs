@@ -1,0 +1,17 @@
+//! Connections as other threads see them: enough to deliver a message and to show them in monitoring.
+//! Their state machines are in `connections`, and belong to their reactors.
+
+mod client;
+mod client_info;
+mod closed;
+pub mod compression;
+pub mod link;
+mod links;
+pub mod mqtt;
+pub mod token;
+
+pub use client::{ClientShared, Details, Traits};
+pub use client_info::ClientInfo;
+pub use closed::{ClosedClient, ClosedClients, ShownSubscription};
+pub use link::{Link, Remote};
+pub use links::Links;

@@ -1,0 +1,64 @@
+//! What delivery knows of MQTT: where a subscription's messages go, and how a device published one.
+
+use super::ClientShared;
+use crate::core::account::Account;
+use crate::core::delivery::{Fanout, Message, Origin, Share};
+use crate::core::subscription::Subscription;
+use eventloop::Stager;
+use parser::headers;
+use parser::mqtt::{QoS, publish_flags};
+use std::any::Any;
+use std::sync::Arc;
+
+/// Writes the messages of a subscription as MQTT packets, on the thread that delivers them.
+pub trait MqttReceiver: Any + Send + Sync {
+    /// The connection that the subscription belongs to, if it belongs to one.
+    fn client(&self) -> Option<&Arc<ClientShared>>;
+
+    /// Whether the client itself has asked for the subscription's subject.
+    fn is_live(&self) -> bool;
+
+    /// Delivers a message. Returns whether it was taken.
+    #[expect(clippy::too_many_arguments)] // Those of all destinations.
+    fn serve(
+        &self,
+        fanout: &mut Fanout,
+        stager: &mut Stager,
+        account: &Account,
+        sub: &Subscription,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool;
+}
+
+/// The header with the QoS and the flags of a PUBLISH.
+pub const PUBLISH: &[u8] = b"Nmqtt-Pub";
+
+/// The beginning of every message that a server has made of a PUBLISH.
+pub const START: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:";
+
+/// Before the subject of a message in the stream `$MQTT_msgs`.
+pub const MESSAGES_PREFIX: &str = "$MQTT.msgs.";
+
+/// How a client has published a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Published {
+    /// How surely it was to arrive.
+    pub qos: QoS,
+    /// It was published to be retained.
+    pub retain: bool,
+}
+
+/// How a message was published, if it comes from a client of MQTT.
+#[inline]
+pub fn published(header: &[u8]) -> Option<Published> {
+    let value = match header.strip_prefix(START) {
+        Some(value) => value,
+        None if header.is_empty() => return None,
+        None => headers::get(header, PUBLISH)?,
+    };
+    let qos = QoS::from_number(value.first()?.wrapping_sub(b'0'))?;
+    let flags = value.get(1).and_then(|digit| char::from(*digit).to_digit(16)).unwrap_or(0);
+    Some(Published { qos, retain: flags & u32::from(publish_flags::RETAIN) != 0 })
+}

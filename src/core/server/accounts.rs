@@ -1,0 +1,98 @@
+//! The server's accounts, and the services that a login may have to ask.
+
+use super::{Notice, ServerCore};
+use crate::base::config::options::Options;
+use crate::core::account::{Account, Accounts, Pairs};
+use crate::core::auth::callout::Ask;
+use crate::core::auth::token_user::Done;
+use crate::core::peers::ClientShared;
+use parser::quote::quoted;
+use std::sync::Arc;
+
+impl ServerCore {
+    /// The account of connections that are in no other.
+    pub fn global_account(&self) -> &Arc<Account> {
+        self.accounts.global()
+    }
+
+    /// The system account, unless there is none.
+    pub fn system_account(&self) -> Option<&Arc<Account>> {
+        self.accounts.system()
+    }
+
+    /// The system account's name, empty if there is none.
+    pub fn system_account_name(&self) -> String {
+        self.system_account().map_or(String::new(), |a| a.name.clone())
+    }
+
+    /// Whether that is the system account.
+    pub fn is_system_account(&self, account: &Account) -> bool {
+        self.accounts.system().is_some_and(|system| system.id == account.id)
+    }
+
+    /// All accounts.
+    pub fn accounts(&self) -> Vec<Arc<Account>> {
+        self.accounts.all()
+    }
+
+    /// The account with that name.
+    pub fn account(&self, name: &str) -> Option<Arc<Account>> {
+        self.accounts.get(name)
+    }
+
+    /// The accounts, for changing them.
+    pub fn account_registry(&self) -> &Accounts {
+        &self.accounts
+    }
+
+    /// The account of that name, or the global one.
+    pub fn account_or_global(&self, name: Option<&str>) -> Arc<Account> {
+        let found = name.and_then(|name| self.account(name));
+        found.unwrap_or_else(|| self.global_account().clone())
+    }
+
+    /// Makes the accounts those of the options.
+    ///
+    /// # Errors
+    /// The text for the operator; nothing has changed then.
+    pub fn configure_accounts(&self, options: &Options) -> Result<(), String> {
+        let changes = self.accounts.configure(options)?;
+        for unlinked in changes.unlinked {
+            let (kind, subject) = (unlinked.kind.name(), quoted(&unlinked.subject));
+            let reason = unlinked.reason;
+            self.log.errorf(format_args!("Error adding {kind} import {subject}: {reason}"));
+        }
+        for account in changes.affected {
+            account.renew_shadows();
+        }
+        Ok(())
+    }
+
+    /// Adds the mappings of JetStream's domain to the accounts.
+    pub(crate) fn map_domain(&self, to_system: Pairs, to_others: Pairs) {
+        self.accounts.map_domain(to_system, to_others);
+    }
+
+    /// The user that was added for clients without credentials.
+    pub fn internal_user(&self) -> Option<&str> {
+        self.accounts.internal_user()
+    }
+
+    /// Fetches an account for a connection, which gets [`Notice::AccountFetched`]. Returns `false` if the
+    /// server fetches no accounts.
+    pub fn fetch_account(&self, account: String, client: Arc<ClientShared>) -> bool {
+        let done = move |fetched| client.notify(Notice::AccountFetched(fetched));
+        self.fetch_account_then(account, Box::new(done))
+    }
+
+    /// Fetches an account and calls `done`. Returns `false` if the server fetches no accounts.
+    pub fn fetch_account_then(&self, account: String, done: Done) -> bool {
+        self.hooks.accounts.get().is_some_and(|fetcher| fetcher.fetch(account, done))
+    }
+
+    /// Asks an authorization service about a connection, which gets [`Notice::CalloutAnswered`]. Returns
+    /// `false` if the server cannot ask.
+    pub fn call_out(&self, ask: Ask) -> bool {
+        self.hooks.callouts.get().is_some_and(|callouts| callouts.ask(ask))
+    }
+}

@@ -1,0 +1,138 @@
+//! The open and the closed client connections, and closing those that are beyond a limit.
+
+use super::{Notice, ServerCore};
+use crate::base::closed::ClosedState;
+use crate::core::account::Account;
+use crate::core::delivery::Kind;
+use crate::core::peers::{ClientShared, ClosedClient, Link};
+use crate::core::subscription::Subscription;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// The error for a connection whose account has more connections than it may have.
+pub const TOO_MANY_CONNECTIONS: &str = "maximum account active connections exceeded";
+
+/// Connections copied from the registry while it is locked once.
+const CLIENTS_AT_A_TIME: usize = 1024;
+
+impl ServerCore {
+    /// Registers a client. `false` if there are as many as there may be.
+    pub fn client_opened(&self, client: &Arc<ClientShared>) -> bool {
+        let max = self.settings().max_connections;
+        self.stats.total_connections.fetch_add(1, Ordering::Relaxed);
+        let mut clients = self.clients.lock();
+        // One that is refused takes no place while it is being told so.
+        let room = usize::try_from(max).is_ok_and(|max| clients.len() < max);
+        if room {
+            clients.insert(client.cid, client.clone());
+        }
+        room
+    }
+
+    /// A client connection has ended.
+    pub fn client_closed(
+        &self,
+        client: &Arc<ClientShared>,
+        reason: ClosedState,
+        subscriptions: &[Arc<Subscription>],
+    ) {
+        self.clients.lock().remove(&client.cid);
+        let closed = ClosedClient::new(client, reason, subscriptions);
+        self.closed.lock().push(closed);
+    }
+
+    /// A leafnode connection has ended.
+    pub fn leafnode_closed(&self, leafnode: &Arc<ClientShared>, reason: ClosedState) {
+        self.closed.lock().push(ClosedClient::new(leafnode, reason, &[]));
+    }
+
+    /// The open client connections, by id. They are taken a few at a time, so that a connection
+    /// that opens or closes never waits for all of them; one that does so meanwhile may be missing.
+    pub fn clients(&self) -> Vec<Arc<ClientShared>> {
+        let mut all: Vec<Arc<ClientShared>> = Vec::new();
+        loop {
+            let from = all.last().map_or(Bound::Unbounded, |c| Bound::Excluded(c.cid));
+            let clients = self.clients.lock();
+            let before = all.len();
+            let rest = clients.range((from, Bound::Unbounded));
+            all.extend(rest.take(CLIENTS_AT_A_TIME).map(|(_, c)| c.clone()));
+            if all.len() - before < CLIENTS_AT_A_TIME {
+                return all;
+            }
+        }
+    }
+
+    /// The open client connection with that id.
+    pub fn client(&self, cid: u64) -> Option<Arc<ClientShared>> {
+        self.clients.lock().get(&cid).cloned()
+    }
+
+    /// How many client connections are open.
+    pub fn client_count(&self) -> usize {
+        self.clients.lock().len()
+    }
+
+    /// The last closed client connections, oldest first.
+    pub fn closed_clients(&self) -> Vec<Arc<ClosedClient>> {
+        self.closed.lock().iter().cloned().collect()
+    }
+
+    /// Closes a client connection from any thread.
+    pub fn close_client(&self, client: &ClientShared, reason: ClosedState) {
+        client.want_end(reason);
+        client.notify(Notice::Close(reason));
+    }
+
+    /// Closes as many connections, chosen at random, as there are beyond the limit. Returns how many.
+    pub fn close_over_limit(&self, limit: i64) -> usize {
+        let mut clients = self.clients();
+        let over = clients.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
+        for _ in 0..over {
+            let at = self.random_below(clients.len() as u64) as usize;
+            clients.swap_remove(at).notify(Notice::Refuse);
+        }
+        over
+    }
+
+    /// Closes the newest connections of an account that are beyond its limits, which are those of the whole
+    /// cluster. Other servers do the same, so that more may go than have to; they come back.
+    pub fn expel_over_limit(&self, account: &Account) {
+        let (limits, elsewhere) = (account.limits(), account.elsewhere.total());
+        let leafnodes = account.leafnodes.load(Ordering::Relaxed);
+        let expel =
+            || Notice::Expel(ClosedState::MaxAccountConnectionsExceeded, TOO_MANY_CONNECTIONS);
+        if let Ok(limit) = usize::try_from(limits.max_connections) {
+            let clients = account.client_ids();
+            let over = (clients.len() + leafnodes + elsewhere.clients).saturating_sub(limit);
+            for client in clients.into_iter().rev().take(over).filter_map(|cid| self.client(cid)) {
+                client.notify(expel());
+            }
+        }
+        if let Ok(limit) = usize::try_from(limits.max_leafnodes) {
+            let over = (leafnodes + elsewhere.leafnodes).saturating_sub(limit);
+            let its = if over > 0 { self.leafnodes_of(account) } else { Vec::new() };
+            for link in its.iter().rev().take(over) {
+                self.notify(link.reactor, link.egress.token(), expel());
+            }
+        }
+    }
+
+    /// Tells the connections of an account, and parts of this server in it, that it has changed.
+    pub fn tell_account_changed(&self, account: &Arc<Account>) {
+        account.renew_shadows();
+        for client in account.client_ids().into_iter().filter_map(|cid| self.client(cid)) {
+            client.notify(Notice::AccountChanged);
+        }
+        for link in self.leafnodes_of(account) {
+            self.notify(link.reactor, link.egress.token(), Notice::AccountChanged);
+        }
+    }
+
+    /// The leafnode connections of an account, oldest first.
+    fn leafnodes_of(&self, account: &Account) -> Vec<Arc<Link>> {
+        let mut links = self.links.of_kind(Kind::Leaf);
+        links.retain(|link| link.shown.account == account.name);
+        links
+    }
+}

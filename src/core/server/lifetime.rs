@@ -1,0 +1,115 @@
+//! The server's threads, and whether it runs, drains or stops.
+
+use crate::core::internal::Inbox;
+use parking_lot::{Condvar, Mutex};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// See the module.
+#[derive(Default)]
+pub struct Lifetime {
+    threads: Mutex<Vec<JoinHandle<()>>>,
+    /// Inboxes of the server's own parts, closed at shutdown.
+    inboxes: Mutex<Vec<Arc<Inbox>>>,
+    shutting_down: AtomicBool,
+    lame_duck: AtomicBool,
+    /// Becomes true when shutdown is complete.
+    stopped: Mutex<bool>,
+    stopped_signal: Condvar,
+}
+
+impl Lifetime {
+    /// Starts a thread that shutdown waits for.
+    ///
+    /// # Errors
+    /// When the system has no thread to give.
+    pub fn spawn(&self, name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        self.add_thread(std::thread::Builder::new().name(name.to_owned()).spawn(run)?);
+        Ok(())
+    }
+
+    /// Makes shutdown wait for a thread.
+    pub fn add_thread(&self, thread: JoinHandle<()>) {
+        self.threads.lock().push(thread);
+    }
+
+    /// Makes shutdown close an inbox.
+    pub fn add_inbox(&self, inbox: Arc<Inbox>) {
+        self.inboxes.lock().push(inbox.clone());
+        if self.is_shutting_down() {
+            // Shutdown may have looked for inboxes before this one was there.
+            inbox.close();
+        }
+    }
+
+    /// Whether shutdown has begun.
+    pub fn is_shutting_down(&self) -> bool {
+        self.shutting_down.load(Ordering::Relaxed)
+    }
+
+    /// Whether the server is in lame duck mode.
+    pub fn is_lame_duck(&self) -> bool {
+        self.lame_duck.load(Ordering::Relaxed)
+    }
+
+    /// Waits until shutdown is complete.
+    pub fn wait_for_shutdown(&self) {
+        let mut stopped = self.stopped.lock();
+        while !*stopped {
+            self.stopped_signal.wait(&mut stopped);
+        }
+    }
+
+    /// Sleeps; `true` if shutdown began meanwhile.
+    pub fn sleep_unless_stopped(&self, time: Duration) -> bool {
+        let until = Instant::now() + time;
+        let mut stopped = self.stopped.lock();
+        while !self.is_shutting_down() {
+            if self.stopped_signal.wait_until(&mut stopped, until).timed_out() {
+                return self.is_shutting_down();
+            }
+        }
+        true
+    }
+
+    /// Enters lame duck mode. Returns `false` if the server is in it already, or shuts down.
+    pub fn begin_lame_duck(&self) -> bool {
+        !self.is_shutting_down() && !self.lame_duck.swap(true, Ordering::SeqCst)
+    }
+
+    /// Begins the shutdown and wakes sleeping threads. Returns `false` if it has begun before.
+    pub fn begin_shutdown(&self) -> bool {
+        if self.shutting_down.swap(true, Ordering::SeqCst) {
+            return false;
+        }
+        // A sleeper holds this lock between checking the flag and going to sleep.
+        drop(self.stopped.lock());
+        self.stopped_signal.notify_all();
+        true
+    }
+
+    /// Closes the inboxes, which ends the threads that own them.
+    pub fn close_inboxes(&self) {
+        for inbox in std::mem::take(&mut *self.inboxes.lock()) {
+            inbox.close();
+        }
+    }
+
+    /// Waits for all threads to end.
+    pub fn join_threads(&self) {
+        let threads = std::mem::take(&mut *self.threads.lock());
+        for thread in threads {
+            // A thread that panicked has said so; the others are still to be waited for.
+            let _ = thread.join();
+        }
+    }
+
+    /// Completes the shutdown: [`Lifetime::wait_for_shutdown`] returns.
+    pub fn end_shutdown(&self) {
+        *self.stopped.lock() = true;
+        self.stopped_signal.notify_all();
+    }
+}

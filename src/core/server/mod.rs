@@ -1,0 +1,317 @@
+//! The part of the server that all layers share: options, accounts, the list of connections, threads.
+//!
+//! Each layer has a struct like this one, which adds its own state and dereferences to the one below:
+//! `Server`, `ServerServices`, `ServerConnections`, [`ServerCore`]. The core reaches upwards only
+//! through its [`Hooks`]. Locks here are taken one at a time, never under another, and never per message.
+
+mod accounts;
+mod clients;
+mod lifetime;
+mod notice;
+mod settings;
+mod stats;
+
+pub use clients::TOO_MANY_CONNECTIONS;
+pub use lifetime::Lifetime;
+pub use notice::{Notice, Notices};
+pub use settings::Settings;
+pub use stats::{KindCounters, Stats};
+
+use crate::base::advertise::{HostPortError, parse_host_port};
+use crate::base::config::options::Options;
+use crate::base::identity::{NONCE_SEED_BYTES, SEED_BYTES, ServerIdentity, nonce};
+use crate::base::info::{API_LEVEL, GIT_COMMIT, Info, PROTO, RUNTIME, VERSION};
+use crate::base::logging::Logger;
+use crate::core::account::Accounts;
+use crate::core::auth::Authenticator;
+use crate::core::auth::callout::Callouts;
+use crate::core::auth::pool::HashPool;
+use crate::core::auth::token_user::AccountFetcher;
+use crate::core::events::Events;
+use crate::core::peers::{ClientShared, ClosedClients, Links};
+use ahash::RandomState;
+use eventloop::Token;
+use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant, SystemTime};
+
+/// What the layers above do for the core. Each is set once, when its part starts.
+#[derive(Default)]
+pub struct Hooks {
+    /// Carries notices to connections.
+    pub notices: OnceLock<Arc<dyn Notices>>,
+    /// Publishes events; unset without a system account.
+    pub events: OnceLock<Arc<dyn Events>>,
+    /// Fetches accounts; set in operator mode.
+    pub accounts: OnceLock<Arc<dyn AccountFetcher>>,
+    /// Asks authorization services.
+    pub callouts: OnceLock<Box<dyn Callouts>>,
+}
+
+/// See the module.
+pub struct ServerCore {
+    /// The log.
+    pub log: Arc<Logger>,
+    /// Keys and id.
+    pub identity: ServerIdentity,
+    /// Hashes subscription ids; seeded once, so that peers cannot choose collisions.
+    pub hasher: RandomState,
+    /// Counters.
+    pub stats: Stats,
+    /// When the server was made.
+    pub start: SystemTime,
+    /// The same, for measuring.
+    pub started: Instant,
+    /// Connections to other servers.
+    pub links: Links,
+    /// Checks hashed passwords.
+    pub hash_pool: Arc<HashPool>,
+    /// Threads, lame duck mode and shutdown.
+    pub lifetime: Lifetime,
+    /// What the layers above do for this one.
+    pub hooks: Hooks,
+    options: RwLock<Arc<Options>>,
+    /// When they were loaded.
+    configured: RwLock<SystemTime>,
+    settings: RwLock<Arc<Settings>>,
+    info: RwLock<Arc<Info>>,
+    accounts: Accounts,
+    authenticator: RwLock<Arc<Authenticator>>,
+    clients: Mutex<BTreeMap<u64, Arc<ClientShared>>>,
+    closed: Mutex<ClosedClients>,
+    next_cid: AtomicU64,
+    random: AtomicU64,
+    /// When the reactors' clocks began.
+    ticks_from: OnceLock<Instant>,
+    /// Actual address of the client listener.
+    address: OnceLock<SocketAddr>,
+}
+
+fn random_bytes<const N: usize>() -> Result<[u8; N], String> {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).map_err(|e| e.to_string())?;
+    Ok(bytes)
+}
+
+impl ServerCore {
+    /// The core of a server that does not listen yet. The options' baseline is set and validated.
+    ///
+    /// # Errors
+    /// The text for the operator: the accounts do not fit together, or the system gives no randomness.
+    pub fn new(options: Arc<Options>, log: Arc<Logger>) -> Result<Arc<ServerCore>, String> {
+        let seed = random_bytes::<SEED_BYTES>;
+        let identity = ServerIdentity::from_seeds(seed()?, seed()?).map_err(|e| e.to_string())?;
+        let settings = Settings::from_options(&options);
+        let random = u64::from_le_bytes(random_bytes()?);
+        let accounts = Accounts::new(&options, random)?;
+        let authenticator = {
+            let account = |name: Option<&str>| {
+                let found = name.and_then(|name| accounts.get(name));
+                found.unwrap_or_else(|| accounts.global().clone())
+            };
+            Authenticator::new(&options, account, accounts.internal_user())
+        };
+        let name =
+            if options.server_name.is_empty() { identity.id() } else { &options.server_name };
+        let info = Info {
+            server_id: identity.id().to_owned(),
+            server_name: name.to_owned(),
+            version: VERSION,
+            proto: PROTO,
+            git_commit: GIT_COMMIT,
+            go: RUNTIME,
+            host: options.host.clone(),
+            port: 0,
+            headers: settings.headers,
+            auth_required: authenticator.required(),
+            max_payload: options.max_payload,
+            cluster: options.cluster.name.clone(),
+            api_lvl: API_LEVEL,
+            xkey: identity.xkey_public().to_owned(),
+            ..Info::default()
+        };
+        let start = SystemTime::now();
+        let max_closed = usize::try_from(options.max_closed_clients).unwrap_or(0);
+        Ok(Arc::new(ServerCore {
+            log,
+            identity,
+            hasher: RandomState::new(),
+            stats: Stats::default(),
+            start,
+            started: Instant::now(),
+            links: Links::default(),
+            hash_pool: Arc::default(),
+            lifetime: Lifetime::default(),
+            hooks: Hooks::default(),
+            options: RwLock::new(options),
+            configured: RwLock::new(start),
+            settings: RwLock::new(Arc::new(settings)),
+            info: RwLock::new(Arc::new(info)),
+            accounts,
+            authenticator: RwLock::new(Arc::new(authenticator)),
+            clients: Mutex::default(),
+            closed: Mutex::new(ClosedClients::new(max_closed)),
+            next_cid: AtomicU64::new(0),
+            random: AtomicU64::new(random),
+            ticks_from: OnceLock::new(),
+            address: OnceLock::new(),
+        }))
+    }
+
+    /// The options in force.
+    pub fn options(&self) -> Arc<Options> {
+        self.options.read().clone()
+    }
+
+    /// When the options in force were loaded.
+    pub fn configured(&self) -> SystemTime {
+        *self.configured.read()
+    }
+
+    /// The options in force were loaded then.
+    pub fn set_configured(&self, at: SystemTime) {
+        *self.configured.write() = at;
+    }
+
+    /// The settings in force.
+    pub fn settings(&self) -> Arc<Settings> {
+        self.settings.read().clone()
+    }
+
+    /// The INFO that new connections get, without what is particular to them.
+    pub fn info(&self) -> Arc<Info> {
+        self.info.read().clone()
+    }
+
+    /// Changes what new connections are told of this server.
+    pub(crate) fn change_info(&self, change: impl FnOnce(&mut Info)) {
+        let mut info = self.info.write();
+        let mut changed = Info::clone(&info);
+        change(&mut changed);
+        *info = Arc::new(changed);
+    }
+
+    /// Decides who may connect.
+    pub fn authenticator(&self) -> Arc<Authenticator> {
+        self.authenticator.read().clone()
+    }
+
+    /// Where clients connect to.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.address.get().copied()
+    }
+
+    /// The client listener is open at `address`.
+    ///
+    /// # Errors
+    /// When `client_advertise` is no address.
+    pub(crate) fn listens(&self, address: SocketAddr) -> Result<(), HostPortError> {
+        let _ = self.address.set(address);
+        let (host, port) = self.advertised(&self.options())?;
+        self.change_info(|info| (info.host, info.port) = (host, port));
+        Ok(())
+    }
+
+    /// The host and the port in the INFO for clients.
+    fn advertised(&self, options: &Options) -> Result<(String, i64), HostPortError> {
+        let port = self.address().map_or(0, |address| address.port());
+        match options.client_advertise.as_str() {
+            "" => Ok((options.host.clone(), port.into())),
+            text => parse_host_port(text, port),
+        }
+    }
+
+    /// Replaces the options and what follows from them, for connections to come (spec 02 §11.6).
+    pub(crate) fn replace_options(&self, options: Arc<Options>, authenticator: Arc<Authenticator>) {
+        *self.settings.write() = Arc::new(Settings::from_options(&options));
+        let auth_required = authenticator.required();
+        *self.authenticator.write() = authenticator;
+        // The address was checked when the options were compared.
+        let advertised = self.advertised(&options);
+        self.change_info(|info| {
+            info.auth_required = auth_required;
+            info.max_payload = options.max_payload;
+            if let Ok(advertised) = advertised {
+                (info.host, info.port) = advertised;
+            }
+        });
+        *self.options.write() = options;
+    }
+
+    /// Publishes events, if there is a system account.
+    pub fn events(&self) -> Option<&Arc<dyn Events>> {
+        self.hooks.events.get()
+    }
+
+    /// Sends a notice to the connection `token` of a reactor, from any thread.
+    pub fn notify(&self, reactor: usize, token: Token, notice: Notice) {
+        if let Some(notices) = self.hooks.notices.get() {
+            notices.send(reactor, token, notice);
+        }
+    }
+
+    /// Whether clients can connect.
+    pub fn is_ready(&self) -> bool {
+        self.address.get().is_some() && !self.lifetime.is_lame_duck() && !self.is_shutting_down()
+    }
+
+    /// Whether shutdown has begun.
+    pub fn is_shutting_down(&self) -> bool {
+        self.lifetime.is_shutting_down()
+    }
+
+    /// The reactors' clocks begin now.
+    pub(crate) fn start_ticks(&self) {
+        let _ = self.ticks_from.set(Instant::now());
+    }
+
+    /// The time as the reactors' clocks have it, in milliseconds.
+    pub fn ticks(&self) -> u64 {
+        let since = self.ticks_from.get().map_or(Duration::ZERO, Instant::elapsed);
+        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// The next id of a connection of any kind.
+    pub fn next_cid(&self) -> u64 {
+        self.next_cid.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// A random number below `n` (0 for 0): for spreading timers, not for secrets.
+    pub fn random_below(&self, n: u64) -> u64 {
+        // splitmix64
+        let mut z = self
+            .random
+            .fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
+            .wrapping_add(0x9e37_79b9_7f4a_7c15);
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        z ^= z >> 31;
+        ((u128::from(z) * u128::from(n)) >> 64) as u64
+    }
+
+    /// Random letters and digits, not fit for secrets.
+    pub fn random_text(&self, length: usize) -> String {
+        let digits = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+        let digit = || {
+            let at = usize::try_from(self.random_below(digits.len() as u64)).unwrap_or(0);
+            digits.get(at).copied().map_or('0', char::from)
+        };
+        std::iter::repeat_with(digit).take(length).collect()
+    }
+
+    /// A challenge for a connection to sign. Without randomness from the system it is empty, which
+    /// no signature matches.
+    pub fn nonce(&self) -> String {
+        let mut bytes = [0; NONCE_SEED_BYTES];
+        match getrandom::fill(&mut bytes) {
+            Ok(()) => nonce(bytes),
+            Err(e) => {
+                self.log.errorf(format_args!("No randomness for a nonce: {e}"));
+                String::new()
+            }
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! What other threads send to one connection.
+
+use crate::base::closed::ClosedState;
+use crate::core::auth::callout::Outcome;
+use crate::core::auth::token_user::Fetched;
+use eventloop::Token;
+
+/// Something that a connection handles on its own reactor.
+pub enum Notice {
+    /// Close the connection.
+    Close(ClosedState),
+    /// Send this error, then close the connection.
+    Expel(ClosedState, &'static str),
+    /// Close the connection because the server has more than `max_connections`.
+    Refuse,
+    /// Whether the connection's password matches its hash.
+    PasswordChecked(bool),
+    /// The account that the login waits for is loaded, or the reason why it is not.
+    AccountFetched(Fetched),
+    /// The authorization service has decided about the login.
+    CalloutAnswered(Box<Outcome>),
+    /// The connection's account has changed.
+    AccountChanged,
+}
+
+/// Carries notices to reactors.
+pub trait Notices: Send + Sync {
+    /// Queues a notice for the connection `token` of that reactor. One that has ended gets nothing.
+    fn send(&self, reactor: usize, token: Token, notice: Notice);
+}

@@ -1,0 +1,191 @@
+//! Opening the ports for WebSocket, MQTT and other servers, and starting the threads of links.
+
+use super::{Server, StartError};
+use crate::base::config::options::Options;
+use crate::base::listen::{self, listen};
+use crate::base::process::banner;
+use crate::connections::links::tls::LinkTls;
+use crate::connections::links::{Cluster, Gateways, Leafnodes};
+use eventloop::TcpListener;
+use std::io;
+use std::sync::Arc;
+
+impl Server {
+    /// Opens the WebSocket port, if there is one.
+    pub(super) fn open_websocket(
+        &self,
+        options: &Options,
+    ) -> Result<Option<TcpListener>, StartError> {
+        let Some(port) = self.websocket() else { return Ok(None) };
+        let (listener, address) = listen(&port.host, options.websocket.port).map_err(|e| {
+            StartError::WebSocket(format!("Unable to listen for websocket connections: {e}"))
+        })?;
+        let tls = port.tls().is_some();
+        let on = listen::host_port(&port.host, address.port());
+        for (level, line) in banner::websocket_listener(tls, &on) {
+            self.log.at_level(level, format_args!("{line}"));
+        }
+        port.listens(address).map_err(|e| {
+            StartError::WebSocket(format!("Unable to get websocket connect URLs: {e}"))
+        })?;
+        Ok(Some(TcpListener::from_std(listener)))
+    }
+
+    /// Opens the MQTT port, if there is one.
+    pub(super) fn open_mqtt(
+        self: &Arc<Server>,
+        options: &Options,
+    ) -> Result<Option<TcpListener>, StartError> {
+        let Some(hub) = self.mqtt() else { return Ok(None) };
+        hub.start(self)?;
+        let host = &options.mqtt.host;
+        let (listener, address) = listen(host, options.mqtt.port)
+            .map_err(|e| StartError::Mqtt(format!("Unable to listen for MQTT connections: {e}")))?;
+        let tls = hub.tls().is_some();
+        let on = listen::host_port(host, address.port());
+        let (level, line) = banner::listening(banner::Listener::Mqtt { tls }, &on);
+        self.log.at_level(level, format_args!("{line}"));
+        hub.listens(address);
+        Ok(Some(TcpListener::from_std(listener)))
+    }
+
+    /// Opens the port for routes, if there is one.
+    pub(super) fn open_cluster(
+        &self,
+        options: &Options,
+    ) -> Result<Option<TcpListener>, StartError> {
+        let cluster = &options.cluster;
+        if !cluster.port.is_set() {
+            return Ok(None);
+        }
+        let (listener, address) = listen(&cluster.host, cluster.port).map_err(|e| {
+            StartError::Routes(format!("Error listening on router port: {} - {e}", cluster.port))
+        })?;
+        if options.cluster.name.is_empty() {
+            let name = self.random_text(22);
+            self.change_info(|info| info.cluster = name);
+        }
+        let tls = cluster.tls.as_ref().map(|tls| LinkTls::new(self, tls, options, &options.routes));
+        let tls = tls.transpose().map_err(StartError::Tls)?.map(Arc::new);
+        let text = &cluster.advertise;
+        if !text.is_empty()
+            && let Err(e) = crate::base::advertise::parse_host_port(text, address.port())
+        {
+            let text =
+                format!("Error setting route INFO with Cluster.Advertise value of {text}, err={e}");
+            return Err(StartError::Routes(text));
+        }
+        let settings = crate::connections::links::cluster::settings(self, options, address);
+        let seed = self.random_below(u64::MAX);
+        let _ = self.cluster.set(Arc::new(Cluster::new(settings, tls, address, seed)));
+        Ok(Some(TcpListener::from_std(listener)))
+    }
+
+    /// Connects to the other servers of the cluster, if there is one.
+    pub(super) fn start_cluster(self: &Arc<Server>) -> io::Result<()> {
+        let Some(cluster) = self.cluster.get().cloned() else { return Ok(()) };
+        self.log.noticef(format_args!("Cluster name is {}", self.info().cluster));
+        if self.options().cluster.name.is_empty() {
+            self.log.warnf(format_args!(
+                "Cluster name was dynamically generated, consider setting one"
+            ));
+        }
+        let on = listen::host_port(&self.options().cluster.host, cluster.address().port());
+        let (level, line) = banner::listening(banner::Listener::Route, &on);
+        self.log.at_level(level, format_args!("{line}"));
+        let tls = self.options().cluster.tls.clone();
+        self.warn_of_insecure_links("routes", tls.is_some_and(|tls| tls.insecure));
+        let server = self.clone();
+        self.lifetime.spawn("cluster", move || cluster.keep_time(&server))
+    }
+
+    /// Opens the port for gateways, if there is one.
+    pub(super) fn open_gateways(
+        &self,
+        options: &Options,
+    ) -> Result<Option<TcpListener>, StartError> {
+        let configured = &options.gateway;
+        if !configured.port.is_set() {
+            return Ok(None);
+        }
+        let (listener, address) = listen(&configured.host, configured.port).map_err(|e| {
+            let port = configured.port;
+            StartError::Routes(format!("Error listening on gateway port: {port} - {e}"))
+        })?;
+        let gateways = Gateways::new(self, options, address).map_err(StartError::Tls)?;
+        let _ = self.gateways.set(Arc::new(gateways));
+        Ok(Some(TcpListener::from_std(listener)))
+    }
+
+    /// Connects to the other clusters.
+    pub(super) fn start_gateways(self: &Arc<Server>) -> io::Result<()> {
+        let Some(gateways) = self.gateways.get().cloned() else { return Ok(()) };
+        let (name, url) = (&gateways.name, gateways.url());
+        self.log.noticef(format_args!("Gateway name is {name}"));
+        let on = listen::host_port(&self.options().gateway.host, gateways.address.port());
+        let (level, line) = banner::listening(banner::Listener::Gateway, &on);
+        self.log.at_level(level, format_args!("{line}"));
+        self.log.noticef(format_args!("Address for gateway \"{name}\" is {url}"));
+        let configured = self.options().gateway.clone();
+        let remotes = configured.remotes.iter().map(|remote| remote.tls.as_ref());
+        let insecure = remotes.chain([configured.tls.as_ref()]).flatten().any(|tls| tls.insecure);
+        self.warn_of_insecure_links("gateways", insecure);
+        let server = self.clone();
+        self.lifetime.spawn("gateways", move || gateways.keep_time(&server))
+    }
+
+    /// Opens the port for leafnodes, if there is one.
+    pub(super) fn open_leafnodes(
+        &self,
+        options: &Options,
+    ) -> Result<Option<TcpListener>, StartError> {
+        let configured = &options.leafnode;
+        let opened = configured.port.is_set().then(|| listen(&configured.host, configured.port));
+        let opened = opened.transpose().map_err(|e| {
+            let port = configured.port;
+            StartError::Routes(format!("Error listening on leafnode port: {port} - {e}"))
+        })?;
+        let address = opened.as_ref().map(|(_, address)| *address);
+        if let Some(leafnodes) = Leafnodes::new(self, options, address).map_err(StartError::Tls)? {
+            let _ = self.leafnodes.set(Arc::new(leafnodes));
+        }
+        Ok(opened.map(|(listener, _)| TcpListener::from_std(listener)))
+    }
+
+    /// Connects to the servers that this one is a leafnode of.
+    pub(super) fn start_leafnodes(self: &Arc<Server>) -> io::Result<()> {
+        let Some(leafnodes) = self.leafnodes.get().cloned() else { return Ok(()) };
+        if let Some(acceptor) = &leafnodes.acceptor {
+            let on = listen::host_port(&self.options().leafnode.host, acceptor.address.port());
+            let (level, line) = banner::listening(banner::Listener::Leafnode, &on);
+            self.log.at_level(level, format_args!("{line}"));
+        }
+        let options = self.options();
+        let mut remotes = options.leafnode.remotes.iter().filter_map(|remote| remote.tls.as_ref());
+        self.warn_of_insecure_links("leafnodes", remotes.any(|tls| tls.insecure));
+        let server = self.clone();
+        self.lifetime.spawn("leafnodes", move || leafnodes.keep_time(&server))
+    }
+
+    /// The first remotes have been configured by a reload.
+    ///
+    /// # Errors
+    /// The text for the operator.
+    pub fn become_leafnode(self: &Arc<Server>, options: &Options) -> Result<(), String> {
+        if let Some(leafnodes) = Leafnodes::new(self, options, None)? {
+            let _ = self.leafnodes.set(Arc::new(leafnodes));
+            self.start_leafnodes().map_err(|e| e.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// An operator who has switched off all checks hears of it at every start.
+    fn warn_of_insecure_links(&self, what: &str, insecure: bool) {
+        if insecure {
+            self.log.warnf(format_args!(
+                "TLS certificate chain and hostname of solicited {what} will not be verified. DO NOT USE IN \
+                 PRODUCTION!"
+            ));
+        }
+    }
+}

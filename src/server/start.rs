@@ -1,0 +1,212 @@
+//! The start of a server: services first, then the listeners and the reactors, then the links.
+
+use super::reload::certificates::CertificateFiles;
+use super::reload::reload;
+use super::{Server, StartError};
+use crate::base::config::options::Options;
+use crate::base::listen::{self, listen};
+use crate::base::process::{banner, limits};
+use crate::base::tls::ServerTls;
+use crate::connections::server::{
+    CLIENT_LISTENER, GATEWAY_LISTENER, LEAF_LISTENER, MQTT_LISTENER, ROUTE_LISTENER,
+    WEBSOCKET_LISTENER,
+};
+use crate::connections::worker::Worker;
+use crate::services::monitor::varz::totals;
+use crate::services::monitor::{history, service as monitoring};
+use crate::services::operator::desk;
+use crate::services::profile;
+use crate::services::system::System;
+use eventloop::{Reactor, Slots, TcpListener};
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+impl Server {
+    /// Opens the listeners and starts the reactors.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn start(self: &Arc<Server>) -> Result<(), StartError> {
+        for warning in self.all_tls().iter().flat_map(|tls| &tls.warnings) {
+            self.log.warnf(format_args!("{warning}"));
+        }
+        let server = Arc::downgrade(self);
+        let _ = self.reload.set(Box::new(move || {
+            server
+                .upgrade()
+                .map_or_else(|| Err("server has stopped".to_owned()), |server| reload(&server))
+        }));
+        // First, so that the rest of the start can be watched.
+        if let Some((port, thread)) = monitoring::start(self).map_err(StartError::Monitor)? {
+            self.lifetime.add_thread(thread);
+            let _ = self.monitor.port.set(port);
+        }
+        if let Some(system) = System::start(self)? {
+            self.ocsp.set_events(system.clone());
+            self.account_registry().results().connect(system.clone(), &self.info().server_name);
+            let _ = self.hooks.events.set(system.clone());
+            let _ = self.system.set(system);
+        }
+        self.start_staples(&self.all_tls());
+        let started = self.start_jetstream().and_then(|()| self.start_clients());
+        if started.is_err() {
+            self.close_monitoring();
+        } else {
+            self.restart_ocsp_cache();
+        }
+        started
+    }
+
+    /// Serves the profiling port, if one is configured; the first thing a server does.
+    ///
+    /// # Errors
+    /// The text of the failure.
+    pub fn start_profiling(self: &Arc<Server>) -> Result<(), String> {
+        if let Some((port, thread)) = profile::service::start(self)? {
+            self.lifetime.add_thread(thread);
+            let _ = self.profiling.set(port);
+        }
+        Ok(())
+    }
+
+    /// Starts JetStream, if it is configured.
+    pub(crate) fn start_jetstream(self: &Arc<Server>) -> Result<(), StartError> {
+        let (options, system) = (self.options(), self.system_account_name());
+        let mut accounts = options.accounts.iter();
+        if options.jetstream.enabled
+            && accounts.any(|account| account.name == system && account.jetstream.is_some())
+        {
+            return Err(StartError::Accounts(
+                crate::services::jetstream::NOT_FOR_SYSTEM.to_owned(),
+            ));
+        }
+        self.run_jetstream().map_err(|e| StartError::JetStream(e.0))
+    }
+
+    fn start_clients(self: &Arc<Server>) -> Result<(), StartError> {
+        let options = self.options();
+        let websocket = self.open_websocket(&options)?;
+        let mqtt = self.open_mqtt(&options)?;
+        let clients = self.open_client_port(&options)?;
+        self.hash_pool.start()?;
+        let server = self.clone();
+        self.lifetime.spawn("responses", move || {
+            server.account_registry().expiry().run(|| server.accounts());
+        })?;
+        self.start_desk()?;
+        let slots = Arc::new(Slots::default());
+        self.start_ticks();
+        let reactors = (0..self.reactors.count()).map(|_| Reactor::<Worker>::new(slots.clone()));
+        let reactors = reactors.collect::<io::Result<Vec<_>>>()?;
+        self.reactors.set_senders(reactors.iter().map(Reactor::sender).collect());
+        let mut listeners = vec![
+            (CLIENT_LISTENER, Some(clients)),
+            (WEBSOCKET_LISTENER, websocket),
+            (MQTT_LISTENER, mqtt),
+            (LEAF_LISTENER, self.open_leafnodes(&options)?),
+            (GATEWAY_LISTENER, self.open_gateways(&options)?),
+            (ROUTE_LISTENER, self.open_cluster(&options)?),
+        ];
+        for (index, mut reactor) in reactors.into_iter().enumerate() {
+            reactor.core().keep_descriptors(limits::kept_descriptors().0);
+            // The first reactor accepts for all.
+            for (id, listener) in listeners.drain(..) {
+                if let Some(listener) = listener {
+                    reactor.core().listen(id, listener)?;
+                }
+            }
+            let server = self.connections().clone();
+            self.lifetime.spawn(&format!("reactor-{index}"), move || {
+                let mut worker = Worker::new(server.clone(), index);
+                if let Err(e) = reactor.run(&mut worker) {
+                    // Only a poll that fails for good ends here: its connections are lost.
+                    server.log.errorf(format_args!("Reactor {index} failed: {e}"));
+                }
+            })?;
+        }
+        let server = self.clone();
+        self.lifetime.spawn("upkeep", move || server.look_around())?;
+        if self.tls_rate().is_some() {
+            let server = self.clone();
+            self.lifetime.spawn("tls-rate", move || server.report_tls_rejections())?;
+        }
+        self.follow_accounts();
+        self.log.noticef(format_args!("{}", banner::READY));
+        self.start_cluster()?;
+        self.start_gateways()?;
+        self.start_leafnodes()?;
+        Ok(())
+    }
+
+    fn open_client_port(&self, options: &Options) -> Result<TcpListener, StartError> {
+        let (listener, address) =
+            listen(&options.host, options.port).map_err(StartError::Listen)?;
+        self.listens(address)
+            .map_err(|e| StartError::Advertise(options.client_advertise.clone(), e))?;
+        let on = listen::host_port(&options.host, address.port());
+        let tls = self.tls();
+        let facts = banner::ClientListenerFacts {
+            proxy_protocol: options.proxy_protocol,
+            tls: tls.is_some(),
+            allow_non_tls: options.allow_non_tls,
+            handshake_first_only: tls
+                .as_ref()
+                .is_some_and(|tls| tls.handshake_first && tls.fallback.is_zero()),
+        };
+        let announced = banner::listening(banner::Listener::Client, &on);
+        for (level, line) in std::iter::once(announced).chain(banner::client_listener(facts)) {
+            self.log.at_level(level, format_args!("{line}"));
+        }
+        Ok(TcpListener::from_std(listener))
+    }
+
+    /// Starts the thread that deals with the claims of accounts, in operator mode.
+    fn start_desk(self: &Arc<Server>) -> io::Result<()> {
+        let Some(resolver) = self.resolver.lock().take() else { return Ok(()) };
+        let operators = self.authenticator().operators().cloned();
+        let operators = operators.unwrap_or_default();
+        let orders = desk::start(self, operators, resolver, self.bootstraps)?;
+        let _ = self.hooks.accounts.set(orders.clone());
+        let _ = self.desk.set(orders);
+        crate::services::jetstream::fetch_stored_accounts(self);
+        Ok(())
+    }
+
+    /// Keeps the status of the certificates fresh, where it is handed out.
+    pub fn start_staples(self: &Arc<Server>, of: &[Arc<ServerTls>]) {
+        for staple in of.iter().filter_map(|tls| tls.staple.as_ref()) {
+            let server = self.clone();
+            if let Err(e) = staple.start(move || server.shutdown()) {
+                self.log.errorf(format_args!("OCSP staple is not kept fresh: {e}"));
+            }
+        }
+    }
+
+    /// Says every second how many connections the limit of TLS handshakes has rejected, if any.
+    fn report_tls_rejections(&self) {
+        let Some(rate) = self.tls_rate() else { return };
+        while !self.lifetime.sleep_unless_stopped(Duration::from_secs(1)) {
+            let rejected = rate.take_rejected();
+            if rejected > 0 {
+                self.log.warnf(format_args!(
+                    "Rejected {rejected} connections due to TLS rate limiting"
+                ));
+            }
+        }
+    }
+
+    /// Notes the traffic for the status page, and takes certificates that are new.
+    fn look_around(self: &Arc<Server>) {
+        let mut certificates = CertificateFiles::default();
+        loop {
+            let now = Instant::now();
+            self.monitor.history.note(now, totals(self).0);
+            self.monitor.status.tidy(now);
+            certificates.follow(self);
+            if self.lifetime.sleep_unless_stopped(history::INTERVAL) {
+                return;
+            }
+        }
+    }
+}

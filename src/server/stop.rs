@@ -1,0 +1,110 @@
+//! The end of a server: lame duck mode and shutdown (spec 01 §12).
+
+use super::Server;
+use crate::base::closed::ClosedState;
+use crate::connections::worker::Message;
+use std::sync::Arc;
+use std::time::Duration;
+
+impl Server {
+    /// Stops the server: listeners are closed, connections flushed and closed, threads ended.
+    /// Returns when all that is done; a second call waits for the first one.
+    pub fn shutdown(&self) {
+        if !self.lifetime.begin_shutdown() {
+            return self.wait_for_shutdown();
+        }
+        self.log.noticef(format_args!("Initiating Shutdown..."));
+        // Connections are closed after that, so that those who listen hear of it.
+        if let Some(system) = self.system() {
+            system.shut_down();
+        }
+        self.close_monitoring();
+        self.hash_pool.stop();
+        for staple in self.all_tls().iter().filter_map(|tls| tls.staple.as_ref()) {
+            staple.stop();
+        }
+        self.ocsp.stop();
+        self.account_registry().expiry().end();
+        if let Some(cluster) = self.cluster() {
+            cluster.stop();
+        }
+        if let Some(leafnodes) = self.leafnodes() {
+            leafnodes.stop();
+        }
+        if let Some(gateways) = self.gateways() {
+            gateways.stop();
+        }
+        // What they still say reaches connections that are there: JetStream tells those that wait for
+        // messages.
+        self.stop_jetstream();
+        self.lifetime.close_inboxes();
+        self.reactors.tell_all(|| Message::Shutdown);
+        self.lifetime.join_threads();
+        self.log.noticef(format_args!("Server Exiting.."));
+        self.lifetime.end_shutdown();
+    }
+
+    /// Waits until shutdown is complete.
+    pub fn wait_for_shutdown(&self) {
+        self.lifetime.wait_for_shutdown();
+    }
+
+    /// Enters lame duck mode: no new clients, the present ones are told and then closed one by one
+    /// within the configured time, and the server shuts down (spec 01 §12.2). Blocks until done.
+    pub fn lame_duck_shutdown(self: &Arc<Server>) {
+        if !self.lifetime.begin_lame_duck() {
+            return;
+        }
+        self.log.noticef(format_args!("Entering lame duck mode, stop accepting new clients"));
+        let options = self.options();
+        if let Some(system) = self.system() {
+            system.lame_duck();
+        }
+        self.reactors.tell_all(|| Message::LameDuck);
+        if let Some(cluster) = self.cluster() {
+            cluster.lame_duck(self);
+        }
+        if self.client_count() == 0 {
+            return self.shutdown();
+        }
+        if self.lifetime.sleep_unless_stopped(options.lame_duck_grace_period) {
+            return;
+        }
+        self.log.noticef(format_args!("Closing existing clients"));
+        let mut clients = self.clients();
+        let budget = match options.lame_duck_duration.checked_sub(options.lame_duck_grace_period) {
+            Some(d) if !d.is_zero() => d,
+            _ => Duration::from_secs(1),
+        };
+        let count = clients.len().max(1);
+        let interval_ns = (budget.as_nanos() as u64 / count as u64)
+            .clamp(1, Duration::from_secs(1).as_nanos() as u64);
+        let batch = if budget.as_nanos() < count as u128 {
+            count / (budget.as_nanos().max(1) as usize)
+        } else {
+            1
+        };
+        while !clients.is_empty() {
+            let at = clients.len().saturating_sub(batch.max(1));
+            for client in clients.drain(at..) {
+                self.close_client(&client, ClosedState::ServerShutdown);
+            }
+            let pause = (interval_ns / 2).max(self.random_below(interval_ns));
+            if !clients.is_empty()
+                && self.lifetime.sleep_unless_stopped(Duration::from_nanos(pause))
+            {
+                return;
+            }
+        }
+        self.shutdown();
+    }
+
+    pub(super) fn close_monitoring(&self) {
+        if let Some(port) = self.profiling.get() {
+            port.close();
+        }
+        if let Some(port) = self.monitor.port.get() {
+            port.close();
+        }
+    }
+}

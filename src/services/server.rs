@@ -1,0 +1,127 @@
+//! The server as its services see it: the connections, with the services that run.
+
+use super::callout::thread::CalloutThread;
+use super::jetstream::{self, Handle};
+use super::monitor::Monitor;
+use super::operator::desk::Order;
+use super::profile;
+use super::system::System;
+use crate::connections::server::ServerConnections;
+use crate::core::internal::Mail;
+use parking_lot::RwLock;
+use std::net::SocketAddr;
+use std::ops::Deref;
+use std::sync::{Arc, OnceLock};
+
+/// Reloads the configuration; the error is the text for the operator.
+pub type Reload = Box<dyn Fn() -> Result<(), String> + Send + Sync>;
+
+/// See the module.
+pub struct ServerServices {
+    connections: Arc<ServerConnections>,
+    /// What monitoring keeps.
+    pub monitor: Monitor,
+    /// JetStream, while it runs.
+    jetstream: RwLock<Option<Arc<Handle>>>,
+    /// The profiling port, once it is served.
+    pub(crate) profiling: OnceLock<profile::service::Port>,
+    /// Events and services of the system account, once they have started.
+    pub(crate) system: OnceLock<Arc<System>>,
+    /// Orders for the desk, in operator mode.
+    pub(crate) desk: OnceLock<Arc<Mail<Order>>>,
+    /// Set by the layer above, for requests in the system account.
+    pub(crate) reload: OnceLock<Reload>,
+}
+
+impl Deref for ServerServices {
+    type Target = Arc<ServerConnections>;
+
+    fn deref(&self) -> &Arc<ServerConnections> {
+        &self.connections
+    }
+}
+
+impl ServerServices {
+    /// No service runs yet.
+    pub fn new(connections: Arc<ServerConnections>) -> Arc<ServerServices> {
+        let server = Arc::new(ServerServices {
+            connections,
+            monitor: Monitor::default(),
+            jetstream: RwLock::new(None),
+            profiling: OnceLock::new(),
+            system: OnceLock::new(),
+            desk: OnceLock::new(),
+            reload: OnceLock::new(),
+        });
+        let _ = server.hooks.callouts.set(Box::new(CalloutThread::default()));
+        let services = Arc::downgrade(&server);
+        let _ = server.has_jetstream.set(Box::new(move |account| {
+            let jetstream = services.upgrade().and_then(|services| services.jetstream());
+            jetstream.is_some_and(|jetstream| jetstream.accounts().with_streams.contains(account))
+        }));
+        server
+    }
+
+    /// The layer below.
+    pub fn connections(&self) -> &Arc<ServerConnections> {
+        &self.connections
+    }
+
+    /// Events and services of the system account, if there is one.
+    pub fn system(&self) -> Option<&Arc<System>> {
+        self.system.get()
+    }
+
+    /// Orders for the desk, in operator mode.
+    pub fn desk(&self) -> Option<&Arc<Mail<Order>>> {
+        self.desk.get()
+    }
+
+    /// Where monitoring is served, if it is.
+    pub fn monitor_address(&self) -> Option<SocketAddr> {
+        self.monitor.port.get().map(|port| port.address)
+    }
+
+    /// Where profiles are served, if they are.
+    pub fn profiling_address(&self) -> Option<SocketAddr> {
+        self.profiling.get().map(|port| port.address)
+    }
+
+    /// JetStream, if it runs.
+    pub fn jetstream(&self) -> Option<Arc<Handle>> {
+        self.jetstream.read().clone()
+    }
+
+    /// Starts JetStream, if it is configured.
+    ///
+    /// # Errors
+    /// When JetStream cannot run.
+    pub(crate) fn run_jetstream(self: &Arc<Self>) -> Result<(), jetstream::StartError> {
+        let Some(handle) = jetstream::start(self)? else { return Ok(()) };
+        let domain = handle.settings().domain.clone().unwrap_or_default();
+        *self.jetstream.write() = Some(handle);
+        self.change_info(|info| (info.jetstream, info.domain) = (true, domain));
+        Ok(())
+    }
+
+    /// Ends JetStream; what is stored stays.
+    pub(crate) fn stop_jetstream(&self) {
+        let handle = self.jetstream.write().take();
+        if let Some(handle) = handle {
+            self.log.noticef(format_args!("Initiating JetStream Shutdown..."));
+            handle.stop();
+            self.log.noticef(format_args!("JetStream Shutdown"));
+            self.change_info(|info| info.jetstream = false);
+        }
+    }
+
+    /// Reloads the configuration, as SIGHUP does.
+    ///
+    /// # Errors
+    /// The text for the operator.
+    pub fn request_reload(&self) -> Result<(), String> {
+        self.reload
+            .get()
+            .map_or_else(|| Err("server has not started".to_owned()), |reload| reload())
+    }
+}
