@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 /// Started areas, with the number of tests, benchmarks and fuzz targets the reference has there.
-const AREAS: [(&str, usize); 18] = [
+const AREAS: [(&str, usize); 20] = [
     ("client", 305),
     ("server", 68),
     ("config", 277),
@@ -24,6 +24,8 @@ const AREAS: [(&str, usize); 18] = [
     ("routes", 159),
     ("gateways", 103),
     ("leafnodes", 232),
+    ("jetstream-cluster", 695),
+    ("stress", 150),
 ];
 
 struct Row {

@@ -29,7 +29,6 @@ mod script;
 mod secure;
 mod servers;
 mod shown;
-mod starting;
 mod super_cluster;
 mod system;
 

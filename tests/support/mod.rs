@@ -160,6 +160,13 @@ impl Server {
         Server::spawn(command, Some(&config), &[]).listening()
     }
 
+    /// Starts `program` (by default the server under test) with a configuration that names its own ports, and
+    /// waits until it is ready.
+    pub fn start_program(program: Option<&Path>, config: &str) -> Server {
+        let command = program.map_or_else(|| Command::new(binary()), Command::new);
+        Server::spawn(command, Some(config), &[]).listening()
+    }
+
     /// Starts the binary as it is told to; for starts that are expected to fail.
     pub fn launch(config: Option<&str>, args: &[&str]) -> Server {
         Server::spawn(Command::new(binary()), config, args)

@@ -1,0 +1,374 @@
+//! The servers of a test: their configurations, and what can be done to them.
+
+use super::{Client, Port, Proxy, eventually};
+use crate::support::Server;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+/// The accounts of a [`Layout`] that names no others. Every password is `p`.
+pub const ACCOUNTS: &str = "accounts {
+  SYS { users: [{ user: sys, password: p }] }
+  A { jetstream: enabled, users: [{ user: a, password: p }] }
+}
+system_account: SYS
+no_auth_user: a";
+
+/// What a cluster looks like. Changes take effect when a server starts.
+#[derive(Clone)]
+pub struct Layout {
+    /// The number of servers in each cluster. Several clusters (`C0`, `C1`, …) are joined by gateways.
+    pub sizes: Vec<usize>,
+    /// Whether routes go through proxies, which [`Cluster::partition`] needs.
+    pub proxied: bool,
+    /// Accounts and users.
+    pub accounts: String,
+    /// Added to every `jetstream` block.
+    pub jetstream: String,
+    /// Added to every configuration.
+    pub extra: String,
+}
+
+impl Layout {
+    /// One cluster of that many servers.
+    pub fn of(size: usize) -> Layout {
+        Layout {
+            sizes: vec![size],
+            proxied: false,
+            accounts: ACCOUNTS.to_owned(),
+            jetstream: String::new(),
+            extra: String::new(),
+        }
+    }
+}
+
+/// One server, running or not.
+pub struct Node {
+    pub name: String,
+    /// The name of its cluster.
+    pub cluster: String,
+    /// Added to its configuration.
+    pub extra: String,
+    /// Whether it has a `jetstream` block.
+    pub has_jetstream: bool,
+    /// Whether it has a `cluster` block.
+    pub is_clustered: bool,
+    /// Another binary than the server under test.
+    pub program: Option<PathBuf>,
+    pub store: tempfile::TempDir,
+    pub client_port: Port,
+    pub route_port: Port,
+    pub gateway_port: Port,
+    http_port: Port,
+    server: Option<Server>,
+    is_paused: bool,
+    /// What its earlier processes logged.
+    earlier_log: Vec<String>,
+}
+
+/// See the module [`super`].
+pub struct Cluster {
+    pub layout: Layout,
+    pub nodes: Vec<Node>,
+    /// By the server that dials and the one it dials.
+    proxies: BTreeMap<(usize, usize), Proxy>,
+    /// What proxied servers advertise, so that gossip finds no way around the proxies.
+    nowhere: Port,
+}
+
+impl std::ops::Index<usize> for Cluster {
+    type Output = Server;
+
+    fn index(&self, n: usize) -> &Server {
+        self.nodes[n].server.as_ref().expect("the server runs")
+    }
+}
+
+impl Cluster {
+    /// Starts one cluster of that many servers, and waits until it can place streams on all of them.
+    pub fn start(size: usize) -> Cluster {
+        Cluster::start_with(Layout::of(size))
+    }
+
+    /// The same with routes that [`Cluster::partition`] can cut.
+    pub fn start_proxied(size: usize) -> Cluster {
+        Cluster::start_with(Layout { proxied: true, ..Layout::of(size) })
+    }
+
+    /// The same for any layout.
+    pub fn start_with(layout: Layout) -> Cluster {
+        let mut cluster = Cluster::plan(layout);
+        cluster.start_all();
+        cluster
+    }
+
+    /// A cluster whose servers do not run yet, so that a test can change [`Cluster::nodes`] first.
+    pub fn plan(layout: Layout) -> Cluster {
+        let sizes = layout.sizes.clone();
+        let nowhere = Port::reserve();
+        let mut cluster = Cluster { layout, nodes: Vec::new(), proxies: BTreeMap::new(), nowhere };
+        for (number, size) in sizes.into_iter().enumerate() {
+            for _ in 0..size {
+                cluster.add(&format!("C{number}"));
+            }
+        }
+        cluster
+    }
+
+    /// Adds a server that does not run yet; returns its number.
+    pub fn add(&mut self, cluster: &str) -> usize {
+        let n = self.nodes.len();
+        let peers = std::env::var("NATS_PEERS").unwrap_or_default();
+        let is_peer = peers.split(',').any(|number| number.parse() == Ok(n));
+        self.nodes.push(Node {
+            name: format!("S{n}"),
+            cluster: cluster.to_owned(),
+            extra: String::new(),
+            has_jetstream: true,
+            is_clustered: true,
+            program: std::env::var_os("NATS_PEER_BIN").filter(|_| is_peer).map(PathBuf::from),
+            store: tempfile::tempdir().expect("a directory"),
+            client_port: Port::reserve(),
+            route_port: Port::reserve(),
+            gateway_port: Port::reserve(),
+            http_port: Port::reserve(),
+            server: None,
+            is_paused: false,
+            earlier_log: Vec::new(),
+        });
+        if self.layout.proxied {
+            for (from, to) in (0..n).flat_map(|other| [(n, other), (other, n)]) {
+                self.proxies.insert((from, to), Proxy::to(self.nodes[to].route_port.address));
+            }
+        }
+        n
+    }
+
+    /// The configuration of a server.
+    pub fn config(&self, n: usize) -> String {
+        let (node, Layout { accounts, jetstream, extra, .. }) = (&self.nodes[n], &self.layout);
+        let mut text = format!(
+            "server_name: {}\nlisten: \"{}\"\nhttp: \"{}\"\n{accounts}\n{extra}\n{}\n{}\n",
+            node.name,
+            node.client_port.address,
+            node.http_port.address,
+            node.extra,
+            std::env::var("NATS_TEST_CONFIG").unwrap_or_default(),
+        );
+        if node.has_jetstream {
+            let store = node.store.path().display();
+            text += &format!("jetstream {{\n store_dir: \"{store}\"\n {jetstream}\n}}\n");
+        }
+        if node.is_clustered {
+            text += &self.cluster_block(n);
+            text += &self.gateway_block(n);
+        }
+        text
+    }
+
+    fn cluster_block(&self, n: usize) -> String {
+        let node = &self.nodes[n];
+        let members = self.nodes.iter().enumerate().filter(|(_, to)| to.cluster == node.cluster);
+        // The number of routes, its own included, is the size that a new meta group expects.
+        let routes = members.map(|(m, to)| {
+            let proxy = self.proxies.get(&(n, m));
+            format!("\"nats://{}\"", proxy.map_or(to.route_port.address, |proxy| proxy.address))
+        });
+        let advertise = format!("advertise: \"{}\"", self.nowhere.address);
+        format!(
+            "cluster {{\n name: {}\n listen: \"{}\"\n routes: [{}]\n {}\n}}\n",
+            node.cluster,
+            node.route_port.address,
+            routes.collect::<Vec<_>>().join(", "),
+            if self.layout.proxied { advertise.as_str() } else { "" },
+        )
+    }
+
+    fn gateway_block(&self, n: usize) -> String {
+        let names: BTreeSet<&String> = self.nodes.iter().map(|node| &node.cluster).collect();
+        if names.len() == 1 {
+            return String::new();
+        }
+        let remotes = names.iter().map(|name| {
+            let members = self.nodes.iter().filter(|node| node.cluster == **name);
+            let urls: Vec<String> =
+                members.map(|node| format!("\"nats://{}\"", node.gateway_port.address)).collect();
+            format!("{{ name: {name}, urls: [{}] }}", urls.join(", "))
+        });
+        format!(
+            "gateway {{\n name: {}\n listen: \"{}\"\n gateways: [{}]\n}}\n",
+            self.nodes[n].cluster,
+            self.nodes[n].gateway_port.address,
+            remotes.collect::<Vec<_>>().join(", "),
+        )
+    }
+
+    /// Starts the servers that do not run, and waits until the cluster is ready.
+    pub fn start_all(&mut self) {
+        for n in 0..self.nodes.len() {
+            if self.nodes[n].server.is_none() {
+                self.launch(n);
+            }
+        }
+        self.wait_until_ready();
+    }
+
+    /// Starts a server, and waits only until it accepts clients.
+    pub fn launch(&mut self, n: usize) {
+        assert!(self.nodes[n].server.is_none(), "server {n} runs");
+        let config = self.config(n);
+        let node = &mut self.nodes[n];
+        node.server = Some(Server::start_program(node.program.as_deref(), &config));
+    }
+
+    /// Kills a server if it runs, and starts it with the same directory and ports.
+    pub fn restart(&mut self, n: usize) {
+        self.kill(n);
+        self.launch(n);
+    }
+
+    /// `kill -9`.
+    pub fn kill(&mut self, n: usize) {
+        let node = &mut self.nodes[n];
+        node.earlier_log.extend(node.server.take().iter().flat_map(Server::log_lines));
+        node.is_paused = false;
+    }
+
+    /// Shuts a server down gracefully.
+    pub fn stop(&mut self, n: usize) {
+        self[n].signal("TERM");
+        self.wait_for_exit(n);
+    }
+
+    /// Waits until a server ends by itself.
+    pub fn wait_for_exit(&mut self, n: usize) {
+        self.nodes[n].server.as_mut().expect("the server runs").wait_for_exit();
+        self.kill(n);
+    }
+
+    /// Kills a server and empties its store directory.
+    pub fn wipe(&mut self, n: usize) {
+        self.kill(n);
+        self.nodes[n].store = tempfile::tempdir().expect("a directory");
+    }
+
+    /// `kill -STOP`.
+    pub fn pause(&mut self, n: usize) {
+        self[n].signal("STOP");
+        self.nodes[n].is_paused = true;
+    }
+
+    /// `kill -CONT`.
+    pub fn resume(&mut self, n: usize) {
+        self[n].signal("CONT");
+        self.nodes[n].is_paused = false;
+    }
+
+    /// The proxies between the servers of `side` and all others.
+    fn border(&self, side: &[usize]) -> impl Iterator<Item = &Proxy> {
+        assert!(self.layout.proxied, "the routes do not go through proxies");
+        let crosses = |(from, to): &(usize, usize)| side.contains(from) != side.contains(to);
+        self.proxies.iter().filter(move |(ends, _)| crosses(ends)).map(|(_, proxy)| proxy)
+    }
+
+    /// Closes the routes between the servers of `side` and all others, and keeps them closed.
+    pub fn partition(&self, side: &[usize]) {
+        self.border(side).for_each(Proxy::cut);
+    }
+
+    /// Silences the routes between the servers of `side` and all others without closing them.
+    pub fn stall(&self, side: &[usize]) {
+        self.border(side).for_each(Proxy::stall);
+    }
+
+    /// Ends partitions and stalls.
+    pub fn heal(&self) {
+        self.proxies.values().for_each(Proxy::heal);
+    }
+
+    /// The servers that run and are not paused.
+    pub fn running(&self) -> Vec<usize> {
+        let runs = |n: &usize| self.nodes[*n].server.is_some() && !self.nodes[*n].is_paused;
+        (0..self.nodes.len()).filter(runs).collect()
+    }
+
+    /// A running server that is not one of these.
+    pub fn other_than(&self, these: &[usize]) -> usize {
+        self.running().into_iter().find(|n| !these.contains(n)).expect("another server")
+    }
+
+    /// The number of the server with that name.
+    pub fn number_of(&self, name: &Value) -> Option<usize> {
+        self.nodes.iter().position(|node| *name == node.name)
+    }
+
+    /// A client of the account `A`.
+    pub fn client(&self, n: usize) -> Client {
+        self.client_as(n, "a")
+    }
+
+    /// A client of the system account.
+    pub fn system(&self, n: usize) -> Client {
+        self.client_as(n, "sys")
+    }
+
+    /// A client with that user.
+    pub fn client_as(&self, n: usize, user: &str) -> Client {
+        Client::connect(self[n].address(), user)
+    }
+
+    /// Waits until every running server with JetStream gets answers from a meta leader.
+    pub fn wait_until_ready(&self) {
+        for n in self.running().into_iter().filter(|n| self.nodes[*n].has_jetstream) {
+            self.client(n).api("INFO", Value::Null);
+        }
+    }
+
+    /// Waits until a stream of the account `A` has a leader that runs; returns its number.
+    #[track_caller]
+    pub fn stream_leader(&self, stream: &str) -> usize {
+        self.leader_in(&format!("STREAM.INFO.{stream}"))
+    }
+
+    /// The same for a consumer.
+    #[track_caller]
+    pub fn consumer_leader(&self, stream: &str, consumer: &str) -> usize {
+        self.leader_in(&format!("CONSUMER.INFO.{stream}.{consumer}"))
+    }
+
+    #[track_caller]
+    fn leader_in(&self, call: &str) -> usize {
+        let mut client = self.client(self.other_than(&[]));
+        eventually(&format!("a leader in {call}"), || {
+            let info = client.try_api(call, &Value::Null)?;
+            let leader = self.number_of(&info["cluster"]["leader"]);
+            leader.filter(|n| self.running().contains(n)).ok_or_else(|| info.to_string())
+        })
+    }
+
+    /// Waits until the log of a running server has a line with `text`; returns the line.
+    #[track_caller]
+    pub fn wait_for_log(&self, n: usize, text: &str) -> String {
+        eventually(text, || {
+            let line = self[n].log_lines().into_iter().find(|line| line.contains(text));
+            line.ok_or_else(|| format!("not in the log of server {n}"))
+        })
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for n in 0..self.nodes.len() {
+            self.kill(n);
+        }
+        let lines = || self.nodes.iter().flat_map(|node| &node.earlier_log);
+        let has_panicked = lines().any(|line| line.contains("panicked at"));
+        if std::thread::panicking() || has_panicked {
+            for node in &self.nodes {
+                let skipped = node.earlier_log.len().saturating_sub(200);
+                eprintln!("---- {}\n{}", node.name, node.earlier_log[skipped..].join("\n"));
+            }
+        }
+        assert!(std::thread::panicking() || !has_panicked, "a server has panicked");
+    }
+}
