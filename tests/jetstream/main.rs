@@ -10,6 +10,7 @@ mod accounts;
 mod configuring;
 mod consuming;
 mod durability;
+mod extensions;
 mod faults;
 mod importing;
 mod killing;

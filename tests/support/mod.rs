@@ -244,6 +244,12 @@ impl Server {
 
     /// What the monitoring port, which must be configured, answers.
     pub fn monitor(&self, path: &str) -> serde_json::Value {
+        let body = self.monitor_text(path);
+        serde_json::from_str(&body).unwrap_or_else(|e| panic!("{e}: {body}"))
+    }
+
+    /// The same for a document that is not JSON.
+    pub fn monitor_text(&self, path: &str) -> String {
         let line = self.wait_for_log("Starting http monitor on ");
         let address = line.rsplit(' ').next().expect("an address");
         let mut stream = TcpStream::connect(address).expect("monitoring answers");
@@ -252,7 +258,7 @@ impl Server {
         let mut answer = String::new();
         stream.read_to_string(&mut answer).expect("an answer");
         let (_, body) = answer.split_once("\r\n\r\n").expect("a body");
-        serde_json::from_str(body).unwrap_or_else(|e| panic!("{e}: {body}"))
+        body.to_owned()
     }
 
     /// Waits until monitoring says what `is` wants.

@@ -23,14 +23,14 @@ pub(super) const UNACKED_DELETED: &str = "Unacknowledged message was deleted";
 
 /// A delivery as the subject of its acknowledgement names it.
 #[derive(Clone, Copy)]
-struct Named {
-    stream: StreamSequence,
-    consumer: ConsumerSequence,
-    deliveries: u64,
+pub(super) struct Named {
+    pub(super) stream: StreamSequence,
+    pub(super) consumer: ConsumerSequence,
+    pub(super) deliveries: u64,
 }
 
 impl Named {
-    fn about(self) -> AboutDelivery {
+    pub(super) fn about(self) -> AboutDelivery {
         AboutDelivery {
             consumer_seq: self.consumer.get(),
             stream_seq: self.stream.get(),
@@ -72,18 +72,20 @@ impl Consumer {
             }
             _ if payload.starts_with(TERM) => {
                 let reason = String::from_utf8_lossy(payload[TERM.len()..].trim_ascii());
-                self.terminate(turn, named, reason.into_owned())
+                !self.dead_letter_terminated(named, &reason, reply, turn.now)
+                    && self.terminate(turn, named, reason.into_owned())
             }
             _ => true,
         };
         if is_confirmed && !named.stream.is_zero() {
             self.confirm(reply);
         }
+        self.publish_dead_letters(turn);
         self.check_invariants();
     }
 
     /// Takes an acknowledgement; returns whether it may be confirmed.
-    fn acknowledge(&mut self, turn: &mut Turn<'_>, named: Named, sample: bool) -> bool {
+    pub(super) fn acknowledge(&mut self, turn: &mut Turn<'_>, named: Named, sample: bool) -> bool {
         let Named { stream, consumer, .. } = named;
         // Consumers with flow control are told of deliveries, and may hear of them late.
         if stream >= self.progress.next_stream && !self.config().flow_control {
@@ -147,6 +149,7 @@ impl Consumer {
                 self.advise(Event::Acked { delivery: named.about(), ack_time }, now);
             }
             self.progress.raise_floor(pending.sequence, named.stream);
+            self.forget_pending(named.stream);
         }
         self.progress.redelivered.remove(&named.stream);
         self.redelivery.remove(named.stream);
@@ -164,7 +167,7 @@ impl Consumer {
 
     /// The client is still at work.
     fn progress_update(&mut self, stream: StreamSequence, now: Timestamp) {
-        if let Some(pending) = self.progress.pending.get_mut(&stream) {
+        if !self.is_parked(stream) && let Some(pending) = self.progress.pending.get_mut(&stream) {
             pending.timestamp = now;
             let consumer = pending.sequence;
             self.record_delivered(consumer, stream, 1, now, now);
@@ -177,10 +180,13 @@ impl Consumer {
         let is_known = consumer > self.progress.floor.consumer
             && consumer <= self.progress.next_consumer
             && self.progress.pending.contains_key(&stream);
-        if !is_known {
+        if !is_known || self.is_parked(stream) {
             return;
         }
         self.advise(Event::Nak(named.about()), now);
+        if self.dead_letter_if_exhausted(stream, now) {
+            return;
+        }
         let argument = argument.trim_ascii();
         if !argument.is_empty() {
             if let Some(delay) = nak_delay(argument) {
@@ -207,7 +213,8 @@ impl Consumer {
         let Some(pending) = self.progress.pending.get_mut(&stream) else { return };
         // Then it expires, by the usual wait, when the delay has passed.
         let nanos = now.nanos().saturating_sub(ack_wait).saturating_add(delay);
-        pending.timestamp = Timestamp::from_nanos(nanos);
+        // Time 0 would mark it as held.
+        pending.timestamp = Timestamp::from_nanos(if nanos == 0 { 1 } else { nanos });
         let (consumer, timestamp) = (pending.sequence, pending.timestamp);
         self.record_delivered(consumer, stream, count, timestamp, now);
         self.expect_ack(stream, timestamp);
@@ -230,6 +237,11 @@ impl Consumer {
         let Some(pending) = self.progress.pending.get(&stream).copied() else { return };
         let deliveries = self.progress.redeliveries(stream).max(1);
         let named = Named { stream, consumer: pending.sequence, deliveries };
+        if self.is_held(stream) {
+            // No client has got it, so there is no delivery to report as terminated.
+            self.acknowledge(turn, named, false);
+            return;
+        }
         let is_first = self.progress.pending.first_key_value().is_some_and(|(at, _)| *at == stream);
         let is_alone = is_first && self.progress.redelivered.range(..stream).next().is_none();
         if self.config().ack_policy == AckPolicy::Explicit || is_alone {
@@ -240,6 +252,7 @@ impl Consumer {
         // reference does that, and so forgets messages that nobody acknowledged.
         self.ready |= self.is_at_max_ack_pending();
         self.progress.pending.remove(&stream);
+        self.forget_pending(stream);
         self.progress.redelivered.remove(&stream);
         self.redelivery.remove(stream);
         if is_first {

@@ -2,6 +2,7 @@
 //! heartbeats and waits for acknowledgements last as long as they should. Only the end of a rest
 //! (`pause_until`) is a time of day and stays what it is.
 
+use super::subject_order::NEVER_DELIVERED;
 use super::{Consumer, Mode};
 use crate::clock::ClockStep;
 
@@ -12,6 +13,9 @@ impl Consumer {
         step.shift(self.pending_deadline.iter_mut().chain(&mut self.delete_deadline));
         if let Some(pacing) = &mut self.pacing {
             pacing.clock_stepped(step);
+        }
+        if let Some(letters) = &mut self.dead_letters {
+            letters.clock_stepped(step);
         }
         match &mut self.mode {
             Mode::Push(push) => step.shift(&mut push.heartbeat),
@@ -25,7 +29,8 @@ impl Consumer {
         }
         self.store.clock_stepped(step);
         if !self.progress.pending.is_empty() {
-            step.shift(self.progress.pending.values_mut().map(|pending| &mut pending.timestamp));
+            let times = self.progress.pending.values_mut().map(|pending| &mut pending.timestamp);
+            step.shift(times.filter(|time| **time != NEVER_DELIVERED));
             // After a restart the times on disk are compared with the clock as it is now.
             self.record_state("setting the clock");
         }

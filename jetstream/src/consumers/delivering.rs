@@ -3,6 +3,7 @@
 //! A message is looked at first and counted only once it is known that it can go: until then
 //! nothing has changed, and nothing must be taken back.
 
+use super::subject_order::NEVER_DELIVERED;
 use super::waiting::Served;
 use super::{Consumer, ConsumerEffect, Delivery, Mode, Turn};
 use crate::config::AckPolicy;
@@ -11,7 +12,7 @@ use crate::headers;
 use crate::message::StoredMessage;
 use crate::store::Lookup;
 use crate::time::Timestamp;
-use crate::types::StreamSequence;
+use crate::types::{ConsumerSequence, StreamSequence};
 use bytes::{Bytes, BytesMut};
 
 const PIN_ID: &str = "Nats-Pin-Id";
@@ -49,6 +50,8 @@ enum Origin {
     Stream,
     SkipList,
     Redelivery,
+    /// It was held until an earlier message of its subject was acknowledged.
+    Held,
 }
 
 /// A message that can be delivered.
@@ -95,6 +98,7 @@ impl Consumer {
                 }
             }
         }
+        self.publish_dead_letters(turn);
         self.check_invariants();
         delivered
     }
@@ -126,6 +130,19 @@ impl Consumer {
             return Err(Stall::NotDurable);
         }
         let is_first = candidate.origin != Origin::Redelivery;
+        let order = self.subject_order.as_ref().filter(|_| is_first);
+        let key = order.map(|order| order.key(candidate.message.subject()));
+        if let Some((order, key)) = order.zip(key)
+            && candidate.origin != Origin::Held
+            && order.is_at_limit(key)
+        {
+            if !order.can_hold_more() {
+                return Err(Stall::MaxAckPending);
+            }
+            self.hold(&candidate, key, turn.now);
+            // It counts against the budget, so that passing over a backlog takes many short turns.
+            return Ok(candidate.message.payload().len());
+        }
         let left = self.num_pending().saturating_sub(u64::from(is_first));
         let info = super::subjects::AckInfo {
             deliveries: candidate.count,
@@ -173,14 +190,30 @@ impl Consumer {
         let flow_len = to.len() + content_len;
         let delivery = Delivery { to, reply, header, headers_only, message: candidate.message };
         self.commit(sequence, candidate.count, candidate.origin, turn.now);
+        if let Some((order, key)) = self.subject_order.as_mut().zip(key) {
+            order.delivered(sequence, key);
+        }
         self.effect(ConsumerEffect::Deliver(delivery));
         self.after_delivery(served, flow_len, turn.now);
         Ok(size)
     }
 
-    /// Counts a delivery.
-    fn commit(&mut self, sequence: StreamSequence, count: u64, origin: Origin, now: Timestamp) {
+    /// Passes over a message whose subject is at its limit, and records it as pending.
+    fn hold(&mut self, candidate: &Candidate, key: u64, now: Timestamp) {
+        let (sequence, last_delivery) = (candidate.message.sequence(), self.last_delivery);
+        let consumer = self.advance(sequence, candidate.origin);
+        self.record_delivered(consumer, sequence, 1, NEVER_DELIVERED, now);
+        self.last_delivery = last_delivery;
+        self.progress.track(sequence, consumer, NEVER_DELIVERED);
+        if let Some(order) = &mut self.subject_order {
+            order.hold(sequence, key);
+        }
+    }
+
+    /// Moves past a message; returns the number of its delivery.
+    fn advance(&mut self, sequence: StreamSequence, origin: Origin) -> ConsumerSequence {
         match origin {
+            Origin::Held => {}
             Origin::Redelivery => {
                 self.redelivery.pop();
                 self.progress.note_redelivery(sequence);
@@ -203,6 +236,12 @@ impl Consumer {
         }
         let consumer = self.progress.next_consumer;
         self.progress.next_consumer = consumer.next();
+        consumer
+    }
+
+    /// Counts a delivery.
+    fn commit(&mut self, sequence: StreamSequence, count: u64, origin: Origin, now: Timestamp) {
+        let consumer = self.advance(sequence, origin);
         self.record_delivered(consumer, sequence, count, now, now);
         if self.config().ack_policy == AckPolicy::None {
             self.progress.floor.consumer = consumer;
@@ -236,7 +275,7 @@ impl Consumer {
         }
     }
 
-    /// The next message: one that is due again, else the next of the skip list, else of the
+    /// The next message: one that is due again, else one that was held, else the next of the skip list, else of the
     /// stream.
     fn next_candidate(&mut self, turn: &mut Turn<'_>) -> Result<Candidate, Stall> {
         if let Some(candidate) = self.next_redelivery(turn)? {
@@ -244,6 +283,15 @@ impl Consumer {
         }
         if self.is_at_max_ack_pending() {
             return Err(Stall::MaxAckPending);
+        }
+        while let Some(sequence) = self.subject_order.as_ref().and_then(|o| o.next_released()) {
+            match turn.store.load(sequence) {
+                Ok(message) => return Ok(Candidate { message, count: 1, origin: Origin::Held }),
+                Err(error) if is_gone(&error) => {
+                    self.terminate_gone(turn, sequence, super::acks::UNACKED_DELETED);
+                }
+                Err(error) => return Err(self.lookup_failed(&error)),
+            }
         }
         while let Some(sequence) =
             self.skip_list.as_ref().and_then(|list| list.sequences.front().copied())
@@ -292,7 +340,7 @@ impl Consumer {
         while let Some(sequence) = self.redelivery.front() {
             let count = self.progress.next_count(sequence);
             if self.gave_up_redelivery(sequence, count, turn.now) {
-                self.redelivery.pop();
+                self.redelivery.remove(sequence);
                 continue;
             }
             match turn.store.load(sequence) {

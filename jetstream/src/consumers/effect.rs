@@ -1,6 +1,7 @@
 //! What a consumer asks its driver to do.
 
 use super::advisory::Advisory;
+use super::dead_letters::DeadLetter;
 use super::replicated::ConsumerOp;
 use crate::message::StoredMessage;
 use crate::types::StreamSequence;
@@ -23,6 +24,11 @@ pub enum ConsumerEffect {
         /// The header block, empty for none.
         header: Bytes,
     },
+    /// Publish a dead letter.
+    DeadLetter(Box<DeadLetter>),
+    /// Subscribe to this subject in place of the previous one, or to none, and pass its messages to
+    /// [`Consumer::dead_letter_answered`](super::Consumer::dead_letter_answered).
+    DeadLetterReplies(Option<String>),
     /// Publish an advisory, if anybody listens.
     Advisory(Box<Advisory>),
     /// These messages are acknowledged: a stream that keeps only what is needed may remove those

@@ -54,6 +54,27 @@ pub struct ConsumerInfo {
     /// Its first priority group.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub priority_groups: Vec<PriorityGroupInfo>,
+    /// With `max_ack_pending_per_subject`: messages that wait for earlier ones of their subjects.
+    /// They are part of `num_pending`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub num_held: Option<usize>,
+    /// With `dead_letter_subject`: its counters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dead_letters: Option<DeadLetterInfo>,
+}
+
+/// The dead letters of a consumer since this server began to lead it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct DeadLetterInfo {
+    /// Dead letters that a stream has acknowledged.
+    pub stored: u64,
+    /// Dead letters that are not stored yet. They are part of `num_ack_pending`.
+    pub waiting: usize,
+    /// Publishes that were refused or not answered.
+    pub failed_attempts: u64,
+    /// Why the last of those failed.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub last_error: String,
 }
 
 /// A position, and when it was last reached.
@@ -137,7 +158,7 @@ impl Consumer {
             config: Some(config.clone()),
             delivered: SequenceInfo { sequence: delivered, last_active: self.last_delivery },
             ack_floor: SequenceInfo { sequence: ack_floor, last_active: self.last_ack },
-            num_ack_pending: self.progress.pending.len(),
+            num_ack_pending: self.num_ack_pending(),
             num_redelivered,
             num_waiting: match &self.mode {
                 Mode::Pull(pull) => pull.waiting.len(),
@@ -150,6 +171,8 @@ impl Consumer {
                 .map(|remaining| u64::try_from(remaining.as_nanos()).unwrap_or(u64::MAX)),
             timestamp: turn.now,
             priority_groups: self.priority_groups(),
+            num_held: self.subject_order.as_ref().map(|order| order.held()),
+            dead_letters: self.dead_letters.as_ref().map(|letters| letters.info()),
         }
     }
 

@@ -35,6 +35,7 @@ pub mod subjects;
 mod acks;
 mod confirming;
 mod counting;
+mod dead_letters;
 mod delivering;
 mod flow_control;
 mod lifetime;
@@ -50,6 +51,7 @@ pub mod reset;
 mod retention;
 mod start;
 mod stream_changes;
+mod subject_order;
 mod updating;
 mod waiting;
 
@@ -68,6 +70,7 @@ use crate::types::{ConsumerSequence, StreamSequence};
 use advisory::{Advisory, Event};
 use bytes::Bytes;
 use confirming::Confirmations;
+use dead_letters::DeadLetters;
 use flow_control::FlowControl;
 use pacing::Pacing;
 use progress::Progress;
@@ -77,9 +80,11 @@ use start::SkipList;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
+use subject_order::SubjectOrder;
 use waiting::WaitingQueue;
 
 pub use counting::{Count, Counted};
+pub use dead_letters::DeadLetter;
 pub use delivering::{Budget, Delivered};
 pub use effect::{ConsumerEffect, Delivery};
 pub use index::FilterIndex;
@@ -154,6 +159,10 @@ pub struct Consumer {
     redelivery: RedeliveryQueue,
     /// The last messages of each subject that are still to be delivered.
     skip_list: Option<Box<SkipList>>,
+    /// The pending messages by subject, with `max_ack_pending_per_subject`.
+    subject_order: Option<Box<SubjectOrder>>,
+    /// Pending messages on their way to the `dead_letter_subject`, if there is one.
+    dead_letters: Option<Box<DeadLetters>>,
     /// Messages to be delivered; below 0 while counting lags behind.
     num_pending: i64,
     /// Messages up to here are counted.
@@ -250,6 +259,8 @@ impl Consumer {
             progress: Progress::default(),
             redelivery: RedeliveryQueue::default(),
             skip_list: None,
+            subject_order: None,
+            dead_letters: None,
             num_pending: 0,
             counted_through: StreamSequence::ZERO,
             uncounted: false,
@@ -311,6 +322,8 @@ impl Consumer {
 
     /// Starts what runs while the consumer lives.
     fn start(&mut self, turn: &mut Turn<'_>, active: bool) {
+        self.index_subjects(turn);
+        self.configure_dead_letters(turn);
         self.forget_removed_redeliveries(turn);
         self.count_pending(turn);
         self.check_floor(turn);
@@ -399,6 +412,7 @@ impl Consumer {
             self.delete_deadline,
             self.pause_deadline,
             self.pacing.as_ref().and_then(|pacing| pacing.deadline()),
+            self.dead_letters.as_ref().and_then(|letters| letters.deadline()),
             self.store.next_deadline(),
         ]
         .into_iter()
@@ -425,6 +439,7 @@ impl Consumer {
         if is_due(self.pending_deadline) {
             self.check_pending(turn);
         }
+        self.publish_dead_letters(turn);
         match &self.mode {
             Mode::Push(push) if is_due(push.heartbeat) => self.send_push_heartbeat(now),
             Mode::Push(_) => {}
@@ -617,7 +632,25 @@ impl Consumer {
     }
 
     fn is_at_max_ack_pending(&self) -> bool {
-        self.max_ack_pending().is_some_and(|max| self.progress.pending.len() >= max)
+        self.max_ack_pending().is_some_and(|max| self.num_ack_pending() >= max)
+    }
+
+    /// Messages that clients have got and not acknowledged.
+    fn num_ack_pending(&self) -> usize {
+        self.progress.pending.len().saturating_sub(self.num_held())
+    }
+
+    /// Drops what refers to a message that was taken out of the pending ones.
+    fn forget_pending(&mut self, sequence: StreamSequence) {
+        self.free_subject(sequence);
+        if let Some(letters) = &mut self.dead_letters {
+            letters.forget(sequence);
+        }
+    }
+
+    /// Whether a pending message is with no client, so that it neither expires nor is redelivered.
+    fn is_parked(&self, sequence: StreamSequence) -> bool {
+        self.is_held(sequence) || self.is_dead_letter(sequence)
     }
 
     fn set_rate_limit(&mut self, turn: &Turn<'_>) {
@@ -640,6 +673,9 @@ impl Consumer {
         if cfg!(debug_assertions) && !self.is_silent() {
             self.progress.check_invariants();
             self.redelivery.check_invariants();
+            if let Some(order) = &self.subject_order {
+                assert_eq!(order.len(), self.progress.pending.len());
+            }
             if let Mode::Pull(pull) = &self.mode {
                 pull.waiting.check_invariants();
             }

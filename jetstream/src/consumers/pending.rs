@@ -3,6 +3,7 @@
 
 use super::acks::DELETED_BY_LIMITS;
 use super::advisory::Event;
+use super::subject_order::NEVER_DELIVERED;
 use super::{Consumer, Turn};
 use crate::time::Timestamp;
 use crate::types::{SequencePair, StreamSequence};
@@ -47,6 +48,9 @@ impl Consumer {
         let mut expired = Vec::new();
         let mut next: Option<Timestamp> = None;
         for (stream, pending) in &self.progress.pending {
+            if pending.timestamp == NEVER_DELIVERED || self.is_dead_letter(*stream) {
+                continue;
+            }
             let wait = self.wait_for(*stream).unwrap_or_default();
             let due = pending.timestamp.saturating_add(wait);
             if due > now {
@@ -99,6 +103,7 @@ impl Consumer {
             let (stream, pending) = entry.remove_entry();
             self.progress.redelivered.remove(&stream);
             self.redelivery.remove(stream);
+            self.forget_pending(stream);
             let floor = &mut self.progress.floor;
             floor.stream = floor.stream.max(stream);
             floor.consumer = floor.consumer.max(pending.sequence);
@@ -114,6 +119,9 @@ impl Consumer {
     /// What counts is how often it was delivered again: so only consumers that deliver once give
     /// up here, the others when the message is next taken from the queue (spec 07b §B5.3).
     fn gave_up_expired(&mut self, stream: StreamSequence, now: Timestamp) -> bool {
+        if self.dead_letters.is_some() {
+            return self.dead_letter_if_exhausted(stream, now);
+        }
         let Some(max) = self.max_deliver() else { return false };
         // A delivery that reached nobody does not count, so the message is not given up for it.
         if self.progress.redelivered.get(&stream) == Some(&-1) {
@@ -142,6 +150,9 @@ impl Consumer {
         if count <= max {
             return false;
         }
+        if self.dead_letter_if_exhausted(stream, now) {
+            return true;
+        }
         if count == max.saturating_add(1) {
             self.advise(Event::MaxDeliver { stream_seq: stream.get(), deliveries: max }, now);
         }
@@ -152,16 +163,17 @@ impl Consumer {
 
     /// Takes a message off what is pending that is not delivered any more. It stays known as
     /// redelivered, so that its stream keeps it.
-    fn give_up(&mut self, stream: StreamSequence, count: u64, now: Timestamp) {
+    pub(super) fn give_up(&mut self, stream: StreamSequence, count: u64, now: Timestamp) {
         self.ready |= self.is_at_max_ack_pending();
         if let Some(pending) = self.progress.pending.remove(&stream) {
             self.record_delivered(pending.sequence, stream, count, pending.timestamp, now);
             self.progress.raise_floor(pending.sequence, stream);
+            self.forget_pending(stream);
         }
     }
 
     /// How often a message may be delivered; `None` for any number.
-    fn max_deliver(&self) -> Option<u64> {
+    pub(super) fn max_deliver(&self) -> Option<u64> {
         u64::try_from(self.config().max_deliver).ok().filter(|max| *max > 0)
     }
 
@@ -169,7 +181,8 @@ impl Consumer {
     pub(super) fn expire_all_pending(&mut self, now: Timestamp) {
         let pending: Vec<StreamSequence> = self.progress.pending.keys().copied().collect();
         for stream in pending {
-            if !self.redelivery.contains(stream) && !self.gave_up_expired(stream, now) {
+            let is_with_client = !self.redelivery.contains(stream) && !self.is_parked(stream);
+            if is_with_client && !self.gave_up_expired(stream, now) {
                 self.redelivery.push(stream);
                 if let Some(pending) = self.progress.pending.get_mut(&stream) {
                     pending.timestamp = now;
@@ -221,9 +234,9 @@ impl Consumer {
         }
     }
 
-    /// Messages to be delivered.
+    /// Messages to be delivered, held ones included.
     pub(super) fn num_pending(&self) -> u64 {
-        u64::try_from(self.num_pending).unwrap_or(0)
+        u64::try_from(self.num_pending).unwrap_or(0) + self.num_held() as u64
     }
 
     /// There is nothing behind the next message: then nothing is to be delivered.

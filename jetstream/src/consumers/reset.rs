@@ -97,6 +97,10 @@ impl Consumer {
         self.progress = Progress::starting_at(first);
         self.redelivery.clear();
         self.skip_list = None;
+        self.index_subjects(turn);
+        if let Some(letters) = &mut self.dead_letters {
+            letters.clear();
+        }
         self.caught_up = false;
         self.pending_deadline = None;
         self.last_delivery = None;

@@ -169,6 +169,7 @@ impl Consumer {
         } else {
             progress.floor = progress.delivered();
         }
+        gone.into_iter().for_each(|stream| self.forget_pending(stream));
         self.ready = true;
         self.record_state("purge");
     }

@@ -76,6 +76,13 @@ impl Consumer {
         if old.max_ack_pending != new.max_ack_pending {
             self.ready = true;
         }
+        let order = |config: &ConsumerConfig| {
+            (config.max_ack_pending_per_subject(), config.max_held_messages())
+        };
+        if order(&old) != order(&new) {
+            self.index_subjects(turn);
+        }
+        self.configure_dead_letters(turn);
         let changes_wait = old.ack_wait != new.ack_wait || old.backoff != new.backoff;
         if changes_wait && !self.progress.pending.is_empty() {
             self.pending_deadline = Some(now.saturating_add(CHANGED_WAIT_DELAY));

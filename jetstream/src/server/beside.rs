@@ -699,7 +699,7 @@ impl JetStream {
             | Target::DirectGetLast(id)
             | Target::Source(id, _)
             | Target::StreamAck(id) => Some(id),
-            Target::Ack(id) | Target::FlowControl(id) | Target::Next(id) => {
+            Target::Ack(id) | Target::FlowControl(id) | Target::Next(id) | Target::DeadLetter(id) => {
                 self.consumers.get(&id).map(|entry| entry.stream)
             }
             Target::Api => {

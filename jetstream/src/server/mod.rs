@@ -433,6 +433,11 @@ impl JetStream {
             Target::StreamAck(id) => self.ack_by_name(id, &message, now, out),
             Target::FlowControl(id) => self.flow_control(id, &message, now, out),
             Target::Next(id) => self.pull(id, &message, now, out),
+            Target::DeadLetter(id) => {
+                self.with_consumer(id, now, out, |entry, turn| {
+                    entry.consumer.dead_letter_answered(turn, &message.subject, &message.payload);
+                });
+            }
             Target::SnapshotAck(id) => self.snapshot_acked(id),
             Target::Restore(id) => self.restore_chunk(id, &message, now, out),
             // These are for who has this engine.

@@ -33,6 +33,8 @@ pub enum Target {
     FlowControl(u64),
     /// Pull requests.
     Next(u64),
+    /// Answers of the stream that stores a consumer's dead letters.
+    DeadLetter(u64),
     /// Acknowledgements for the chunks of a snapshot.
     SnapshotAck(u64),
     /// Chunks of an archive to be restored.

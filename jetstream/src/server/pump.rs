@@ -328,6 +328,19 @@ impl JetStream {
                     // Who has left needs no status.
                     out.send(account, from, message);
                 }
+                // Not from the stream's client, which does not get its own messages: the consumer's
+                // stream may be the one that stores its dead letters.
+                ConsumerEffect::DeadLetter(letter) => {
+                    let plain = Outgoing::plain(letter.subject.as_bytes(), &letter.payload);
+                    let (reply, header) = (letter.reply.as_bytes(), &letter.header[..]);
+                    out.send(account, ClientId::API, Outgoing { reply, header, ..plain });
+                }
+                ConsumerEffect::DeadLetterReplies(subject) => {
+                    out.unsubscribe_all(Target::DeadLetter(id));
+                    if let Some(subject) = subject {
+                        out.subscribe(account, ClientId::API, &subject, None, Target::DeadLetter(id));
+                    }
+                }
                 ConsumerEffect::Advisory(advisory) => {
                     let subject = advisory.subject();
                     if out.has_interest(account, subject.as_bytes()) {

@@ -63,6 +63,7 @@ fn tag_of(target: Target) -> Option<u64> {
         Target::SnapshotAck(id) => (8, id),
         Target::Restore(id) => (9, id),
         Target::Group(id) => (10, id),
+        Target::DeadLetter(id) => (15, id),
     };
     Some(id << KIND_BITS | kind)
 }
@@ -81,6 +82,7 @@ fn target_of(tag: u64) -> Option<Target> {
         8 => Target::SnapshotAck(id),
         9 => Target::Restore(id),
         10 => Target::Group(id),
+        15 => Target::DeadLetter(id),
         _ => return None,
     })
 }
@@ -349,6 +351,7 @@ mod tests {
             Target::SnapshotAck,
             Target::Restore,
             Target::Group,
+            Target::DeadLetter,
         ];
         for target in targets.into_iter().flat_map(|target| [target(1), target(1 << 40)]) {
             assert_eq!(tag_of(target).and_then(target_of), Some(target));

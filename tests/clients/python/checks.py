@@ -7,6 +7,7 @@ import urllib.request
 import nats
 from nats import errors
 
+import extensions
 import jetstream
 from credentials import credentials
 from harness import STEP_SECONDS, Server, run_all
@@ -416,4 +417,4 @@ SCENARIOS = [
 ]
 
 if __name__ == "__main__":
-    sys.exit(asyncio.run(run_all("python", SCENARIOS + jetstream.SCENARIOS)))
+    sys.exit(asyncio.run(run_all("python", SCENARIOS + jetstream.SCENARIOS + extensions.SCENARIOS)))

@@ -19,7 +19,7 @@ fn with_messages(retention: &str, count: usize) -> Net {
 }
 
 /// The next message, and where it is acknowledged.
-fn next(net: &mut Net, server: usize) -> Option<(String, String)> {
+pub(super) fn next(net: &mut Net, server: usize) -> Option<(String, String)> {
     let inbox = net.subscribe(server, "next");
     let request = r#"{"batch":1,"expires":3000000000}"#;
     net.publish(server, "$JS.API.CONSUMER.MSG.NEXT.S.c", "next", "", request);
@@ -34,7 +34,7 @@ fn next(net: &mut Net, server: usize) -> Option<(String, String)> {
     None
 }
 
-fn consumer_leader(net: &mut Net) -> usize {
+pub(super) fn consumer_leader(net: &mut Net) -> usize {
     let leads = |net: &mut Net, server| net.leads_consumer(server);
     (0..3).find(|server| leads(net, *server)).expect("a leader")
 }

@@ -2,5 +2,6 @@
 
 mod consuming;
 mod copying;
+mod extensions;
 mod net;
 mod placing;

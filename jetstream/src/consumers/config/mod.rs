@@ -5,6 +5,7 @@
 
 pub mod admission;
 pub mod defaults;
+pub mod extensions;
 pub mod request;
 pub mod update;
 pub mod validate;

@@ -96,6 +96,9 @@ pub fn check(
         return Err(ErrorKind::ConsumerMetadataLength.with(limit));
     }
     check_priorities(config)?;
+    if !recovering {
+        super::extensions::check(config, stream)?;
+    }
     if stream.placement.as_ref().is_some_and(|placement| !placement.preferred.is_empty()) {
         return Err(invalid("preferred server not permitted in placement"));
     }

@@ -3,6 +3,7 @@
 mod acks;
 mod changes;
 mod clock;
+mod dead_letters;
 mod delivery;
 mod files;
 mod lifetime;
@@ -13,6 +14,7 @@ mod push;
 mod redelivery;
 mod retention;
 mod start;
+mod subject_order;
 
 use super::advisory::{Advisory, Event};
 use super::config::{ConsumerLimits, defaults, validate};
@@ -187,6 +189,26 @@ impl Fixture {
         };
         fixture.collect();
         fixture
+    }
+
+    /// The same consumer after a restart, from the encoded form of its state.
+    pub(super) fn restarted(self) -> Fixture {
+        let encoded = self.consumer.store().encoded_state(self.now).expect("a state");
+        let state = crate::consumer::codec::decode(&encoded).expect("a valid state");
+        let mut new = new_consumer(self.consumer.config().clone());
+        new.store.force_update(state, self.now).expect("a consistent state");
+        Fixture::with_at(self.store, NewConsumer { recovering: true, ..new }, self.now)
+    }
+
+    /// Sets or removes a key of the consumer's metadata.
+    pub(super) fn set_metadata(&mut self, key: &str, value: Option<&str>) {
+        let mut config = self.consumer.config().clone();
+        match value {
+            Some(value) => config.metadata.insert(key, value),
+            None => config.metadata.remove(key),
+        }
+        self.turn(|consumer, turn| consumer.update_config(turn, config)).expect("an update");
+        self.deliver();
     }
 
     /// Calls the consumer with a turn, and collects what it wants.

@@ -49,6 +49,14 @@ const CONSUMER: [(&str, &str); 8] = [
     ("ack_floor_consumer_seq", "/ack_floor/consumer_seq"),
 ];
 
+/// Figures that only consumers with order per key or dead letters have.
+const CONSUMER_EXTENSIONS: [(&str, &str); 4] = [
+    ("num_held", "/num_held"),
+    ("dead_letters_stored", "/dead_letters/stored"),
+    ("dead_letters_waiting", "/dead_letters/waiting"),
+    ("dead_letters_failed_attempts", "/dead_letters/failed_attempts"),
+];
+
 /// When something last happened to a consumer, and where that stands.
 const CONSUMER_TIMES: [(&str, &str); 2] = [
     ("last_delivery_seconds", "/delivered/last_active"),
@@ -177,6 +185,11 @@ fn stream(
         for (figure, pointer) in CONSUMER {
             let value = number(consumer, pointer);
             families.gauge(PREFIX, &format!("consumer_{figure}"), &labels, value);
+        }
+        for (figure, pointer) in CONSUMER_EXTENSIONS {
+            if let Some(value) = consumer.pointer(pointer) {
+                families.gauge(PREFIX, &format!("consumer_{figure}"), &labels, value.clone());
+            }
         }
         for (figure, pointer) in CONSUMER_TIMES {
             if let Some(age) = seconds_since(text(consumer, pointer)) {
