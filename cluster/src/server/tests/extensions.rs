@@ -38,6 +38,9 @@ fn the_next_leader_stores_the_dead_letter() {
     assert_eq!(net.api(0, "CONSUMER.INFO.S.c", "")["dead_letters"]["waiting"], 1);
     let client = fail_over(&mut net);
     assert_eq!(net.api(client, "STREAM.INFO.S", "")["state"]["messages"], 1);
+    // The server that was killed may be chosen for the new stream.
+    net.start((client + 2) % 3);
+    net.run_for(Duration::from_secs(5));
     net.api(client, "STREAM.CREATE.DEAD", r#"{"name":"DEAD","num_replicas":2}"#);
     net.run_for(Duration::from_secs(10));
     assert_eq!(net.api(client, "STREAM.INFO.DEAD", "")["state"]["messages"], 1);
