@@ -6,7 +6,10 @@ use crate::{api, client, consumer, create, request, start};
 /// Fetches what a consumer can deliver now: payloads and acknowledgement subjects.
 fn fetch(wire: &mut Wire, consumer: &str) -> Vec<(String, String)> {
     let body = r#"{"batch":100,"no_wait":true}"#;
-    wire.send(format!("PUB $JS.API.CONSUMER.MSG.NEXT.{consumer} inbox {}\r\n{body}\r\n", body.len()));
+    wire.send(format!(
+        "PUB $JS.API.CONSUMER.MSG.NEXT.{consumer} inbox {}\r\n{body}\r\n",
+        body.len()
+    ));
     let mut fetched = Vec::new();
     loop {
         let (line, body) = wire.message();
@@ -26,7 +29,8 @@ fn a_terminated_message_moves_from_a_work_queue_to_the_dead_letter_stream() {
     create(&mut wire, "DEAD", "");
     // A stream may also keep its own dead letters.
     for (name, target, stream, left) in [("c", "DEAD", "DEAD", 0), ("d", "own", "W", 1)] {
-        let rest = format!(r#","filter_subject":"job","metadata":{{"dead_letter_subject":"{target}"}}"#);
+        let rest =
+            format!(r#","filter_subject":"job","metadata":{{"dead_letter_subject":"{target}"}}"#);
         consumer(&mut wire, "W", name, &rest);
         request(&mut wire, "job", "poison");
         let (_, ack) = fetch(&mut wire, &format!("W.{name}")).remove(0);

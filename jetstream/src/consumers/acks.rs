@@ -167,7 +167,9 @@ impl Consumer {
 
     /// The client is still at work.
     fn progress_update(&mut self, stream: StreamSequence, now: Timestamp) {
-        if !self.is_parked(stream) && let Some(pending) = self.progress.pending.get_mut(&stream) {
+        if !self.is_parked(stream)
+            && let Some(pending) = self.progress.pending.get_mut(&stream)
+        {
             pending.timestamp = now;
             let consumer = pending.sequence;
             self.record_delivered(consumer, stream, 1, now, now);

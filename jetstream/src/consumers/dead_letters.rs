@@ -336,7 +336,8 @@ impl Consumer {
         failure: &Failure,
     ) {
         if let Some(pending) = self.progress.pending.get(&stream) {
-            let named = Named { stream, consumer: pending.sequence, deliveries: failure.deliveries };
+            let named =
+                Named { stream, consumer: pending.sequence, deliveries: failure.deliveries };
             self.acknowledge(turn, named, false);
         }
         self.confirm(&failure.confirm_to);

@@ -699,9 +699,10 @@ impl JetStream {
             | Target::DirectGetLast(id)
             | Target::Source(id, _)
             | Target::StreamAck(id) => Some(id),
-            Target::Ack(id) | Target::FlowControl(id) | Target::Next(id) | Target::DeadLetter(id) => {
-                self.consumers.get(&id).map(|entry| entry.stream)
-            }
+            Target::Ack(id)
+            | Target::FlowControl(id)
+            | Target::Next(id)
+            | Target::DeadLetter(id) => self.consumers.get(&id).map(|entry| entry.stream),
             Target::Api => {
                 let name = reset_consumer(subject).map(|(stream, _)| stream);
                 let name =

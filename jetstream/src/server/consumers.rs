@@ -36,7 +36,9 @@ const RELEASED_AT_ONCE: usize = 250;
 
 /// Ends the subscriptions of a consumer.
 pub(super) fn unsubscribe(id: u64, account: &str, out: &mut dyn Outside) {
-    for target in [Target::Ack(id), Target::FlowControl(id), Target::Next(id), Target::DeadLetter(id)] {
+    for target in
+        [Target::Ack(id), Target::FlowControl(id), Target::Next(id), Target::DeadLetter(id)]
+    {
         out.unsubscribe_all(target);
     }
     out.watch(account, None, id);

@@ -338,7 +338,13 @@ impl JetStream {
                 ConsumerEffect::DeadLetterReplies(subject) => {
                     out.unsubscribe_all(Target::DeadLetter(id));
                     if let Some(subject) = subject {
-                        out.subscribe(account, ClientId::API, &subject, None, Target::DeadLetter(id));
+                        out.subscribe(
+                            account,
+                            ClientId::API,
+                            &subject,
+                            None,
+                            Target::DeadLetter(id),
+                        );
                     }
                 }
                 ConsumerEffect::Advisory(advisory) => {

@@ -8,7 +8,8 @@ use std::time::Duration;
 /// A work queue `S` with three replicas, these messages on `s.<first letter>`, and a consumer `c`.
 fn work_queue(consumer: &Value, bodies: &[&str]) -> Net {
     let mut net = Net::new(3);
-    let stream = json!({"name": "S", "subjects": ["s.>"], "num_replicas": 3, "retention": "workqueue"});
+    let stream =
+        json!({"name": "S", "subjects": ["s.>"], "num_replicas": 3, "retention": "workqueue"});
     net.api(0, "STREAM.CREATE.S", &stream.to_string());
     let request = json!({"stream_name": "S", "config": consumer});
     net.api(1, "CONSUMER.DURABLE.CREATE.S.c", &request.to_string());

@@ -81,7 +81,10 @@ pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<()
     let covers = |filter: &str| subject::match_literal(target.as_bytes(), filter.as_bytes());
     let is_consumed = config.filters().next().is_none() || config.filters().any(covers);
     if is_consumed && stream.subjects.iter().any(|subject| covers(subject)) {
-        return refuse(DEAD_LETTER_SUBJECT, "forms a cycle: the consumer would get its dead letters");
+        return refuse(
+            DEAD_LETTER_SUBJECT,
+            "forms a cycle: the consumer would get its dead letters",
+        );
     }
     Ok(())
 }

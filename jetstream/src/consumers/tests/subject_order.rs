@@ -69,7 +69,8 @@ fn the_limit_can_be_changed_and_removed() {
 #[test]
 fn a_purge_of_one_subject_leaves_the_others_in_order() {
     let mut f = fixture(1, "abab", |_| {});
-    let request = crate::store::PurgeRequest { filter: SubjectFilter::new("a"), below: 0.into(), keep: 0 };
+    let request =
+        crate::store::PurgeRequest { filter: SubjectFilter::new("a"), below: 0.into(), keep: 0 };
     f.store.purge_matching(&request).expect("a purge");
     f.turn(|consumer, turn| purged(consumer, turn, Some("a")));
     while f.store.poll_effect().is_some() {}
