@@ -60,6 +60,7 @@ impl Running {
             let cid = self.server.next_cid();
             let label = ConnectionLabel::new(ConnectionKind::Client, like.peer(), None, cid);
             let egress = like.egress.clone();
+            let server = self.server.core().clone();
             let server = self.server.clone();
             let client = ClientShared::new(server, cid, like.peer(), egress, 0, label);
             assert!(self.server.client_opened(&Arc::new(client)), "there is room");

@@ -47,7 +47,7 @@ mod tests {
 
     fn server() -> Arc<ServerCore> {
         let options = Arc::new(Options::with_defaults());
-        Server::new(options, Arc::new(Logger::new())).expect("a server")
+        ServerCore::new(options, Arc::new(Logger::new())).expect("a server")
     }
 
     /// Looks every second, and counts how often an account was told of.
