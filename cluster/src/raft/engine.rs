@@ -17,8 +17,8 @@ use super::parameters::{Config, Parameters, Safeguard};
 use super::recovery::Recovery;
 use super::refused::Refused;
 use super::types::{
-    Condition, HardState, Inbox, Index, LogEvent, LogWrite, PeerId, PeerState, Position, Recovered,
-    Snapshot, Term,
+    Condition, Damage, HardState, Inbox, Index, LogEvent, LogWrite, PeerId, PeerState, Position,
+    Recovered, Snapshot, Term,
 };
 use jetstream::random::Random;
 
@@ -306,6 +306,36 @@ impl Raft {
             Role::Leader(_) => Some(self.id),
             Role::Candidate(_) | Role::Closed => None,
         }
+    }
+
+    /// The leader that this member follows, and where answers to its entries go.
+    pub fn leader_inbox(&self) -> Option<(PeerId, &Inbox)> {
+        match &self.role {
+            Role::Follower(follower) => follower.leader_inbox(),
+            _ => None,
+        }
+    }
+
+    /// Whether the member never campaigns.
+    pub fn is_observer(&self) -> bool {
+        self.observer
+    }
+
+    /// Marks a log that is opened again after a failure as damaged if it lacks something that this member had:
+    /// what only the journal held may have been confirmed.
+    pub fn note_losses(&self, recovered: &mut Recovered) {
+        let votes_lost = recovered.hard_state != self.hard_state;
+        if !votes_lost && recovered.log.last() >= self.log.last() {
+            return;
+        }
+        let known = match recovered.condition {
+            Condition::Damaged(damage) => damage,
+            Condition::Sound => Damage::default(),
+        };
+        recovered.condition = Condition::Damaged(Damage {
+            mark: known.mark.max(self.log.last()),
+            votes_lost: known.votes_lost || votes_lost,
+        });
     }
 
     /// Whether something that was confirmed may be missing from this member.

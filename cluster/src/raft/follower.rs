@@ -65,7 +65,12 @@ impl Follower {
 
     pub(super) fn current(&self, now: Time, heard_within: Time) -> bool {
         let heard = self.leader.as_ref().is_none_or(|leader| now <= leader.heard + heard_within);
-        heard && self.catch_up.is_none() && self.ahead.is_empty() && !self.diverged
+        let lacks = self.catch_up.is_some() || self.gap.is_some() || !self.ahead.is_empty();
+        heard && !lacks && !self.diverged
+    }
+
+    pub(super) fn leader_inbox(&self) -> Option<(PeerId, &Inbox)> {
+        self.leader.as_ref().map(|leader| (leader.id, &leader.reply))
     }
 
     pub(super) fn deadline(&self, parameters: &Parameters) -> Time {

@@ -48,21 +48,30 @@ pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
     })
 }
 
-/// As it is proposed.
-pub fn encode(op: &ConsumerOp) -> Bytes {
-    let mut out = Vec::with_capacity(32);
+/// Encodes entries into slices of one buffer.
+pub fn encode_all(ops: &[ConsumerOp]) -> Vec<Bytes> {
+    let mut buffer = Vec::with_capacity(ops.len() * 24);
+    let encode = |op| {
+        encode_into(op, &mut buffer);
+        buffer.len()
+    };
+    let ends: Vec<usize> = ops.iter().map(encode).collect();
+    super::split(buffer, &ends)
+}
+
+fn encode_into(op: &ConsumerOp, out: &mut Vec<u8>) {
     match op {
         ConsumerOp::Delivered { consumer, stream, count, timestamp } => {
             out.push(DELIVERED);
             for number in [consumer.get(), stream.get(), *count] {
-                put_uvarint(&mut out, number);
+                put_uvarint(out, number);
             }
-            put_varint(&mut out, timestamp.nanos());
+            put_varint(out, timestamp.nanos());
         }
         ConsumerOp::Acked { consumer, stream } => {
             out.push(ACKED);
-            put_uvarint(&mut out, consumer.get());
-            put_uvarint(&mut out, stream.get());
+            put_uvarint(out, consumer.get());
+            put_uvarint(out, stream.get());
         }
         ConsumerOp::Skip(next) => {
             out.push(SKIP);
@@ -78,5 +87,4 @@ pub fn encode(op: &ConsumerOp) -> Bytes {
             out.extend_from_slice(reply);
         }
     }
-    out.into()
 }

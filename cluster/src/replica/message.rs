@@ -10,7 +10,7 @@
 
 use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};
-use jetstream::stream::Agreed;
+use jetstream::stream::{Agreed, Verdict};
 use jetstream::time::Timestamp;
 use jetstream::varint::{put_uvarint, take_uvarint};
 
@@ -24,13 +24,17 @@ const COMPRESS_ABOVE: usize = 8 << 10;
 /// The longest message that is unpacked: payloads have at most 64 MiB.
 const MAX_UNPACKED: usize = 80 << 20;
 const FROM_MIRROR: u64 = 1;
+/// Flags of our own, far from the reference's: it ignores them.
+const VERDICT_STORE: u64 = 1 << 5;
+const VERDICT_NO_INTEREST: u64 = 1 << 6;
 
 /// Appends a message with its operation.
 ///
 /// # Errors
 /// When a part is too long for its length to be written.
 pub fn encode(message: &Agreed, out: &mut Vec<u8>) -> Result<(), Malformed> {
-    let Agreed { after, timestamp, subject, reply, header, payload, from_mirror } = message;
+    let Agreed { after, timestamp, subject, reply, header, payload, from_mirror, verdict } =
+        message;
     let long = || Malformed("a part of the message is too long".to_owned());
     let size = subject.len() + reply.len() + header.len() + payload.len();
     let start = out.len();
@@ -44,7 +48,12 @@ pub fn encode(message: &Agreed, out: &mut Vec<u8>) -> Result<(), Malformed> {
     }
     out.put_u32_le(u32::try_from(payload.len()).map_err(|_| long())?);
     out.extend_from_slice(payload);
-    put_uvarint(out, if *from_mirror { FROM_MIRROR } else { 0 });
+    let verdict = match verdict {
+        Verdict::Open => 0,
+        Verdict::Store => VERDICT_STORE,
+        Verdict::NoInterest => VERDICT_NO_INTEREST,
+    };
+    put_uvarint(out, verdict | if *from_mirror { FROM_MIRROR } else { 0 });
     if size > COMPRESS_ABOVE {
         let body = out.get(start + 1..).unwrap_or_default();
         let packed = minlz::encode(body);
@@ -61,17 +70,17 @@ pub fn encode(message: &Agreed, out: &mut Vec<u8>) -> Result<(), Malformed> {
 ///
 /// # Errors
 /// When it is broken off, or cannot be unpacked.
-pub fn decode(operation: u8, body: &Bytes) -> Result<Agreed, Malformed> {
+pub fn decode(operation: u8, body: Bytes) -> Result<Agreed, Malformed> {
     let bad = || Malformed("jetstream cluster bad replicated stream msg".to_owned());
     if operation == MESSAGE_COMPRESSED {
-        let (length, _) = minlz::decode_len(body).map_err(|_| bad())?;
+        let (length, _) = minlz::decode_len(&body).map_err(|_| bad())?;
         if length > MAX_UNPACKED {
             return Err(bad());
         }
-        let unpacked = minlz::decode(body).map_err(|_| bad())?;
-        return decode(MESSAGE, &Bytes::from(unpacked));
+        let unpacked = minlz::decode(&body).map_err(|_| bad())?;
+        return decode(MESSAGE, Bytes::from(unpacked));
     }
-    let mut rest = body.clone();
+    let mut rest = body;
     if rest.len() < 26 {
         return Err(bad());
     }
@@ -87,7 +96,12 @@ pub fn decode(operation: u8, body: &Bytes) -> Result<Agreed, Malformed> {
     let payload = rest.split_to(length);
     let flags = take_uvarint(&mut &*rest).unwrap_or(0);
     let from_mirror = flags & FROM_MIRROR != 0;
-    Ok(Agreed { after, timestamp, subject, reply, header, payload, from_mirror })
+    let verdict = match flags & (VERDICT_STORE | VERDICT_NO_INTEREST) {
+        VERDICT_STORE => Verdict::Store,
+        VERDICT_NO_INTEREST => Verdict::NoInterest,
+        _ => Verdict::Open,
+    };
+    Ok(Agreed { after, timestamp, subject, reply, header, payload, from_mirror, verdict })
 }
 
 fn take_short(rest: &mut Bytes) -> Option<Bytes> {

@@ -1,4 +1,4 @@
-//! What the copies of a stream or consumer agree on: the entries of their RAFT groups' logs (spec 08b §3, §6).
+//! The entries in the RAFT logs of streams and consumers (spec 08b §3, §6).
 
 pub mod consumer;
 pub mod message;
@@ -6,3 +6,12 @@ pub mod stream;
 
 #[cfg(test)]
 mod tests;
+
+use bytes::Bytes;
+
+/// Cuts a buffer into the entries that end at `ends`.
+fn split(buffer: Vec<u8>, ends: &[usize]) -> Vec<Bytes> {
+    let buffer = Bytes::from(buffer);
+    let mut start = 0;
+    ends.iter().map(|end| buffer.slice(std::mem::replace(&mut start, *end)..*end)).collect()
+}

@@ -4,19 +4,24 @@ use super::message::{self, MESSAGE, MESSAGE_COMPRESSED};
 use crate::meta::Malformed;
 use crate::meta::assignment::Requester;
 use crate::meta::json::{Fields, Object};
-use bytes::Bytes;
-use jetstream::stream::Agreed;
+use bytes::{Buf, BufMut, Bytes};
+use jetstream::stream::{Agreed, BatchPlace, Change};
+use jetstream::varint::{put_uvarint, take_uvarint};
 use serde::{Deserialize, Serialize};
 
 const PURGE: u8 = 5;
 const DELETE: u8 = 6;
 const DELETE_RANGE: u8 = 15;
+const BATCHED: u8 = 16;
+const BATCH_COMMIT: u8 = 17;
 
-/// What the copies of a stream agree on.
+/// An entry of a stream's log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum StreamOp {
     /// A message is stored.
-    Message(Box<Agreed>),
+    Message(Agreed),
+    /// A message is stored with the others of its atomic batch.
+    Batched(BatchPlace, Agreed),
     /// Messages are removed at a client's request.
     Purge(Purge),
     /// One is.
@@ -117,7 +122,49 @@ impl Asked {
     }
 }
 
+/// Reads `u16 length, id · uvarint sequence · operation` (spec 08b §7). The message follows.
+fn take_place(operation: u8, mut body: Bytes) -> Option<(BatchPlace, u8, Bytes)> {
+    let length = usize::from(body.try_get_u16_le().ok()?);
+    let id = (body.len() >= length).then(|| body.split_to(length))?;
+    let mut rest = &*body;
+    let sequence = take_uvarint(&mut rest)?;
+    let (inner, rest) = rest.split_first()?;
+    let place = BatchPlace { id, sequence, commits: operation == BATCH_COMMIT };
+    matches!(*inner, MESSAGE | MESSAGE_COMPRESSED).then(|| (place, *inner, body.slice_ref(rest)))
+}
+
+/// Encodes entries into slices of one buffer.
+///
+/// # Errors
+/// When a part of a message is too long.
+pub fn encode_all(ops: impl Iterator<Item = StreamOp>) -> Result<Vec<Bytes>, Malformed> {
+    let (mut buffer, mut ends) = (Vec::new(), Vec::with_capacity(ops.size_hint().0));
+    for op in ops {
+        op.encode_into(&mut buffer)?;
+        ends.push(buffer.len());
+    }
+    Ok(super::split(buffer, &ends))
+}
+
 impl StreamOp {
+    /// The entry for a change that the leader of `stream` proposes.
+    pub fn of(change: Change, stream: &str) -> StreamOp {
+        let asked = || Asked { stream: stream.to_owned(), ..Asked::default() };
+        match change {
+            Change::Message(message) => StreamOp::Message(message),
+            Change::Batched(place, message) => StreamOp::Batched(place, message),
+            Change::Removal(sequence) => StreamOp::Delete(Delete {
+                asked: asked(),
+                sequence: sequence.get(),
+                no_erase: true,
+            }),
+            Change::Purge(last) => {
+                StreamOp::Purge(Purge { asked: asked(), last: last.get(), request: None })
+            }
+            Change::Gap { first, count } => StreamOp::Gap { first, count },
+        }
+    }
+
     /// An entry of the log.
     ///
     /// # Errors
@@ -128,8 +175,11 @@ impl StreamOp {
         };
         let body = entry.slice(1..);
         Ok(match operation {
-            MESSAGE | MESSAGE_COMPRESSED => {
-                StreamOp::Message(Box::new(message::decode(operation, &body)?))
+            MESSAGE | MESSAGE_COMPRESSED => StreamOp::Message(message::decode(operation, body)?),
+            BATCHED | BATCH_COMMIT => {
+                let bad = || Malformed("jetstream cluster bad replicated batch msg".to_owned());
+                let (place, inner, rest) = take_place(operation, body).ok_or_else(bad)?;
+                StreamOp::Batched(place, message::decode(inner, rest)?)
             }
             PURGE => {
                 let mut fields = Fields::of(&body)?;
@@ -161,11 +211,21 @@ impl StreamOp {
     /// # Errors
     /// When a part of a message is too long.
     pub fn encode(&self) -> Result<Bytes, Malformed> {
+        let mut out = Vec::new();
+        self.encode_into(&mut out)?;
+        Ok(out.into())
+    }
+
+    fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), Malformed> {
         let (operation, json) = match self {
-            StreamOp::Message(agreed) => {
-                let mut out = Vec::new();
-                message::encode(agreed, &mut out)?;
-                return Ok(out.into());
+            StreamOp::Message(agreed) => return message::encode(agreed, out),
+            StreamOp::Batched(BatchPlace { id, sequence, commits }, agreed) => {
+                let long = |_| Malformed("the id of the batch is too long".to_owned());
+                out.push(if *commits { BATCH_COMMIT } else { BATCHED });
+                out.put_u16_le(u16::try_from(id.len()).map_err(long)?);
+                out.extend_from_slice(id);
+                put_uvarint(out, *sequence);
+                return message::encode(agreed, out);
             }
             StreamOp::Purge(Purge { asked, last, request }) => {
                 let mut object = asked.begin();
@@ -183,7 +243,10 @@ impl StreamOp {
                 (DELETE_RANGE, crate::meta::json::json_of(&range))
             }
         };
-        Ok([&[operation], &*json, b"\n"].concat().into())
+        out.push(operation);
+        out.extend_from_slice(&json);
+        out.push(b'\n');
+        Ok(())
     }
 }
 

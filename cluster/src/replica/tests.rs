@@ -2,7 +2,7 @@ use super::consumer;
 use super::stream::{Asked, Delete, Purge, PurgeRequest, StreamOp};
 use bytes::Bytes;
 use jetstream::consumers::ConsumerOp;
-use jetstream::stream::Agreed;
+use jetstream::stream::{Agreed, BatchPlace, Verdict};
 use jetstream::time::Timestamp;
 
 fn bytes(text: &'static str) -> Bytes {
@@ -17,9 +17,14 @@ fn messages_have_the_references_bytes() {
         payload: bytes("OK"),
         ..Agreed::default()
     };
-    let encoded = StreamOp::Message(Box::new(agreed)).encode().expect("short");
+    let place = BatchPlace { id: bytes("id"), sequence: 1, commits: true };
+    let batched = StreamOp::Batched(place, agreed.clone());
+    let encoded = StreamOp::Message(agreed).encode().expect("short");
     let expected = b"\x04\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x03\0foo\0\0\0\0\x02\0\0\0OK\0";
     assert_eq!(encoded, &expected[..]);
+    let encoded = batched.encode().expect("short");
+    assert_eq!(encoded, [&b"\x11\x02\0id\x01"[..], expected].concat());
+    assert_eq!(StreamOp::decode(&encoded), Ok(batched));
 }
 
 #[test]
@@ -32,12 +37,13 @@ fn operations_come_back() {
         header: bytes("NATS/1.0\r\nA: b\r\n\r\n"),
         payload: payload.into(),
         from_mirror: true,
+        verdict: Verdict::NoInterest,
     };
     let asked = Asked { stream: "S".into(), reply: "r".into(), ..Asked::default() };
     let request = PurgeRequest { sequence: 3, ..PurgeRequest::default() };
     for op in [
-        StreamOp::Message(Box::new(message(b"x".to_vec()))),
-        StreamOp::Message(Box::new(message(vec![b'x'; 100_000]))),
+        StreamOp::Message(message(b"x".to_vec())),
+        StreamOp::Message(message(vec![b'x'; 100_000])),
         StreamOp::Purge(Purge { asked: asked.clone(), last: 9, request: Some(request) }),
         StreamOp::Purge(Purge { asked: asked.clone(), last: 9, request: None }),
         StreamOp::Delete(Delete { asked, sequence: 4, no_erase: true }),
@@ -52,7 +58,7 @@ fn operations_come_back() {
 #[test]
 fn what_is_broken_off_is_refused() {
     let agreed = Agreed { subject: bytes("a"), payload: bytes("payload"), ..Agreed::default() };
-    let encoded = StreamOp::Message(Box::new(agreed)).encode().expect("short");
+    let encoded = StreamOp::Message(agreed).encode().expect("short");
     // Its last byte, the flags, may be missing.
     for end in 0..encoded.len() - 1 {
         assert!(StreamOp::decode(&encoded.slice(..end)).is_err(), "{end}");
@@ -73,7 +79,10 @@ fn operations_of_consumers_come_back() {
         ConsumerOp::Asked(bytes("reply")),
         ConsumerOp::Served(bytes("reply")),
     ] {
-        assert_eq!(consumer::decode(&consumer::encode(&op)), Ok(op));
+        assert_eq!(
+            consumer::decode(&consumer::encode_all(std::slice::from_ref(&op)).remove(0)),
+            Ok(op)
+        );
     }
     for bad in ["", "\x07\x01", "\x0a1234567", "c"] {
         assert!(consumer::decode(&bytes(bad)).is_err(), "{bad:?}");

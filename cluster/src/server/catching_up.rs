@@ -1,56 +1,81 @@
-//! What a copy of a stream lacks that is in no log any more comes from whoever leads the stream (spec 08b §9).
+//! Catch-up from store to store: a replica fetches from its leader the messages that no log has any more
+//! (spec 08b §9).
 //!
-//! The copy asks on a subject that its assignment names. Messages come one by one, and are confirmed, so that no
-//! more are under way than a slow server can take. Nothing else is applied to the copy meanwhile.
+//! The replica asks on the assignment's sync subject. The leader sends messages and gaps in order, and the replica
+//! acknowledges each message when it has stored it, which bounds what is under way. The replica applies no log
+//! entries meanwhile. What it has stored stays: after a restart it asks for the rest.
 
-use super::streams::Copy;
 use super::{Cluster, Turn};
 use crate::raft::Time;
 use crate::replica::stream::StreamOp;
 use bytes::Bytes;
-use jetstream::deletes::ReplicatedState;
-use jetstream::server::{ClientId, Incoming, Level, Missing, Outgoing, Target};
+use jetstream::error::StoreError;
+use jetstream::filter::SubjectFilter;
+use jetstream::message::StoredMessage;
+use jetstream::server::{ClientId, Incoming, Level, Outgoing, Target};
 use jetstream::store::Lookup;
+use jetstream::stream::{Agreed, Stream};
 use jetstream::types::StreamSequence;
 use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
 
-/// How long the first message is waited for.
-const FIRST_WITHIN: Time = Time::from_secs(5);
-/// How long the next one is.
-const NEXT_WITHIN: Time = Time::from_secs(30);
-/// Bytes that may be under way to one copy.
+/// How long a replica waits for the next message before it asks again.
+const STALLED_AFTER: Time = Time::from_secs(3);
+/// How long it waits before it asks again when a catch-up has ended early.
+const ASK_AGAIN: Time = Time::from_millis(250);
+/// How long the leader waits for the next acknowledgement.
+const SILENT_FOR: Time = Time::from_secs(30);
+/// How often the log says how far a long catch-up is.
+const REPORT_EVERY: Time = Time::from_secs(10);
+/// Bytes that may be under way to one replica, and to all together.
 const WINDOW_BYTES: usize = 8 << 20;
-/// Bytes that are sent in one turn.
-const SENT_AT_ONCE: usize = 1 << 20;
-/// A message counts for so many bytes more than it has.
-const COST: usize = 256;
-/// Copies that are served at a time.
-const MAX_SERVED: usize = 64;
+const ALL_WINDOWS_BYTES: usize = 32 << 20;
+/// Bytes that the leader sends, or a replica stores, in one turn.
+const BYTES_AT_ONCE: usize = 1 << 20;
+/// What a message counts besides its bytes.
+const OVERHEAD: usize = 256;
+/// Bytes that a replica keeps while its store is busy. A reference leader has 64 MiB under way.
+const MAX_KEPT_BYTES: usize = 160 << 20;
+/// Catch-ups that one server asks for at a time, and that it serves.
+const MAX_ASKED: usize = 32;
+const MAX_SERVED: usize = 128;
 
-/// What a copy waits for.
+/// The catch-up of a replica on this server.
 pub(super) struct CatchUp {
+    /// Where the messages come; empty between two requests.
     inbox: String,
-    /// The first sequence that is missing when it is asked for, and the last one.
+    /// The last sequence that the replica needs.
     last: StreamSequence,
-    /// The entry of the log that the sender must have applied.
-    min_applied: u64,
-    until: Time,
+    /// Messages that have come and are not stored yet.
+    messages: VecDeque<Incoming>,
+    bytes: usize,
+    /// When to ask again.
+    due: Time,
+    reported: Time,
 }
 
-/// What is sent to a copy that lacks something.
+impl CatchUp {
+    pub fn has_messages(&self) -> bool {
+        !self.messages.is_empty()
+    }
+}
+
+/// The catch-up of a replica on another server.
 pub(super) struct Served {
     group: u64,
+    peer: String,
     inbox: Bytes,
-    /// Where it confirms what has come.
-    confirms: String,
     next: StreamSequence,
     last: StreamSequence,
+    /// The replica understands entries for runs of deleted sequences.
+    takes_ranges: bool,
     under_way: usize,
-    until: Time,
+    heard: Time,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Ask {
+struct SyncRequest {
+    #[serde(default)]
     peer: String,
     first_seq: u64,
     last_seq: u64,
@@ -60,254 +85,327 @@ struct Ask {
     min_applied: u64,
 }
 
+/// A stored message as a catch-up carries it.
+fn entry_of(message: &StoredMessage) -> StreamOp {
+    StreamOp::Message(Agreed {
+        after: message.sequence().get(),
+        timestamp: message.timestamp(),
+        subject: message.subject_bytes(),
+        header: message.header_bytes(),
+        payload: message.payload_bytes(),
+        ..Agreed::default()
+    })
+}
+
 impl Cluster {
-    /// The state of a stream is to be this. What is missing for it is fetched.
-    pub(super) fn compare_with(&mut self, id: u64, state: &ReplicatedState, turn: &mut Turn<'_>) {
-        let Some(copy) = self.copies.get(&id) else { return };
-        let missing = turn.engine.follow_snapshot(copy.stream, state, turn.now, turn.out);
-        match missing {
-            Ok(Some(_)) => self.fetch_through(id, state.last, turn),
-            Ok(None) => {
-                self.end_catch_up(id, turn);
-                self.groups.applied(id, turn.time, turn.out);
-            }
-            Err(error) => self.fail_copy(id, error.to_string(), turn),
-        }
-    }
-
-    fn fetch_through(&mut self, id: u64, last: StreamSequence, turn: &mut Turn<'_>) {
-        self.end_catch_up(id, turn);
-        let mut inbox = "$JSC.R.".to_owned();
-        self.random.append_name(8, &mut inbox);
-        let system = &self.settings.system_account;
-        turn.out.subscribe(system, ClientId(id), &inbox, None, Target::Cluster);
-        let min_applied = self.groups.raft(id).map_or(0, |raft| raft.log_start().index.0);
-        if let Some(copy) = self.copies.get_mut(&id) {
-            copy.catch_up = Some(CatchUp { inbox, last, min_applied, until: turn.time });
-        }
-        self.ask_for_missing(id, turn);
-    }
-
-    fn ask_for_missing(&mut self, id: u64, turn: &mut Turn<'_>) {
-        let own = self.own;
+    /// Starts to fetch the messages behind a replica's last one, up to `last`.
+    pub(super) fn start_catch_up(&mut self, id: u64, last: StreamSequence, turn: &mut Turn<'_>) {
         let Some(copy) = self.copies.get_mut(&id) else { return };
-        let Some(catch_up) = &mut copy.catch_up else { return };
-        catch_up.until = turn.time + FIRST_WITHIN;
-        let state = turn.engine.state_of_stream(copy.stream).unwrap_or_default();
-        let ask = Ask {
-            peer: own.to_string(),
-            first_seq: state.last_seq.next().get(),
+        let (inbox, messages, time) = (String::new(), VecDeque::new(), turn.time);
+        copy.progress.catch_up =
+            Some(CatchUp { inbox, last, messages, bytes: 0, due: time, reported: time });
+        if copy.leads.is_some() {
+            self.give_up_leadership(id, turn);
+        }
+        self.replication.stalled.insert(id);
+        self.report_catch_up(id, turn);
+        self.update_standing(id, turn);
+        self.request_catch_up(id, turn);
+    }
+
+    fn report_catch_up(&self, id: u64, turn: &mut Turn<'_>) {
+        let Some(copy) = self.copies.get(&id) else { return };
+        let Some(catch_up) = &copy.progress.catch_up else { return };
+        let stored = turn.engine.stream(copy.stream).map(Stream::last_sequence).unwrap_or_default();
+        let (label, last) = (copy.label(), catch_up.last);
+        let text = format!("Catchup for stream {label} is at sequence {stored} of {last}");
+        turn.out.log(Level::Info, &text);
+    }
+
+    /// Asks the leader for what is still missing, with a new inbox: late messages of an earlier request would be
+    /// out of order.
+    pub(super) fn request_catch_up(&mut self, id: u64, turn: &mut Turn<'_>) {
+        self.close_inbox(id, turn);
+        let Some(copy) = self.copies.get_mut(&id) else { return };
+        let Some(catch_up) = &mut copy.progress.catch_up else { return };
+        let has_leader = copy.leader.is_some_and(|leader| leader != self.own);
+        if !has_leader || copy.failure.is_some() || self.replication.inboxes.len() >= MAX_ASKED {
+            return;
+        }
+        catch_up.due = turn.time + STALLED_AFTER;
+        catch_up.inbox.push_str("$JSC.R.");
+        self.random.append_name(8, &mut catch_up.inbox);
+        self.replication.inboxes.insert(catch_up.inbox.clone(), id);
+        let system = &self.settings.system_account;
+        turn.out.subscribe(system, ClientId(id), &catch_up.inbox, None, Target::Cluster);
+        let stored = turn.engine.stream(copy.stream).map(Stream::last_sequence).unwrap_or_default();
+        let request = SyncRequest {
+            peer: self.own.to_string(),
+            first_seq: stored.next().get(),
             last_seq: catch_up.last.get(),
             delete_ranges: true,
-            min_applied: catch_up.min_applied,
+            min_applied: self.groups.raft(id).map_or(0, |raft| raft.log_start().index.0),
         };
         // A plain structure is always written.
-        let json = serde_json::to_vec(&ask).unwrap_or_default();
-        let message = Outgoing {
-            reply: catch_up.inbox.as_bytes(),
-            ..Outgoing::plain(copy.sync.as_bytes(), &json)
-        };
-        turn.out.send(&self.settings.system_account, ClientId(id), message);
+        let json = serde_json::to_vec(&request).unwrap_or_default();
+        let reply = catch_up.inbox.as_bytes();
+        let message = Outgoing { reply, ..Outgoing::plain(copy.sync.as_bytes(), &json) };
+        turn.out.send(system, ClientId(id), message);
     }
 
-    /// A copy that is given up needs nothing any more.
-    pub(super) fn end_catch_up_of(&self, copy: &Copy, turn: &mut Turn<'_>) {
-        if let Some(catch_up) = &copy.catch_up {
-            let system = &self.settings.system_account;
-            turn.out.unsubscribe(system, &catch_up.inbox, Target::Cluster);
-        }
-    }
-
-    fn end_catch_up(&mut self, id: u64, turn: &mut Turn<'_>) {
-        let Some(copy) = self.copies.get_mut(&id) else { return };
-        if let Some(catch_up) = copy.catch_up.take() {
-            let system = &self.settings.system_account;
-            turn.out.unsubscribe(system, &catch_up.inbox, Target::Cluster);
+    /// Ends the current request of a catch-up; the next one follows soon.
+    fn close_inbox(&mut self, id: u64, turn: &mut Turn<'_>) {
+        let catch_up = self.copies.get_mut(&id).and_then(|copy| copy.progress.catch_up.as_mut());
+        let Some(catch_up) = catch_up else { return };
+        (catch_up.messages, catch_up.bytes) = (VecDeque::new(), 0);
+        catch_up.due = turn.time + ASK_AGAIN;
+        let inbox = std::mem::take(&mut catch_up.inbox);
+        if self.replication.inboxes.remove(&inbox).is_some() {
+            turn.out.unsubscribe(&self.settings.system_account, &inbox, Target::Cluster);
         }
     }
 
-    /// Something came that a copy lacks. Whether the subject was for that.
-    pub(super) fn filled(&mut self, message: &Incoming, turn: &mut Turn<'_>) -> bool {
-        let is_for = |copy: &Copy| {
-            copy.catch_up.as_ref().is_some_and(|c| c.inbox.as_bytes() == message.subject)
-        };
-        let Some((id, copy)) = self.copies.iter_mut().find(|(_, copy)| is_for(copy)) else {
-            return false;
-        };
-        let (id, stream) = (*id, copy.stream);
-        let Some(catch_up) = &mut copy.catch_up else { return true };
-        catch_up.until = turn.time + NEXT_WITHIN;
-        let last = catch_up.last;
-        if message.payload.is_empty() {
-            let state = turn.engine.state_of_stream(stream).unwrap_or_default();
-            if state.last_seq >= last {
-                self.end_catch_up(id, turn);
-                self.groups.applied(id, turn.time, turn.out);
-            } else {
-                catch_up.until = turn.time + Time::from_secs(1);
-            }
-            return true;
+    /// Ends the catch-up of a replica, if it has one.
+    pub(super) fn end_catch_up(&mut self, id: u64, turn: &mut Turn<'_>) {
+        self.close_inbox(id, turn);
+        if let Some(copy) = self.copies.get_mut(&id) {
+            copy.progress.catch_up = None;
         }
-        let missing = match StreamOp::decode(&message.payload) {
-            Ok(StreamOp::Message(agreed)) => Missing::Message(agreed),
-            Ok(StreamOp::Gap { first, count }) => Missing::Gap { first, count },
-            Ok(_) => return true,
-            Err(error) => {
-                self.fail_copy(id, error.to_string(), turn);
-                return true;
-            }
-        };
-        match turn.engine.fill_stream(stream, &missing, turn.now, turn.out) {
-            Ok(()) => self.send_answer(&message.reply, b"", turn),
-            Err(error) => {
-                let text = format!("Catchup for stream could not go on: {error}");
-                turn.out.log(Level::Warn, &text);
-                self.send_answer(&message.reply, error.to_string().as_bytes(), turn);
-                if let Some(copy) = self.copies.get_mut(&id)
-                    && let Some(catch_up) = &mut copy.catch_up
-                {
-                    catch_up.until = turn.time + Time::from_secs(1);
-                }
-            }
-        }
-        true
     }
 
-    /// A copy of a stream that is led here asks for what it lacks.
-    pub(super) fn asked_for_missing(
-        &mut self,
-        subject: &str,
-        message: &Incoming,
-        turn: &mut Turn<'_>,
-    ) {
-        let Ok(ask) = serde_json::from_slice::<Ask>(&message.payload) else { return };
-        let is_it = |copy: &Copy| copy.sync == subject && copy.leads.is_some();
-        let Some((id, copy)) = self.copies.iter().find(|(_, copy)| is_it(copy)) else { return };
-        let applied = self.groups.raft(*id).map_or(0, |raft| raft.progress().1.0);
-        let state = turn.engine.state_of_stream(copy.stream).unwrap_or_default();
-        // It asks again.
-        if applied < ask.min_applied || state.last_seq.get() < ask.last_seq {
-            return;
-        }
-        if self.served.len() >= MAX_SERVED {
-            return;
-        }
-        self.served.retain(|_, served| served.inbox != message.reply);
-        let mut confirms = "$JSC.ACK.".to_owned();
-        self.random.append_name(8, &mut confirms);
-        let number = turn.engine.next_id();
-        let system = &self.settings.system_account;
-        let wildcard = format!("{confirms}.*");
-        turn.out.subscribe(system, ClientId(number), &wildcard, None, Target::Cluster);
-        let served = Served {
-            group: *id,
-            inbox: message.reply.clone(),
-            confirms,
-            next: StreamSequence::new(ask.first_seq),
-            last: StreamSequence::new(ask.last_seq),
-            under_way: 0,
-            until: turn.time + NEXT_WITHIN,
-        };
-        self.served.insert(number, served);
-        self.serve_some(number, turn);
-    }
-
-    /// A copy has stored what it was sent. Whether the subject was for that.
-    pub(super) fn confirmed(
+    /// Takes in a message on `$JSC.`, if it is part of a catch-up.
+    pub(super) fn catch_up_message(
         &mut self,
         subject: &str,
         message: &Incoming,
         turn: &mut Turn<'_>,
     ) -> bool {
-        let Some((confirms, size)) = subject.rsplit_once('.') else { return false };
-        let found = self.served.iter_mut().find(|(_, served)| served.confirms == confirms);
-        let Some((number, served)) = found else { return false };
-        let number = *number;
-        served.until = turn.time + NEXT_WITHIN;
-        served.under_way = served.under_way.saturating_sub(size.parse().unwrap_or(0));
-        if !message.payload.is_empty() {
-            self.stop_serving(number, turn);
-        } else if served.under_way < WINDOW_BYTES / 2 {
-            self.serve_some(number, turn);
+        if let Some(id) = self.replication.inboxes.get(subject) {
+            let copy = self.copies.get_mut(id);
+            if let Some(catch_up) = copy.and_then(|copy| copy.progress.catch_up.as_mut())
+                && catch_up.bytes < MAX_KEPT_BYTES
+            {
+                catch_up.due = turn.time + STALLED_AFTER;
+                catch_up.bytes += message.payload.len() + OVERHEAD;
+                catch_up.messages.push_back(message.clone());
+            }
+        } else if subject.starts_with("$JSC.SYNC.") {
+            self.serve_catch_up(subject, message, turn);
+        } else if subject.starts_with("$JSC.ACK.") {
+            self.catch_up_acknowledged(subject, message, turn);
+        } else {
+            return subject.starts_with("$JSC.R.");
         }
         true
     }
 
-    fn stop_serving(&mut self, number: u64, turn: &mut Turn<'_>) {
-        if let Some(served) = self.served.remove(&number) {
-            let system = &self.settings.system_account;
-            let subject = format!("{}.*", served.confirms);
-            turn.out.unsubscribe(system, &subject, Target::Cluster);
-        }
-    }
-
-    /// Sends a bounded part of what a copy lacks.
-    pub(super) fn serve_some(&mut self, number: u64, turn: &mut Turn<'_>) {
-        let system = self.settings.system_account.clone();
-        let Some(served) = self.served.get_mut(&number) else { return };
-        let stream = self.copies.get(&served.group).filter(|copy| copy.leads.is_some());
-        let Some(stream) = stream.map(|copy| copy.stream) else {
-            return self.stop_serving(number, turn);
-        };
-        let mut left = SENT_AT_ONCE;
-        while served.next <= served.last && served.under_way < WINDOW_BYTES && left > 0 {
-            let found = match turn.engine.next_of_stream(stream, served.next) {
-                Ok(found) => found,
-                Err(error) => {
-                    let text = format!("A copy of a stream cannot be served: {error}");
-                    turn.out.log(Level::Warn, &text);
-                    return self.stop_serving(number, turn);
+    /// Stores a bounded part of the messages that have come for a replica.
+    pub(super) fn store_caught_up(&mut self, id: u64, turn: &mut Turn<'_>) {
+        let Some(copy) = self.copies.get_mut(&id) else { return };
+        let Some(catch_up) = &mut copy.progress.catch_up else { return };
+        let Some(replica) = turn.engine.replica(copy.stream) else { return };
+        let system = &self.settings.system_account;
+        let (mut left, mut is_over, mut failure) = (BYTES_AT_ONCE, false, None);
+        while left > 0
+            && !is_over
+            && let Some(Incoming { reply, payload, .. }) = catch_up.messages.pop_front()
+        {
+            catch_up.bytes = catch_up.bytes.saturating_sub(payload.len() + OVERHEAD);
+            left = left.saturating_sub(payload.len() + OVERHEAD);
+            let stored = match StreamOp::decode(&payload) {
+                _ if payload.is_empty() => {
+                    is_over = true;
+                    Ok(())
                 }
+                Ok(StreamOp::Message(agreed)) => replica.fill(&agreed, turn.now),
+                Ok(StreamOp::Gap { first, count }) => replica.fill_gap(first, count, turn.now),
+                _ => Err(StoreError::Other("bad catchup msg".to_owned())),
             };
-            let next = match &found {
-                Lookup::Found(message) => message.sequence().min(served.last.next()),
-                Lookup::Exhausted(_) => served.last.next(),
-            };
-            if next > served.next {
-                let (first, count) = (served.next.get(), next.get() - served.next.get());
-                let gap = StreamOp::Gap { first, count }.encode().unwrap_or_default();
-                turn.out.send(&system, ClientId::API, Outgoing::plain(&served.inbox, &gap));
-                served.next = next;
+            let error = stored.as_ref().err().map(ToString::to_string).unwrap_or_default();
+            if !reply.is_empty() {
+                turn.out.send(system, ClientId(id), Outgoing::plain(&reply, error.as_bytes()));
             }
-            let Lookup::Found(message) = found else { break };
-            if message.sequence() > served.last {
-                break;
-            }
-            let Missing::Message(agreed) = Missing::of(&message) else { break };
-            let Ok(op) = StreamOp::Message(agreed).encode() else { break };
-            let size = op.len() + COST;
-            let reply = format!("{}.{size}", served.confirms);
-            let message =
-                Outgoing { reply: reply.as_bytes(), ..Outgoing::plain(&served.inbox, &op) };
-            turn.out.send(&system, ClientId::API, message);
-            served.under_way += size;
-            served.next = served.next.next();
-            left = left.saturating_sub(size);
+            is_over |= stored.is_err();
+            // A message was lost on the way: the next request brings it.
+            failure = stored.err().filter(|error| *error != StoreError::SequenceMismatch);
         }
-        if served.next > served.last {
-            let inbox = served.inbox.clone();
-            turn.out.send(&system, ClientId::API, Outgoing::plain(&inbox, b""));
-            self.stop_serving(number, turn);
+        let is_complete = replica.last_sequence() >= catch_up.last;
+        turn.engine.end_applying(copy.stream, turn.now, turn.out);
+        if is_complete && failure.is_none() {
+            turn.out.log(Level::Info, &format!("Catchup for stream {} complete", copy.label()));
+            self.end_catch_up(id, turn);
+        } else if is_over {
+            self.close_inbox(id, turn);
+        }
+        if let Some(error) = failure {
+            self.store_failed(id, &error, turn);
         }
     }
 
-    pub(super) fn catch_up_deadline(&self) -> Option<Time> {
-        let waiting = self.copies.values().filter_map(|copy| Some(copy.catch_up.as_ref()?.until));
-        waiting.chain(self.served.values().map(|served| served.until)).min()
-    }
-
-    /// Asks again for what has not come.
-    pub(super) fn tick_catch_ups(&mut self, turn: &mut Turn<'_>) {
-        let is_due = |copy: &Copy| {
-            copy.catch_up.as_ref().is_some_and(|catch_up| catch_up.until <= turn.time)
+    /// A replica of a stream that this server leads asks for messages.
+    fn serve_catch_up(&mut self, subject: &str, message: &Incoming, turn: &mut Turn<'_>) {
+        let Ok(request) = serde_json::from_slice::<SyncRequest>(&message.payload) else { return };
+        let mut led = self.copies.iter().filter(|(_, copy)| copy.leads.is_some());
+        let Some((&group, copy)) = led.find(|(_, copy)| copy.sync == subject) else { return };
+        let stored = turn.engine.stream(copy.stream).map(Stream::last_sequence).unwrap_or_default();
+        // The replica asks again.
+        if stored.get() < request.last_seq || message.reply.is_empty() {
+            return;
+        }
+        let is_earlier = |served: &Served| served.group == group && served.peer == request.peer;
+        self.stop_serving(is_earlier, turn);
+        if self.replication.served.len() >= MAX_SERVED {
+            return;
+        }
+        let mut acks = "$JSC.ACK.".to_owned();
+        self.random.append_name(8, &mut acks);
+        let system = &self.settings.system_account;
+        turn.out.subscribe(system, ClientId(group), &format!("{acks}.*"), None, Target::Cluster);
+        let served = Served {
+            group,
+            peer: request.peer,
+            inbox: message.reply.clone(),
+            next: StreamSequence::new(request.first_seq.max(1)),
+            last: StreamSequence::new(request.last_seq),
+            takes_ranges: request.delete_ranges,
+            under_way: 0,
+            heard: turn.time,
         };
-        let due: Vec<u64> =
-            self.copies.iter().filter(|(_, copy)| is_due(copy)).map(|(id, _)| *id).collect();
-        for id in due {
-            self.ask_for_missing(id, turn);
+        self.replication.served.insert(acks, served);
+    }
+
+    fn catch_up_acknowledged(&mut self, subject: &str, message: &Incoming, turn: &mut Turn<'_>) {
+        let Some((acks, size)) = subject.rsplit_once('.') else { return };
+        let Some(served) = self.replication.served.get_mut(acks) else { return };
+        served.heard = turn.time;
+        served.under_way = served.under_way.saturating_sub(size.parse().unwrap_or(0));
+        if !message.payload.is_empty() {
+            // The replica reports an error.
+            let inbox = served.inbox.clone();
+            self.stop_serving(|served| served.inbox == inbox, turn);
         }
-        let silent = self.served.iter().filter(|(_, served)| served.until <= turn.time);
-        let silent: Vec<u64> = silent.map(|(number, _)| *number).collect();
-        silent.into_iter().for_each(|number| self.stop_serving(number, turn));
+    }
+
+    /// How many sequences a replica on another server still has to fetch from this one.
+    pub(super) fn catch_up_lag(&self, group: u64, peer: &str) -> Option<u64> {
+        let mut served = self.replication.served.values();
+        let served = served.find(|served| served.group == group && served.peer == peer)?;
+        Some(served.last.next().get().saturating_sub(served.next.get()).max(1))
+    }
+
+    fn stop_serving(&mut self, is_over: impl Fn(&Served) -> bool, turn: &mut Turn<'_>) {
+        let system = &self.settings.system_account;
+        self.replication.served.retain(|acks, served| {
+            if is_over(served) {
+                turn.out.unsubscribe(system, &format!("{acks}.*"), Target::Cluster);
+            }
+            !is_over(served)
+        });
+    }
+
+    /// The bytes that may be under way to each replica.
+    fn catch_up_window(&self) -> usize {
+        WINDOW_BYTES.min(ALL_WINDOWS_BYTES / self.replication.served.len().max(1))
+    }
+
+    /// Whether [`Cluster::send_catch_ups`] has something to send.
+    pub(super) fn can_send_catch_ups(&self, engine: &jetstream::server::JetStream) -> bool {
+        let window = self.catch_up_window();
+        self.replication.served.values().any(|served| {
+            let copy = self.copies.get(&served.group);
+            served.next <= served.last
+                && served.under_way <= window / 2
+                && copy.is_some_and(|copy| copy.leads.is_some() && engine.can_apply(copy.stream))
+        })
+    }
+
+    /// Sends a bounded part of what other replicas have asked for.
+    pub(super) fn send_catch_ups(&mut self, turn: &mut Turn<'_>) {
+        if self.replication.served.is_empty() {
+            return;
+        }
+        let (window, system) = (self.catch_up_window(), &self.settings.system_account);
+        let share = BYTES_AT_ONCE / self.replication.served.len();
+        let mut failed = Vec::new();
+        for (acks, served) in &mut self.replication.served {
+            let copy = self.copies.get(&served.group).filter(|copy| copy.leads.is_some());
+            let Some(copy) = copy.filter(|copy| turn.engine.can_apply(copy.stream)) else {
+                continue;
+            };
+            let Some(stream) = turn.engine.replica(copy.stream) else { continue };
+            if served.next > served.last || served.under_way > window / 2 {
+                continue;
+            }
+            let until = served.under_way + share.min(window / 2);
+            while served.next <= served.last && served.under_way <= until {
+                let entry = match served.next_entry(stream) {
+                    Ok(entry) => entry,
+                    Err(error) => {
+                        let text = format!("Catchup for stream {} failed: {error}", copy.label());
+                        turn.out.log(Level::Warn, &text);
+                        failed.push(served.inbox.clone());
+                        break;
+                    }
+                };
+                let size = entry.len() + OVERHEAD;
+                let reply = format!("{acks}.{size}");
+                let message =
+                    Outgoing { reply: reply.as_bytes(), ..Outgoing::plain(&served.inbox, &entry) };
+                turn.out.send(system, ClientId::API, message);
+                served.under_way += size;
+            }
+            if served.next > served.last {
+                turn.out.send(system, ClientId::API, Outgoing::plain(&served.inbox, b""));
+            }
+        }
+        self.stop_serving(|served| failed.contains(&served.inbox), turn);
+    }
+
+    /// Asks again for catch-ups that stand still, and ends those for other servers that are over.
+    pub(super) fn check_catch_ups(&mut self, turn: &mut Turn<'_>) {
+        for id in self.replication.stalled.clone() {
+            let copy = self.copies.get_mut(&id);
+            let Some(catch_up) = copy.and_then(|copy| copy.progress.catch_up.as_mut()) else {
+                continue;
+            };
+            let is_due = catch_up.due <= turn.time && !catch_up.has_messages();
+            if catch_up.reported + REPORT_EVERY <= turn.time {
+                catch_up.reported = turn.time;
+                self.report_catch_up(id, turn);
+            }
+            if is_due {
+                self.request_catch_up(id, turn);
+            }
+        }
+        let served = self.replication.served.values().map(|served| served.group);
+        let is_led = |id: &u64| self.copies.get(id).is_some_and(|copy| copy.leads.is_some());
+        let led: Vec<u64> = served.filter(is_led).collect();
+        let now = turn.time;
+        let is_over = |served: &Served| {
+            let is_done = served.next > served.last && served.under_way == 0;
+            is_done || served.heard + SILENT_FOR <= now || !led.contains(&served.group)
+        };
+        self.stop_serving(is_over, turn);
+    }
+}
+
+impl Served {
+    /// The next message, or the gap before it.
+    fn next_entry(&mut self, stream: &mut Stream) -> Result<Bytes, StoreError> {
+        let found = stream.store().load_next(&SubjectFilter::All, self.next)?;
+        let first = self.next.get();
+        let (op, count) = match found {
+            Lookup::Found(message) if message.sequence() == self.next => (entry_of(&message), 1),
+            _ if !self.takes_ranges => {
+                (StreamOp::Message(Agreed { after: first, ..Agreed::default() }), 1)
+            }
+            found => {
+                let end = found.found().map_or(self.last.next(), |message| message.sequence());
+                let count = end.min(self.last.next()).get().saturating_sub(first).max(1);
+                (StreamOp::Gap { first, count }, count)
+            }
+        };
+        self.next = StreamSequence::new(first.saturating_add(count));
+        op.encode().map_err(|error| StoreError::Other(error.to_string()))
     }
 }

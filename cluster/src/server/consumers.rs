@@ -3,6 +3,7 @@
 //! Each has a RAFT group of its own. The server that leads it delivers, from its own copy of the stream.
 
 use super::groups::News;
+use super::pull_requests::MAX_KEPT;
 use super::{Cluster, Turn};
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::op::Op;
@@ -12,12 +13,11 @@ use crate::replica::consumer;
 use bytes::Bytes;
 use jetstream::consumers::ConsumerOp;
 use jetstream::server::{Asked, Level};
+use jetstream::stream::Stream;
 use std::sync::Arc;
 
 /// When to ask again for a consumer to be deleted.
 const ASK_AGAIN: Time = Time::from_secs(30);
-/// Entries of a log after which a snapshot takes their place.
-const MANY_ENTRIES: u64 = 4_096;
 
 /// This server's part in a consumer, by the number of its group.
 pub(super) struct ConsumerCopy {
@@ -34,6 +34,14 @@ pub(super) struct ConsumerCopy {
     is_preferred: bool,
     /// Why nothing more is applied.
     pub failure: Option<String>,
+    /// When this server was last elected.
+    pub elected_at: Time,
+    /// It leads and delivers: its replica of the stream was ready for that.
+    delivers: bool,
+    /// The reply subjects of the pull requests that the leader holds.
+    pub requests: Vec<Bytes>,
+    /// Operations applied since the last snapshot.
+    pub operations: usize,
 }
 
 impl Cluster {
@@ -73,7 +81,12 @@ impl Cluster {
             asked,
             is_preferred: group.preferred == Some(self.own),
             failure: None,
+            elected_at: time,
+            delivers: false,
+            requests: Vec::new(),
+            operations: 0,
         };
+        self.replication.consumer_groups.insert(group.name.clone(), number);
         self.consumers.insert(number, copy);
     }
 
@@ -81,6 +94,7 @@ impl Cluster {
     pub(super) fn leave_consumer_group(&mut self, id: u64, turn: &mut Turn<'_>) {
         let Some(number) = self.groups_of.remove(&id) else { return };
         if let Some(copy) = self.consumers.remove(&number) {
+            self.replication.consumer_groups.remove(&copy.group);
             self.close_group(number, &copy.group, turn);
         }
     }
@@ -90,7 +104,7 @@ impl Cluster {
         let system = self.settings.system_account.clone();
         let Some(copy) = self.consumers.get_mut(&number) else { return };
         let is_settled = turn.engine.knows_consumer(copy.consumer);
-        if copy.leads.is_some()
+        if copy.delivers
             && is_settled
             && let Some((reply, is_new)) = copy.asked.take()
         {
@@ -119,13 +133,11 @@ impl Cluster {
                 (copy.leads, copy.leader) = (Some(term), Some(self.own));
                 let text = format!("JetStream cluster new consumer leader for {}", copy.label);
                 turn.out.log(Level::Info, &text);
-                if let Err(error) = turn.engine.lead_consumer(id, true, turn.now, turn.out) {
-                    return self.fail_consumer(number, error.to_string(), turn);
-                }
-                self.announce(number, turn);
+                copy.elected_at = time;
+                self.start_delivering(number, turn);
             }
             News::Follows => {
-                copy.leads = None;
+                (copy.leads, copy.delivers) = (None, false);
                 if let Err(error) = turn.engine.lead_consumer(id, false, turn.now, turn.out) {
                     self.fail_consumer(number, error.to_string(), turn);
                 }
@@ -143,6 +155,32 @@ impl Cluster {
         }
     }
 
+    /// Lets an elected leader deliver, as soon as this server's replica of the stream can be read: a consumer takes
+    /// a message that it does not find for deleted.
+    pub(super) fn start_delivering(&mut self, number: u64, turn: &mut Turn<'_>) {
+        let Some(copy) = self.consumers.get_mut(&number) else { return };
+        let id = copy.consumer;
+        let Some(stream) = turn.engine.stream_of_consumer(id) else { return };
+        let standing = turn.engine.stream(stream).map(Stream::standing).unwrap_or_default();
+        // Where a new consumer starts depends on the stream's last message.
+        let is_ready =
+            standing.is_consistent && (standing.is_current || turn.engine.knows_consumer(id));
+        if copy.leads.is_none() || copy.delivers || copy.failure.is_some() || !is_ready {
+            return;
+        }
+        copy.delivers = true;
+        let requests = std::mem::take(&mut copy.requests);
+        if let Err(error) = turn.engine.lead_consumer(id, true, turn.now, turn.out) {
+            return self.fail_consumer(number, error.to_string(), turn);
+        }
+        turn.engine.end_requests(id, &requests, turn.out);
+        // The other followers forget them.
+        if !requests.is_empty() {
+            self.note_new_requests(number, turn);
+        }
+        self.announce(number, turn);
+    }
+
     fn restore_consumer(&mut self, number: u64, state: &[u8], turn: &mut Turn<'_>) {
         let Some(copy) = self.consumers.get(&number) else { return };
         if let Err(error) = turn.engine.restore_consumer_state(copy.consumer, state) {
@@ -155,7 +193,7 @@ impl Cluster {
         let text = format!("JetStream consumer {} critical write error: {error}", copy.label);
         turn.out.log(Level::Error, &text);
         copy.failure.get_or_insert(error);
-        self.withdraw(number, turn);
+        self.give_up_leadership(number, turn);
     }
 
     /// Applies an entry to a consumer.
@@ -165,32 +203,37 @@ impl Cluster {
         record: &Arc<Record>,
         turn: &mut Turn<'_>,
     ) {
-        let Some(copy) = self.consumers.get(&number).filter(|c| c.failure.is_none()) else {
+        let Some(copy) = self.consumers.get_mut(&number).filter(|c| c.failure.is_none()) else {
             return;
         };
         let id = copy.consumer;
-        for entry in record.entry.entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
-            match consumer::decode(&entry.data) {
-                Ok(op) => turn.engine.apply_to_consumer(id, &op, turn.now, turn.out),
-                Err(error) => return self.fail_consumer(number, error.to_string(), turn),
+        let mut ops = Vec::with_capacity(record.entry.entries.len());
+        let mut failure = None;
+        for entry in &record.entry.entries {
+            match entry.kind {
+                EntryKind::Normal => match consumer::decode(&entry.data) {
+                    Ok(ConsumerOp::Asked(reply)) if copy.requests.len() < MAX_KEPT => {
+                        copy.requests.push(Bytes::copy_from_slice(&reply));
+                    }
+                    Ok(ConsumerOp::Served(reply)) => copy.requests.retain(|kept| *kept != reply),
+                    Ok(op) => ops.push(op),
+                    Err(error) => failure = Some(error.to_string()),
+                },
+                // A leader sends its state to new replicas.
+                EntryKind::Snapshot if !copy.delivers => {
+                    ops.clear();
+                    let restored = turn.engine.restore_consumer_state(id, &entry.data);
+                    failure = restored.err().map(|error| error.to_string());
+                }
+                _ => {}
+            }
+            if let Some(error) = failure {
+                return self.fail_consumer(number, error, turn);
             }
         }
+        copy.operations += record.entry.entries.len();
+        turn.engine.apply_to_consumer(id, &ops, turn.now, turn.out);
         self.announce(number, turn);
-    }
-
-    /// Proposes what a consumer that is led here wants to have agreed on.
-    pub(super) fn propose_for_consumer(
-        &mut self,
-        number: u64,
-        ops: &[ConsumerOp],
-        turn: &mut Turn<'_>,
-    ) {
-        let Some(copy) = self.consumers.get(&number) else { return };
-        if let Some(term) = copy.leads {
-            let batch: Vec<Bytes> = ops.iter().map(consumer::encode).collect();
-            // If it does not lead any more, whoever does delivers again.
-            let _refused = self.groups.propose(number, term, batch, turn.time, turn.out);
-        }
     }
 
     /// Nobody uses a consumer any more: the leader of the meta group is asked to delete it.
@@ -214,23 +257,5 @@ impl Cluster {
         let due = self.unused.iter().filter(|(_, at)| **at <= turn.time);
         let due: Vec<u64> = due.map(|(id, _)| *id).collect();
         due.into_iter().for_each(|id| self.delete_unused(id, turn));
-    }
-
-    /// Lets snapshots take the place of long logs.
-    pub(super) fn shorten_consumer_logs(&mut self, only_long: bool, turn: &mut Turn<'_>) {
-        for (number, copy) in &self.consumers {
-            let Some(raft) = self.groups.raft(*number) else { continue };
-            let (applied, start) = (raft.progress().1, raft.log_start().index);
-            let entries = applied.0.saturating_sub(start.0);
-            if entries == 0 || copy.failure.is_some() || (only_long && entries < MANY_ENTRIES) {
-                continue;
-            }
-            if let Some(state) = turn.engine.state_of_consumer(copy.consumer, turn.now) {
-                self.groups.call(*number, turn.time, turn.out, |raft, effects| {
-                    // There may be nothing new.
-                    let _refused = raft.snapshot(applied, state.into(), effects);
-                });
-            }
-        }
     }
 }

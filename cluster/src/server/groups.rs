@@ -4,24 +4,28 @@
 //! is to be written to the logs is collected and done by other threads ([`Groups::next_work`]); the logs of
 //! groups that write at the same time share their syncs.
 
+use super::unapplied::Unapplied;
 use super::work::Opening;
-use crate::raft::storage::{GroupLog, Journal, LogJob};
+use crate::raft::storage::{GroupLog, Journal, LogJob, LogOptions};
 use crate::raft::types::{
-    AppendEntryResponse, Entry, EntryKind, Found, Inbox, Index, LogEvent, LogRead, LogWrite,
-    PeerId, Record, Snapshot, Term, VoteRequest, VoteResponse,
+    AppendEntryResponse, Entry, EntryKind, Found, Inbox, Index, LogEvent, LogRead, PeerId, Record,
+    Snapshot, Term, VoteRequest, VoteResponse,
 };
 use crate::raft::{Config, Effects, Event, Incoming, Input, Notice, Outgoing, Raft, Refused, Time};
 use bytes::Bytes;
 use jetstream::disk::{SharedDisk, remove_dir_if_exists};
+use jetstream::error::StoreError;
 use jetstream::server::{ClientId, Level, Outgoing as Message, Outside, Target};
 use jetstream::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Bytes of committed entries that are kept in memory for a group until they are applied. Others are read
-/// from its log again.
-const KEPT_BYTES: usize = 16 << 20;
+/// Bytes of entries that wait for the disk from which on a follower drops new ones and a leader proposes none.
+/// Both go on when the log has written them.
+const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
+/// How long a group whose disk was full waits before it opens its log again.
+const REOPEN_AFTER: Time = Time::from_secs(2);
 /// Bytes that are read from a log at once.
 const READ_BYTES: usize = 1 << 20;
 /// Whom the log is read for when this server wants to know its own entries.
@@ -51,13 +55,15 @@ struct Group {
     raft: Raft,
     log: GroupLog,
     deadline: Time,
-    /// Entries that are not applied yet, without gaps behind `handed_up`.
-    recent: VecDeque<Arc<Record>>,
-    recent_bytes: usize,
-    /// The last entry that the group has agreed on.
-    committed: Index,
-    /// The last one that the owner has got.
-    handed_up: Index,
+    /// When the log wants a job without having been asked.
+    log_deadline: Option<Timestamp>,
+    /// Its subject for entries.
+    entries_subject: String,
+    unapplied: Unapplied,
+    /// Bytes of entries that the next job of the log writes.
+    unwritten_bytes: usize,
+    /// What it takes to open the log again.
+    origin: Box<(Config, LogOptions)>,
     /// The log was asked for those that are missing in between.
     reads: bool,
     /// It is in the list of those whose logs have something to do.
@@ -70,6 +76,7 @@ struct Group {
 struct Unopened {
     name: String,
     config: Config,
+    options: LogOptions,
 }
 
 /// See the module.
@@ -80,6 +87,11 @@ pub(super) struct Groups {
     groups: BTreeMap<u64, Group>,
     opening: BTreeMap<u64, Unopened>,
     due: BTreeSet<(Time, u64)>,
+    logs_due: BTreeSet<(Timestamp, u64)>,
+    /// Groups whose logs failed for a full disk, and when to open them again.
+    reopening: BTreeMap<u64, Time>,
+    /// Leaders whose inboxes this server has seen interest in.
+    reachable: BTreeSet<PeerId>,
     /// Groups whose logs have something to write or read.
     logs: VecDeque<u64>,
     openings: VecDeque<Opening>,
@@ -109,6 +121,9 @@ impl Groups {
             groups: BTreeMap::new(),
             opening: BTreeMap::new(),
             due: BTreeSet::new(),
+            logs_due: BTreeSet::new(),
+            reopening: BTreeMap::new(),
+            reachable: BTreeSet::new(),
             logs: VecDeque::new(),
             openings: VecDeque::new(),
             news: VecDeque::new(),
@@ -120,49 +135,137 @@ impl Groups {
 
     /// Has a group opened under an id that nobody else has. [`News::Opened`] tells when that is done.
     pub fn open(&mut self, id: u64, config: Config, opening: Opening) {
-        let name = opening.name().to_owned();
-        self.opening.insert(id, Unopened { name, config });
+        let (name, options) = (opening.name().to_owned(), opening.options().clone());
+        self.opening.insert(id, Unopened { name, config, options });
         self.openings.push_back(opening);
     }
 
     /// A log was opened.
     pub fn opened(&mut self, opening: Opening, now: Time, out: &mut dyn Outside) {
         let (id, result) = opening.finish();
-        let Some(Unopened { name, config }) = self.opening.remove(&id) else {
-            return self.returned(id);
-        };
-        let (mut log, recovered, snapshot) = match result {
+        let Some(unopened) = self.opening.remove(&id) else { return self.returned(id) };
+        let (mut log, mut recovered, snapshot) = match result {
             Ok(opened) => opened,
+            Err(error) if error.is_passing() => {
+                let text = format!("Could not open the RAFT log '{}': {error}", unopened.name);
+                out.log(Level::Debug, &text);
+                self.opening.insert(id, unopened);
+                self.reopening.insert(id, now + REOPEN_AFTER);
+                return;
+            }
             Err(error) => {
-                out.log(Level::Error, &format!("Could not open the RAFT log '{name}': {error}"));
+                let text = format!("Could not open the RAFT log '{}': {error}", unopened.name);
+                out.log(Level::Error, &text);
                 return self.news.push_back((id, News::Failed(error.to_string())));
             }
         };
+        let Unopened { name, config, options } = unopened;
         for warning in log.take_warnings() {
             out.log(Level::Warn, &warning);
+        }
+        let earlier = self.groups.remove(&id);
+        if let Some(earlier) = &earlier {
+            earlier.raft.note_losses(&mut recovered);
         }
         for kind in ["V", "AE"] {
             self.subscribe(id, &subject(kind, &name), out);
         }
         let mut effects = Effects::default();
-        let raft = Raft::new(config, &recovered, now, &mut effects);
-        let start = recovered.snapshot.index;
+        let mut raft = Raft::new(config.clone(), &recovered, now, &mut effects);
+        let unapplied = match earlier {
+            // The owner keeps its state, and gets the entries behind it.
+            Some(earlier) => {
+                raft.set_observer(earlier.raft.is_observer(), now);
+                out.log(Level::Info, &format!("RAFT [{name}] has opened its log again"));
+                Unapplied::after(earlier.unapplied.handed_over())
+            }
+            None => {
+                self.news.push_back((id, News::Opened(snapshot)));
+                Unapplied::after(recovered.snapshot.index)
+            }
+        };
         let group = Group {
+            entries_subject: subject("AE", &name),
             name,
             raft,
             log,
             deadline: Time::MAX,
-            recent: VecDeque::new(),
-            recent_bytes: 0,
-            committed: start,
-            handed_up: start,
+            log_deadline: None,
+            unapplied,
+            unwritten_bytes: 0,
+            origin: Box::new((config, options)),
             reads: false,
             has_work: false,
             is_out: false,
         };
         self.groups.insert(id, group);
-        self.news.push_back((id, News::Opened(snapshot)));
         self.carry_out(id, effects, now, out);
+        self.note_log_deadline(id);
+    }
+
+    /// The log of a group has failed for a full disk: the member is gone until it can open the log again.
+    fn close_for_now(&mut self, id: u64, now: Time, out: &mut dyn Outside) {
+        let Some(group) = self.groups.get(&id) else { return };
+        let (mut config, mut options) = (*group.origin).clone();
+        config.seed = config.seed.wrapping_add(1);
+        (config.initializing, config.joining, options.was_member) = (false, false, true);
+        if config.managed {
+            config.assigned.clone_from(&group.raft.members().peers);
+        }
+        self.opening.insert(id, Unopened { name: group.name.clone(), config, options });
+        self.reopening.insert(id, now + REOPEN_AFTER);
+        out.unsubscribe_all(Target::Group(id));
+        self.news.push_back((id, News::Leader(None)));
+    }
+
+    /// Tries again to open the logs that failed for a full disk.
+    pub fn reopen_due(&mut self, now: Time, wall: Timestamp) {
+        for (id, _) in self.reopening.extract_if(.., |_, due| *due <= now) {
+            if let Some(unopened) = self.opening.get(&id) {
+                self.openings.push_back(Opening::new(id, unopened.options.clone(), wall));
+            }
+        }
+    }
+
+    /// Lets the followers of a server campaign whose interest has ended with its last link (CLUSTER.md §7).
+    pub fn notice_lost_leaders(&mut self, now: Time, out: &mut dyn Outside) {
+        let (mut seen, mut lost) = (BTreeSet::new(), BTreeSet::new());
+        for group in self.groups.values() {
+            let Some((leader, inbox)) = group.raft.leader_inbox() else { continue };
+            if seen.contains(&leader) {
+                continue;
+            }
+            if out.has_interest(&self.account, &inbox.0) {
+                seen.insert(leader);
+            } else if self.reachable.contains(&leader) {
+                lost.insert(leader);
+            }
+        }
+        for leader in lost.difference(&seen) {
+            let led = self.groups.iter().filter(|(_, group)| group.raft.leader() == Some(*leader));
+            for id in led.map(|(id, _)| *id).collect::<Vec<_>>() {
+                self.step(id, Input::Unreachable(*leader), now, out);
+            }
+        }
+        self.reachable = seen;
+    }
+
+    /// The entries of a group that are not committed yet.
+    pub fn uncommitted(&self, id: u64) -> u64 {
+        self.raft(id).map_or(0, |raft| raft.last().index.0.saturating_sub(raft.progress().0.0))
+    }
+
+    /// Whether a group's log is too far behind to take more entries.
+    pub fn is_congested(&self, id: u64) -> bool {
+        self.groups.get(&id).is_some_and(|group| group.unwritten_bytes > MAX_UNWRITTEN_BYTES)
+    }
+
+    /// The last applied entry of a group and the entries up to it, if a snapshot of its owner can replace some.
+    pub fn compactable(&self, id: u64) -> Option<(Index, u64)> {
+        let group = self.groups.get(&id)?;
+        let (applied, start) = (group.raft.progress().1, group.raft.log_start().index);
+        let is_exact = applied == group.unapplied.handed_over();
+        (is_exact && applied > start).then(|| (applied, applied.0 - start.0))
     }
 
     fn subscribe(&self, id: u64, subject: &str, out: &mut dyn Outside) {
@@ -171,7 +274,7 @@ impl Groups {
 
     /// Leaves a group, and removes the directory of its log.
     pub fn leave(&mut self, id: u64, disk: SharedDisk, dir: PathBuf, out: &mut dyn Outside) {
-        let is_opening = self.opening.remove(&id).is_some();
+        let is_opening = self.opening.remove(&id).is_some() & self.reopening.remove(&id).is_none();
         let group = self.groups.remove(&id);
         let is_out = group.as_ref().is_some_and(|group| group.is_out) || is_opening;
         if let Some(group) = group {
@@ -215,28 +318,22 @@ impl Groups {
     /// The next entry that a group has agreed on. The owner applies it before it asks again.
     pub fn take_committed(&mut self, id: u64) -> Option<Arc<Record>> {
         let group = self.groups.get_mut(&id)?;
-        let next = group.handed_up.next();
-        let is_next = |record: &&Arc<Record>| record.entry.position().index == next;
-        if next > group.committed || group.recent.front().filter(is_next).is_none() {
+        let record = group.unapplied.take();
+        if record.is_none() {
             self.ready.remove(&id);
-            if next <= group.committed && !group.reads {
-                let (from, through) = (next, group.committed);
+            if let Some((from, through)) = group.unapplied.missing().filter(|_| !group.reads) {
                 group.log.read(LogRead { peer: SELF, from, through, max_bytes: READ_BYTES });
                 group.reads = true;
                 self.note_work(id);
             }
-            return None;
         }
-        let record = group.recent.pop_front()?;
-        group.recent_bytes = group.recent_bytes.saturating_sub(size_of(&record));
-        group.handed_up = next;
-        Some(record)
+        record
     }
 
     /// Everything that was handed up of a group is applied.
     pub fn applied(&mut self, id: u64, now: Time, out: &mut dyn Outside) {
         if let Some(group) = self.groups.get(&id) {
-            let index = group.handed_up;
+            let index = group.unapplied.handed_over();
             self.step(id, Input::Applied(index), now, out);
         }
     }
@@ -299,7 +396,11 @@ impl Groups {
                 return out.log(Level::Warn, &text);
             }
         };
-        self.step(id, Input::Message(message), now, out);
+        let is_entry = matches!(&message, Incoming::AppendEntry { record, .. } if !record.entry.entries.is_empty());
+        // The member fetches what it has dropped when its disk has caught up.
+        if !(is_entry && self.is_congested(id)) {
+            self.step(id, Input::Message(message), now, out);
+        }
     }
 
     /// When [`Groups::tick`] has something to do.
@@ -309,7 +410,7 @@ impl Groups {
 
     /// When a log wants to be written to without having been asked.
     pub fn log_deadline(&self) -> Option<Timestamp> {
-        self.groups.values().filter_map(|group| group.log.next_deadline()).min()
+        self.logs_due.first().map(|(at, _)| *at)
     }
 
     /// Does what has fallen due.
@@ -328,10 +429,24 @@ impl Groups {
                 }
             }
         }
-        let is_due = |group: &Group| group.log.next_deadline().is_some_and(|at| at <= wall);
-        let due: Vec<u64> =
-            self.groups.iter().filter(|(_, group)| is_due(group)).map(|(id, _)| *id).collect();
-        due.into_iter().for_each(|id| self.note_work(id));
+        while let Some((at, id)) = self.logs_due.first().copied()
+            && at <= wall
+        {
+            self.logs_due.pop_first();
+            if let Some(group) = self.groups.get_mut(&id) {
+                group.log_deadline = None;
+            }
+            self.note_work(id);
+        }
+    }
+
+    fn note_log_deadline(&mut self, id: u64) {
+        let Some(group) = self.groups.get_mut(&id) else { return };
+        let due = group.log.next_deadline();
+        if let Some(before) = std::mem::replace(&mut group.log_deadline, due) {
+            self.logs_due.remove(&(before, id));
+        }
+        self.logs_due.extend(due.map(|at| (at, id)));
     }
 
     fn note_work(&mut self, id: u64) {
@@ -357,8 +472,10 @@ impl Groups {
             let Some(group) = self.groups.get_mut(&id) else { continue };
             group.has_work = false;
             if let Some(job) = group.log.begin(now) {
-                group.is_out = true;
+                (group.is_out, group.unwritten_bytes) = (true, 0);
                 jobs.push((id, job));
+            } else if !group.is_out {
+                self.note_log_deadline(id);
             }
         }
         if jobs.is_empty() {
@@ -393,8 +510,10 @@ impl Groups {
                     event => self.step(id, Input::Log(event), now, out),
                 }
             }
-            // What came meanwhile.
-            self.note_work(id);
+            self.note_log_deadline(id);
+            if self.groups.get(&id).is_some_and(|group| group.log.has_work()) {
+                self.note_work(id);
+            }
         }
     }
 
@@ -404,23 +523,11 @@ impl Groups {
         group.reads = false;
         match found {
             Found::Entries(entries) => {
-                // What came meanwhile is read again, should it not follow on these.
-                let last = entries.last().map(|last| last.entry.position().index);
-                let follows = group.recent.front().map(|next| next.entry.previous.index) == last;
-                if !follows {
-                    group.recent.clear();
-                    group.recent_bytes = 0;
-                }
-                for record in entries.into_iter().rev() {
-                    if record.entry.position().index > group.handed_up {
-                        group.recent_bytes += size_of(&record);
-                        group.recent.push_front(record);
-                    }
-                }
+                group.unapplied.add_read(entries);
                 self.ready.insert(id);
             }
             // Its snapshot has taken their place, and is handed up by itself.
-            Found::Snapshot(_) => {}
+            Found::Snapshot(_) => drop(self.ready.insert(id)),
             Found::Nothing => {
                 let text = "entries that are to be applied cannot be read".to_owned();
                 self.news.push_back((id, News::Failed(text)));
@@ -433,7 +540,7 @@ impl Groups {
         let Some(group) = self.groups.get_mut(&id) else { return };
         let has_work = !writes.is_empty() || !reads.is_empty();
         for write in writes {
-            group.note(&write);
+            group.unwritten_bytes += group.unapplied.note(&write);
             group.log.write(write);
         }
         for read in reads {
@@ -448,7 +555,7 @@ impl Groups {
             }
         }
         for message in &messages {
-            send(&self.account, id, &group.name, message, out);
+            send(&self.account, id, group, message, out);
         }
         if has_work {
             self.note_work(id);
@@ -458,18 +565,21 @@ impl Groups {
         }
     }
 
-    fn heard(&mut self, id: u64, event: Event, _now: Time, out: &mut dyn Outside) {
+    fn heard(&mut self, id: u64, event: Event, now: Time, out: &mut dyn Outside) {
         let Some(group) = self.groups.get_mut(&id) else { return };
+        if let Event::Committed(index) = event {
+            group.unapplied.commit(index);
+            self.ready.insert(id);
+            return;
+        }
         let name = group.name.clone();
         let news = match event {
-            Event::Committed(index) => {
-                group.committed = index;
-                self.ready.insert(id);
-                return;
-            }
+            Event::Committed(_) => return,
             Event::Restore(snapshot) => {
-                group.forget_through(snapshot.last.index);
-                group.committed = group.committed.max(snapshot.last.index);
+                self.ready.insert(id);
+                if !group.unapplied.restore(snapshot.last.index) {
+                    return;
+                }
                 News::Restore(snapshot)
             }
             Event::Leading(term) => {
@@ -494,6 +604,11 @@ impl Groups {
             }
             Event::Removed => News::Removed,
             Event::Notice(notice) => return tell(&name, &notice, out),
+            Event::Closed(reason) if group.log.failure().is_some_and(StoreError::is_passing) => {
+                let text = format!("RAFT [{name}] cannot write its log, and tries again: {reason}");
+                out.log(Level::Error, &text);
+                return self.close_for_now(id, now, out);
+            }
             Event::Closed(reason) => News::Failed(reason),
         };
         self.news.push_back((id, news));
@@ -536,44 +651,6 @@ impl GroupWork {
     }
 }
 
-fn size_of(record: &Record) -> usize {
-    record.entry.entries.iter().map(|entry| entry.data.len() + 64).sum()
-}
-
-impl Group {
-    /// Remembers what a write does to the entries that are not applied yet.
-    fn note(&mut self, write: &LogWrite) {
-        match write {
-            LogWrite::Append(record) => {
-                let previous = record.entry.previous.index;
-                let last = self.recent.back().map(|last| last.entry.position().index);
-                let follows = last.unwrap_or(self.handed_up) == previous;
-                if follows && self.recent_bytes < KEPT_BYTES {
-                    self.recent_bytes += size_of(record);
-                    self.recent.push_back(record.clone());
-                }
-            }
-            LogWrite::Truncate(last) => {
-                while let Some(record) = self.recent.back()
-                    && record.entry.position().index > *last
-                {
-                    self.recent_bytes = self.recent_bytes.saturating_sub(size_of(record));
-                    self.recent.pop_back();
-                }
-            }
-            LogWrite::Install(snapshot) => self.forget_through(snapshot.last.index),
-            _ => {}
-        }
-    }
-
-    /// The state up to this entry comes as a snapshot.
-    fn forget_through(&mut self, index: Index) {
-        self.recent.clear();
-        self.recent_bytes = 0;
-        self.handed_up = self.handed_up.max(index);
-    }
-}
-
 /// What a message says; nothing for a subject that the group does not know any more.
 fn read(
     group: &Group,
@@ -613,7 +690,7 @@ fn read(
     }))
 }
 
-fn send(account: &str, id: u64, group: &str, message: &Outgoing, out: &mut dyn Outside) {
+fn send(account: &str, id: u64, group: &Group, message: &Outgoing, out: &mut dyn Outside) {
     let none = Bytes::new();
     let mut deliver = |to: &[u8], reply: &Bytes, payload: &[u8]| {
         let message = Message { reply, ..Message::plain(to, payload) };
@@ -621,7 +698,7 @@ fn send(account: &str, id: u64, group: &str, message: &Outgoing, out: &mut dyn O
     };
     match message {
         Outgoing::VoteRequest { request, reply } => {
-            deliver(subject("V", group).as_bytes(), &reply.0, &request.encode());
+            deliver(subject("V", &group.name).as_bytes(), &reply.0, &request.encode());
         }
         Outgoing::VoteResponse { to, response } => deliver(&to.0, &none, &response.encode()),
         Outgoing::AppendEntry { to, record, reply } => {
@@ -629,7 +706,7 @@ fn send(account: &str, id: u64, group: &str, message: &Outgoing, out: &mut dyn O
             let Ok(bytes) = record.bytes() else { return };
             match to {
                 Some(to) => deliver(&to.0, &reply.0, bytes),
-                None => deliver(subject("AE", group).as_bytes(), &reply.0, bytes),
+                None => deliver(group.entries_subject.as_bytes(), &reply.0, bytes),
             }
         }
         Outgoing::AppendEntryResponse { to, response, reply } => {

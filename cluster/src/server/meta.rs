@@ -83,6 +83,7 @@ impl Meta {
         };
         let mut config = Config::new(own, xxh64(NAME.as_bytes(), 0), random.next());
         config.managed = false;
+        config.parameters = settings.raft.clone();
         groups.open(id, config, Opening::new(id, options, now));
         let mut assignments = Assignments::default();
         assignments.recover();
@@ -292,8 +293,6 @@ impl Cluster {
         if entries >= MANY_ENTRIES || (is_due && entries > 0) {
             self.snapshot_meta(turn);
         }
-        self.shorten_logs(!is_due, turn);
-        self.shorten_consumer_logs(!is_due, turn);
     }
 
     fn snapshot_meta(&mut self, turn: &mut Turn<'_>) {

@@ -8,7 +8,11 @@
 //! - [`meta`]: what is there in the cluster, and what of it is here;
 //! - [`streams`]: streams that have copies on several servers;
 //! - [`consumers`]: consumers whose state several servers have;
-//! - [`catching_up`]: what such a copy lacks;
+//! - [`proposing`], [`applying`]: the way of their changes into the log, and out of it;
+//! - [`compaction`]: snapshots that replace those logs;
+//! - [`catching_up`]: messages that a replica fetches from its leader's store;
+//! - [`pull_requests`]: pull requests over a change of leader;
+//! - [`watching`]: periodic checks of all replicas;
 //! - [`requests`]: which server answers what, and what the leader of the meta group makes of requests;
 //! - [`relay`]: how requests of clients reach the other servers, and answers come back;
 //! - [`lists`]: what the others are asked when streams or consumers are listed.
@@ -16,19 +20,26 @@
 //! Everything that servers say to each other are messages in the system account. Nothing here has a thread or a
 //! socket: a whole cluster runs in one test.
 
+mod applying;
 mod catching_up;
+mod compaction;
 mod consumers;
 mod groups;
 mod lists;
 mod meta;
+mod proposing;
+mod pull_requests;
 mod relay;
 mod requests;
 mod settings;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod unapplied;
+mod watching;
 mod work;
 
+pub use compaction::Compaction;
 pub use settings::Settings;
 pub use work::Work;
 
@@ -36,7 +47,6 @@ use crate::meta::nodes::{Nodes, peer_id};
 use crate::raft::Time;
 use crate::raft::storage::{Journal, JournalOptions};
 use crate::raft::types::PeerId;
-use catching_up::Served;
 use consumers::ConsumerCopy;
 use groups::Groups;
 use jetstream::clock::ClockStep;
@@ -51,6 +61,7 @@ use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use streams::Copy;
+use watching::Replication;
 use work::Kind;
 
 /// JetStream of one server. See the module.
@@ -77,8 +88,7 @@ struct Cluster {
     consumers: BTreeMap<u64, ConsumerCopy>,
     /// The groups of streams and consumers.
     groups_of: BTreeMap<u64, u64>,
-    /// Copies on other servers that are sent what they lack.
-    served: BTreeMap<u64, Served>,
+    replication: Replication,
     /// Consumers that nobody uses, and when to ask again for them to be deleted.
     unused: BTreeMap<u64, Time>,
 }
@@ -92,8 +102,8 @@ struct Turn<'a> {
     out: &'a mut dyn Outside,
 }
 
-/// Entries that are applied in one turn.
-const APPLIED_AT_ONCE: usize = 256;
+/// Operations that are applied in one turn.
+const APPLIED_AT_ONCE: usize = 2_048;
 
 impl Deref for Member {
     type Target = JetStream;
@@ -156,6 +166,7 @@ impl Member {
             "$JSC.CI.>",
             relay.subject(),
             lists.subject(),
+            &pull_requests::subject(own),
         ];
         // Nobody gets messages of his own, but a server has answers for its own clients.
         let client = ClientId(engine.next_id());
@@ -175,7 +186,7 @@ impl Member {
             copies: BTreeMap::new(),
             consumers: BTreeMap::new(),
             groups_of: BTreeMap::new(),
-            served: BTreeMap::new(),
+            replication: Replication::default(),
             unused: BTreeMap::new(),
         };
         self.cluster = Some(Box::new(cluster));
@@ -212,17 +223,18 @@ impl Member {
             }
             Target::Cluster => cluster.heard(&message, &mut turn),
             Target::Api => cluster.request(account, message, requester, &mut turn),
-            _ => turn.engine.received(target, account, message, requester, now, turn.out),
+            // What follows from these is proposed at the end of the turn.
+            _ => return turn.engine.received(target, account, message, requester, now, turn.out),
         }
         cluster.go_on(&mut turn);
     }
 
     /// As [`JetStream::start_commit`].
     pub fn start_commit(&mut self, now: Timestamp, out: &mut dyn Outside) {
-        self.engine.start_commit(now, out);
         if let Some((cluster, mut turn)) = self.split(now, out) {
-            cluster.go_on(&mut turn);
+            cluster.end_turn(&mut turn);
         }
+        self.engine.start_commit(now, out);
     }
 
     /// As [`JetStream::has_work`].
@@ -235,7 +247,9 @@ impl Member {
     pub fn work(&mut self, now: Timestamp, out: &mut dyn Outside) {
         self.engine.work(now, out);
         if let Some((cluster, mut turn)) = self.split(now, out) {
-            cluster.go_on(&mut turn);
+            cluster.review_streams(&mut turn);
+            cluster.send_catch_ups(&mut turn);
+            cluster.end_turn(&mut turn);
         }
     }
 
@@ -307,8 +321,7 @@ impl Member {
         if let Some((cluster, mut turn)) = self.split(now, out) {
             cluster.hand_over(&mut turn);
             // What the files of streams have need not be read from logs at the next start.
-            cluster.shorten_logs(false, &mut turn);
-            cluster.shorten_consumer_logs(false, &mut turn);
+            cluster.compact_all(&mut turn);
             turn.engine.commit(now, turn.out);
             cluster.end_snapshots(&mut turn);
             cluster.groups.stop(now);
@@ -320,8 +333,6 @@ impl Member {
 impl Cluster {
     /// Deals with what the groups have to say, a bounded part of it.
     fn go_on(&mut self, turn: &mut Turn<'_>) {
-        self.end_snapshots(turn);
-        self.apply_rests(turn);
         let mut left = APPLIED_AT_ONCE;
         loop {
             while let Some((id, news)) = self.groups.take_news() {
@@ -329,35 +340,41 @@ impl Cluster {
             }
             let next = self.next_ready(turn.engine).filter(|_| left > 0);
             let Some(id) = next else { break };
-            let mut is_whole = false;
+            let mut is_whole = true;
             while left > 0
-                && self.is_free(id, turn.engine)
+                && self.can_apply(id, turn.engine)
                 && let Some(record) = self.groups.take_committed(id)
             {
-                left -= 1;
+                left = left.saturating_sub(record.entry.entries.len().max(1));
                 is_whole = self.apply(id, &record, turn);
-                if !is_whole {
-                    break;
-                }
             }
             if is_whole {
                 self.groups.applied(id, turn.time, turn.out);
+                self.compact_if_long(id, turn);
             }
         }
+        self.follow_assignments(turn);
+    }
+
+    /// Does what waits until everything that has come is handed in.
+    fn end_turn(&mut self, turn: &mut Turn<'_>) {
+        self.end_snapshots(turn);
+        self.go_on(turn);
+        self.resume_stalled(turn);
         self.propose_changes(turn);
     }
 
-    /// Whether the next entry of a group can be applied.
-    fn is_free(&self, id: u64, engine: &JetStream) -> bool {
-        !self.has_rest(id) && self.can_apply(id, engine)
-    }
-
     fn next_ready(&self, engine: &JetStream) -> Option<u64> {
-        self.groups.ready().find(|id| self.is_free(*id, engine))
+        self.groups.ready().find(|id| self.can_apply(*id, engine))
     }
 
     fn has_news(&self, engine: &JetStream) -> bool {
-        self.groups.has_news() || self.next_ready(engine).is_some()
+        self.groups.has_news()
+            || engine.has_news_for_cluster()
+            || !self.replication.reviewing.is_empty()
+            || self.next_ready(engine).is_some()
+            || self.can_resume(engine)
+            || self.can_send_catch_ups(engine)
     }
 
     fn next_deadline(&self) -> Option<Timestamp> {
@@ -365,7 +382,7 @@ impl Cluster {
             self.groups.deadline(),
             self.meta.deadline(),
             self.lists.deadline(),
-            self.catch_up_deadline(),
+            Some(self.replication.deadline()),
             self.unused.values().min().copied(),
         ];
         let steady = steady.into_iter().flatten().min();
@@ -374,11 +391,13 @@ impl Cluster {
     }
 
     fn tick(&mut self, turn: &mut Turn<'_>) {
+        // A new entry tells followers what is committed, and saves a heartbeat.
+        self.end_turn(turn);
         self.groups.tick(turn.time, turn.now, turn.out);
         self.go_on(turn);
         self.tick_meta(turn);
         self.tick_lists(turn);
-        self.tick_catch_ups(turn);
+        self.watch_replicas(turn);
         self.tick_unused(turn);
         self.relay.forget_old(turn.time);
     }
@@ -395,11 +414,11 @@ impl Cluster {
         if subject.starts_with("$SYS.JSC.") {
             return self.not_made(&message.payload, turn);
         }
-        if subject.starts_with("$JSC.SYNC.") {
-            return self.asked_for_missing(subject, message, turn);
+        if subject.starts_with(pull_requests::PREFIX) {
+            return self.requests_shared(&message.payload);
         }
         if subject.starts_with("$JSC.") {
-            if !self.filled(message, turn) && !self.confirmed(subject, message, turn) {
+            if !self.catch_up_message(subject, message, turn) {
                 self.asked_for_info(subject, message, turn);
             }
             return;

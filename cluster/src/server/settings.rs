@@ -1,9 +1,10 @@
 //! What a server has to know of itself and its cluster.
 
+use super::Compaction;
 use crate::meta::nodes::Node;
 use crate::meta::placement::Rules;
-use crate::raft::Time;
 use crate::raft::types::PeerState;
+use crate::raft::{Parameters, Time};
 
 /// What the configuration says.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +26,10 @@ pub struct Settings {
     pub expected_servers: u32,
     /// Where streams may be placed.
     pub rules: Rules,
+    /// Timers and thresholds of all RAFT groups.
+    pub raft: Parameters,
+    /// When snapshots replace the logs of streams and consumers.
+    pub compaction: Compaction,
 }
 
 impl Settings {

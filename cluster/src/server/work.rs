@@ -33,26 +33,27 @@ type Opened = (GroupLog, Recovered, Option<Arc<Snapshot>>);
 /// The log of a group that is to be opened.
 pub(super) struct Opening {
     id: u64,
-    options: Option<LogOptions>,
-    name: String,
+    options: LogOptions,
     now: Timestamp,
     opened: Option<StoreResult<Opened>>,
 }
 
 impl Opening {
     pub fn new(id: u64, options: LogOptions, now: Timestamp) -> Opening {
-        Opening { id, name: options.group.clone(), options: Some(options), now, opened: None }
+        Opening { id, options, now, opened: None }
     }
 
     /// The group's name.
     pub fn name(&self) -> &str {
-        &self.name
+        &self.options.group
+    }
+
+    pub fn options(&self) -> &LogOptions {
+        &self.options
     }
 
     pub fn run(&mut self) {
-        if let Some(options) = self.options.take() {
-            self.opened = Some(open(options, self.now));
-        }
+        self.opened = Some(open(self.options.clone(), self.now));
     }
 
     /// What came of it.

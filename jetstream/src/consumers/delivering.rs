@@ -290,6 +290,10 @@ impl Consumer {
     /// The next message that is due again and may be delivered.
     fn next_redelivery(&mut self, turn: &mut Turn<'_>) -> Result<Option<Candidate>, Stall> {
         while let Some(sequence) = self.redelivery.front() {
+            if sequence > turn.visible {
+                // An earlier leader has delivered it, and this server's replica of the stream is behind.
+                return Err(Stall::NotDurable);
+            }
             let count = self.progress.next_count(sequence);
             if self.gave_up_redelivery(sequence, count, turn.now) {
                 self.redelivery.pop();

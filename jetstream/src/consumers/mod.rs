@@ -298,7 +298,8 @@ impl Consumer {
         self.progress = Progress::restored(self.store.state()?);
         let last = turn.store.fast_state().last_seq;
         let delivered = self.progress.delivered().stream;
-        if recovering && self.config().replicas(turn.store.config()) <= 1 && last < delivered {
+        // A replica of the stream gets back what it lacks.
+        if recovering && turn.store.config().num_replicas <= 1 && last < delivered {
             self.warn(format!(
                 "JetStream consumer '{} > {} > {}' delivered sequence {delivered} past last stream sequence of {last}",
                 self.context.account, self.stream(), self.name()
@@ -517,6 +518,7 @@ impl Consumer {
 
     /// Writes positions and pending messages as they are now; `occasion` says why.
     fn record_state(&mut self, occasion: &str) {
+        self.propose_dropped();
         if let Err(error) = self.store.update(self.progress.to_state()) {
             self.warn(format!(
                 "Consumer '{} > {} > {}' error on write store state from {occasion}: {error}",

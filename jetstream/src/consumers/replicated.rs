@@ -1,10 +1,10 @@
-//! A consumer whose state several servers have (spec 08b §10).
+//! A consumer with replicas on several servers (spec 08b §10).
 //!
-//! The server that leads delivers: it says what it does ([`ConsumerEffect::Propose`]), and what follows from that
-//! waits until the servers have agreed on it. Each of them keeps the state that was agreed on
-//! ([`Consumer::apply_agreed`]), and whoever leads next goes on from there. The others are asleep.
+//! The leader delivers and proposes every change of state ([`ConsumerEffect::Propose`]); its driver holds back what
+//! follows from a change until the RAFT group has committed it. Every replica keeps the committed state
+//! ([`Consumer::apply_agreed`]), and the next leader starts from it. Followers are asleep: they do nothing else.
 
-use super::{Consumer, ConsumerEffect};
+use super::{Consumer, ConsumerEffect, Mode};
 use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy};
 use crate::consumer::ConsumerStore;
 use crate::consumer::state::ConsumerState;
@@ -64,10 +64,55 @@ impl Consumer {
             store.force_update(state, Timestamp::ZERO)?;
         }
         self.agreement = Some(Box::new(Agreement { store, asleep }));
-        if !is_known && !asleep {
-            self.effect(ConsumerEffect::Propose(ConsumerOp::Skip(self.progress.next_stream)));
+        if asleep {
+            return Ok(());
         }
+        // What the consumer did while it started comes before everything that it has sent.
+        let started = std::mem::take(&mut self.effects);
+        if !is_known {
+            self.propose(ConsumerOp::Skip(self.progress.next_stream));
+        } else if self.config().sourcing {
+            self.propose(ConsumerOp::Reset(self.progress.floor.stream.next(), Bytes::new()));
+        } else if let Some(before) = self.agreed_state().cloned() {
+            self.propose_acks_since(&before);
+        }
+        self.effects.extend(started);
         Ok(())
+    }
+
+    /// Proposes acknowledgements for the messages that the store has as pending and the consumer awaits no more,
+    /// as they are gone from the stream. The log has no other operation for that.
+    pub(super) fn propose_dropped(&mut self) {
+        if self.agreement.is_some()
+            && let Ok(before) = self.store.state().cloned()
+        {
+            self.propose_acks_since(&before);
+        }
+    }
+
+    fn propose_acks_since(&mut self, before: &ConsumerState) {
+        let pending = &self.progress.pending;
+        let is_explicit = self.config().ack_policy == AckPolicy::Explicit;
+        // With the other policies an acknowledgement covers all earlier messages.
+        let first = pending.keys().next().copied().filter(|_| !is_explicit);
+        let dropped = before.pending.iter().filter(|(stream, _)| {
+            !pending.contains_key(stream) && first.is_none_or(|first| **stream < first)
+        });
+        let acks = dropped.map(|(stream, delivery)| {
+            ConsumerEffect::Propose(ConsumerOp::Acked {
+                consumer: delivery.sequence,
+                stream: *stream,
+            })
+        });
+        self.effects.extend(acks);
+    }
+
+    /// The reply subjects of the pull requests that wait.
+    pub fn waiting_requests(&self) -> Vec<Bytes> {
+        match &self.mode {
+            Mode::Pull(pull) => pull.waiting.replies().cloned().collect(),
+            Mode::Push(_) => Vec::new(),
+        }
     }
 
     /// Whether another server delivers.
@@ -137,7 +182,12 @@ impl Consumer {
                     && let Ok(state) = store.state()
                 {
                     match policy {
-                        AckPolicy::Explicit | AckPolicy::None => gone.push(*stream),
+                        // What this consumer never delivered may be for another one.
+                        AckPolicy::Explicit | AckPolicy::None => {
+                            let was_delivered = state.pending.contains_key(stream)
+                                || state.redelivered.contains_key(stream);
+                            gone.extend(was_delivered.then_some(*stream));
+                        }
                         AckPolicy::All | AckPolicy::FlowControl => {
                             gone.extend(state.pending.range(..=*stream).map(|(stream, _)| *stream));
                         }
@@ -163,10 +213,7 @@ impl Consumer {
     /// Whether the state that was agreed on needs a message.
     pub(super) fn agreement_needs(&self, sequence: StreamSequence) -> Option<bool> {
         let state = self.agreement.as_ref()?.store.state().ok()?;
-        let is_awaited = sequence > state.ack_floor.stream
-            && (self.config().ack_policy != AckPolicy::Explicit
-                || sequence > state.delivered.stream
-                || state.pending.contains_key(&sequence));
+        let is_awaited = sequence > state.delivered.stream || state.pending.contains_key(&sequence);
         Some(is_awaited || state.redelivered.contains_key(&sequence))
     }
 }

@@ -99,6 +99,10 @@ impl WaitingQueue {
         self.requests.is_empty()
     }
 
+    pub(super) fn replies(&self) -> impl Iterator<Item = &Bytes> {
+        self.requests.iter().map(|request| &request.reply)
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.requests.len() >= self.max
     }

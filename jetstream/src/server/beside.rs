@@ -195,6 +195,8 @@ enum Then {
     Request { message: Incoming, requester: Value, read: Option<Read>, reads: bool },
     /// A message has replaced others.
     RolledUp(PurgeRequest),
+    /// A replica has applied a committed purge.
+    Purged(PurgeRequest),
     /// Consumers know how much they have to deliver.
     Counted,
     /// The last message of some subjects is found, which a publisher speaks of.
@@ -346,6 +348,18 @@ impl JetStream {
         self.start_task(account, task, Some((id, lent)), Then::RolledUp(purge));
     }
 
+    /// Has another thread apply a committed purge. False if the store cannot be lent.
+    pub(super) fn purge_beside(&mut self, id: u64, purge: &PurgeRequest) -> bool {
+        let Some(account) = self.streams.get(&id).map(|entry| entry.account.clone()) else {
+            return false;
+        };
+        let Some(lent) = self.lend(id) else { return false };
+        let (store, request) = (lent.clone(), purge.clone());
+        let task = Task::new(move || store.with(|store| PurgedStore::of(store, &request)));
+        self.start_task(account, task, Some((id, lent)), Then::Purged(purge.clone()));
+        true
+    }
+
     fn lend(&mut self, id: u64) -> Option<Arc<LentStore>> {
         let rests = self.streams.get(&id).is_none_or(StreamEntry::rests);
         if rests { None } else { self.lend_now(id) }
@@ -418,6 +432,14 @@ impl JetStream {
                 }
                 let beside = Beside { read, done: RefCell::new(done), ..Beside::default() };
                 self.answer_request(&account, &message, &Noted(requester), beside, now, out);
+            }
+            Then::Purged(request) => {
+                if let Some((stream, _)) = &lent
+                    && let Some(purged) = task.take::<Option<_>>().flatten()
+                {
+                    self.end_agreed_purge(*stream, request, purged, now);
+                    self.pump_stream(*stream, now, out);
+                }
             }
             Then::RolledUp(request) => {
                 if let Some((stream, _)) = &lent

@@ -1,62 +1,119 @@
-//! Consumers whose state other servers have too (spec 08b §10): what one does follows once the servers have
-//! agreed on it.
+//! The calls by which a cluster drives the replicas of consumers on this server (spec 08b §10).
+//!
+//! A leader's deliveries and confirmations leave when the RAFT group has committed the proposals before them.
 
 use super::consumers::unsubscribe;
-use super::replicas::Proposal;
-use super::{ConsumerEntry, JetStream, Outside};
-use crate::config::{AckPolicy, RetentionPolicy};
+use super::held::HeldAnswer;
+use super::{ClientId, ConsumerEntry, JetStream, Outgoing, Outside};
+use crate::config::AckPolicy;
 use crate::consumer::ConsumerStore;
 use crate::consumer::codec;
 use crate::consumers::{AlwaysInterested, ConsumerEffect, ConsumerOp};
 use crate::error::{StoreError, StoreResult};
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
+use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// Messages that wait until it is agreed on that they are sent.
+/// Uncommitted proposals at which a consumer stops delivering.
+const MAX_UNCOMMITTED: u64 = 16_384;
+/// The status that ends the pull requests of a former leader.
+const LEADERSHIP_CHANGE: &[u8] = b"NATS/1.0 409 Leadership Change\r\n\r\n";
+
+/// The proposals of a consumer's leader, and what waits for them to be committed.
 #[derive(Default)]
 pub(super) struct Unsent {
+    /// Proposals that the cluster has not taken yet.
+    proposals: Vec<ConsumerOp>,
     /// Each with the number of the proposal that it waits for.
     effects: VecDeque<(u64, ConsumerEffect)>,
+    answers: VecDeque<(u64, HeldAnswer)>,
     proposed: u64,
-    agreed: u64,
+    committed: u64,
+    /// A pull request has come since the followers were last told which ones wait.
+    pub has_new_requests: bool,
 }
 
-impl ConsumerEntry {
-    /// What the consumer asks for next, unless that has to wait.
-    pub(super) fn next_effect(
-        &mut self,
-        id: u64,
-        proposals: &mut VecDeque<(u64, Proposal)>,
-    ) -> Option<ConsumerEffect> {
-        if let Some(unsent) = &mut self.unsent
-            && unsent.effects.front().is_some_and(|(number, _)| *number <= unsent.agreed)
+impl Unsent {
+    pub fn has_proposals(&self) -> bool {
+        !self.proposals.is_empty() || self.has_new_requests
+    }
+
+    pub fn answer_when_committed(&mut self, answer: HeldAnswer, out: &mut dyn Outside) {
+        self.answers.push_back((self.proposed, answer));
+        self.send_answers(out);
+    }
+
+    pub fn send_answers(&mut self, out: &mut dyn Outside) {
+        while let Some((_, answer)) =
+            self.answers.pop_front_if(|(number, _)| *number <= self.committed)
         {
-            return unsent.effects.pop_front().map(|(_, effect)| effect);
-        }
-        loop {
-            let effect = self.consumer.poll_effect()?;
-            let Some(unsent) = &mut self.unsent else { return Some(effect) };
-            let config = self.consumer.config();
-            let waits = config.ack_policy != AckPolicy::None && !config.flow_control;
-            match effect {
-                ConsumerEffect::Propose(op) => {
-                    unsent.proposed += 1;
-                    proposals.push_back((id, Proposal::Consumer(op)));
-                }
-                ConsumerEffect::Deliver(_) | ConsumerEffect::Send { .. }
-                    if waits && unsent.proposed > unsent.agreed =>
-                {
-                    unsent.effects.push_back((unsent.proposed, effect));
-                }
-                effect => return Some(effect),
-            }
+            answer.send(None, out);
         }
     }
 }
 
+impl ConsumerEntry {
+    /// Whether the consumer must not deliver more until its RAFT group has caught up.
+    pub(super) fn awaits_quorum(&self) -> bool {
+        let is_ahead = |unsent: &Unsent| unsent.proposed > unsent.committed + MAX_UNCOMMITTED;
+        self.unsent.as_deref().is_some_and(is_ahead)
+    }
+
+    /// The consumer's next effect that need not wait for a proposal.
+    pub(super) fn next_effect(&mut self) -> Option<ConsumerEffect> {
+        // The last words of a deleted consumer wait for nothing: its group is gone.
+        let unsent = self.unsent.as_mut().filter(|_| !self.consumer.is_closed());
+        let Some(unsent) = unsent else { return self.consumer.poll_effect() };
+        let committed = unsent.committed;
+        if let Some((_, effect)) = unsent.effects.pop_front_if(|(number, _)| *number <= committed) {
+            return Some(effect);
+        }
+        if unsent.effects.is_empty() {
+            unsent.effects.shrink_to(0);
+        }
+        loop {
+            let effect = self.consumer.poll_effect()?;
+            let config = self.consumer.config();
+            let deliveries_wait = config.ack_policy != AckPolicy::None && !config.flow_control;
+            let waits = match effect {
+                ConsumerEffect::Propose(op) => {
+                    unsent.proposed += 1;
+                    unsent.proposals.push(op);
+                    continue;
+                }
+                // The confirmation of an acknowledgement.
+                ConsumerEffect::Send { ref header, .. } if header.is_empty() => true,
+                ConsumerEffect::Deliver(_) | ConsumerEffect::Send { .. } => deliveries_wait,
+                _ => false,
+            };
+            if !waits || unsent.proposed <= committed {
+                return Some(effect);
+            }
+            unsent.effects.push_back((unsent.proposed, effect));
+        }
+    }
+
+    /// The reply subjects of the pull requests that wait, or whose messages do.
+    fn open_requests(&self) -> Vec<Bytes> {
+        let mut replies = self.consumer.waiting_requests();
+        if let Some(unsent) = self.unsent.as_ref().filter(|_| !self.consumer.config().is_push()) {
+            replies.extend(unsent.effects.iter().filter_map(|(_, effect)| match effect {
+                ConsumerEffect::Deliver(delivery) => Some(delivery.to.clone()),
+                ConsumerEffect::Send { subject, header, .. } if !header.is_empty() => {
+                    Some(subject.clone())
+                }
+                _ => None,
+            }));
+        }
+        replies.sort_unstable();
+        replies.dedup();
+        replies
+    }
+}
+
 impl JetStream {
-    /// Has this server deliver a consumer's messages, or not any more: then another one may.
+    /// Starts or stops delivering a consumer's messages. A former leader ends the pull requests that it holds.
     ///
     /// # Errors
     /// Those of reading messages to find its start.
@@ -72,6 +129,7 @@ impl JetStream {
             return Ok(());
         }
         let state = entry.consumer.agreed_state().cloned();
+        let requests = entry.open_requests();
         let (stream, name) = (entry.stream, entry.consumer.name().to_owned());
         let (config, created) = (entry.consumer.config().clone(), entry.consumer.created());
         let mut store = ConsumerStore::in_memory(&name, config)?;
@@ -86,7 +144,8 @@ impl JetStream {
         let account = messages.account.clone();
         let Some(entry) = self.consumers.get_mut(&id) else { return Ok(()) };
         entry.consumer = consumer;
-        entry.unsent = Some(Box::default());
+        entry.unsent = leads.then(Box::default);
+        self.end_requests(id, &requests, out);
         if leads {
             self.subscribe_consumer(id, out);
             self.watch_delivery(id, now, out);
@@ -97,33 +156,79 @@ impl JetStream {
         Ok(())
     }
 
-    /// Applies what the servers have agreed on for a consumer.
+    /// Tells the clients of pull requests that a former leader held to ask again.
+    pub fn end_requests(&self, id: u64, replies: &[Bytes], out: &mut dyn Outside) {
+        let Some(entry) = self.consumers.get(&id) else { return };
+        let Some(stream) = self.streams.get(&entry.stream) else { return };
+        for reply in replies {
+            let status = Outgoing { header: LEADERSHIP_CHANGE, ..Outgoing::plain(reply, b"") };
+            out.send(&stream.account, ClientId(entry.stream), status);
+        }
+    }
+
+    /// The operations that a consumer's leader proposes. The cluster must propose all, or end the leadership.
+    pub fn take_consumer_proposals(&mut self, id: u64) -> Vec<ConsumerOp> {
+        let unsent = self.consumers.get_mut(&id).and_then(|entry| entry.unsent.as_mut());
+        unsent.map(|unsent| std::mem::take(&mut unsent.proposals)).unwrap_or_default()
+    }
+
+    /// Whether a pull request has come for a consumer since the last call.
+    pub fn take_new_requests(&mut self, id: u64) -> bool {
+        let unsent = self.consumers.get_mut(&id).and_then(|entry| entry.unsent.as_mut());
+        unsent.is_some_and(|unsent| std::mem::take(&mut unsent.has_new_requests))
+    }
+
+    /// The reply subjects of the pull requests that a consumer has not finished.
+    pub fn open_requests(&self, id: u64) -> Vec<Bytes> {
+        self.consumers.get(&id).map(|entry| entry.open_requests()).unwrap_or_default()
+    }
+
+    /// The stream of a consumer.
+    pub fn stream_of_consumer(&self, id: u64) -> Option<u64> {
+        self.consumers.get(&id).map(|entry| entry.stream)
+    }
+
+    /// Applies the operations of a committed entry to a consumer.
     pub fn apply_to_consumer(
         &mut self,
         id: u64,
-        op: &ConsumerOp,
+        ops: &[ConsumerOp],
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
         let Some(entry) = self.consumers.get_mut(&id) else { return };
-        let acknowledged = entry.consumer.apply_agreed(op);
-        if let Some(unsent) = entry.unsent.as_mut().filter(|_| !entry.consumer.is_asleep()) {
-            unsent.agreed += 1;
+        let (mut acknowledged, mut moved) = (Vec::new(), false);
+        for op in ops {
+            acknowledged.extend(entry.consumer.apply_agreed(op));
+            moved |= matches!(op, ConsumerOp::Skip(_) | ConsumerOp::Reset(..));
+            // A follower that runs the reference may forward the end of a pull request.
+            let is_own = !matches!(op, ConsumerOp::Asked(_) | ConsumerOp::Served(_));
+            if let Some(unsent) = entry.unsent.as_mut().filter(|_| is_own) {
+                unsent.committed += 1;
+            }
         }
         let stream = entry.stream;
-        // Each server notes it; the one that leads the stream has the message removed.
-        if !acknowledged.is_empty() && self.leads_stream(stream) {
-            let (mut first, mut last) = (acknowledged[0], acknowledged[0]);
-            for next in acknowledged.into_iter().skip(1) {
-                if next != last.next() {
-                    self.release_acked(stream, first, last, now, out);
-                    first = next;
+        if moved {
+            self.review_for_consumer(id);
+        }
+        // Every replica applies the acknowledgement; the stream's leader proposes the removal.
+        if self.leads_stream(stream) {
+            for run in acknowledged.chunk_by(|before, after| before.next() == *after) {
+                if let (Some(first), Some(last)) = (run.first(), run.last()) {
+                    self.release_acked(stream, *first, *last, now, out);
                 }
-                last = next;
             }
-            self.release_acked(stream, first, last, now, out);
         }
         self.pump_consumer(id, now, out);
+    }
+
+    /// A consumer has passed over messages without acknowledging each: its stream may not need them any more.
+    fn review_for_consumer(&mut self, id: u64) {
+        let Some(entry) = self.consumers.get(&id) else { return };
+        let delivered = entry.consumer.agreed_state().map(|state| state.delivered.stream);
+        if let Some(stream) = self.streams.get_mut(&entry.stream) {
+            stream.stream.request_review(StreamSequence::ZERO, delivered.unwrap_or_default());
+        }
     }
 
     /// The account, the stream and the name of a consumer.
@@ -140,7 +245,9 @@ impl JetStream {
 
     /// The state of a consumer that was agreed on, for a snapshot.
     pub fn state_of_consumer(&self, id: u64, now: Timestamp) -> Option<Vec<u8>> {
-        self.consumers.get(&id)?.consumer.encoded_agreement(now)
+        let consumer = &self.consumers.get(&id)?.consumer;
+        // An empty state would pass for one that starts at the first message.
+        consumer.agreed_state().and_then(|_| consumer.encoded_agreement(now))
     }
 
     /// Takes over the state of a snapshot.
@@ -149,21 +256,8 @@ impl JetStream {
     /// When it cannot be read, or contradicts itself.
     pub fn restore_consumer_state(&mut self, id: u64, state: &[u8]) -> StoreResult<()> {
         let entry = self.consumers.get_mut(&id).ok_or(StoreError::Closed)?;
-        entry.consumer.restore_agreement(codec::decode(state)?)
-    }
-
-    /// Has the copies remove what no consumer needs any more: whoever led the stream may not have come to it.
-    pub fn review_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
-        let Some(entry) = self.streams.get(&id) else { return };
-        let state = entry.stream.state();
-        let takes = entry.stream.config().retention != RetentionPolicy::Limits;
-        if takes && !entry.consumers.is_empty() && state.messages > 0 {
-            let delivered = entry.consumers.values().filter_map(|id| {
-                let state = self.consumers.get(id)?.consumer.agreed_state()?;
-                Some(state.delivered.stream)
-            });
-            let last = delivered.max().unwrap_or(StreamSequence::ZERO);
-            self.release_acked(id, state.first_seq, last.min(state.last_seq), now, out);
-        }
+        entry.consumer.restore_agreement(codec::decode(state)?)?;
+        self.review_for_consumer(id);
+        Ok(())
     }
 }

@@ -26,7 +26,7 @@ use crate::filter::SubjectFilter;
 use crate::headers;
 use crate::steps;
 use crate::store::{Lookup, Store};
-use crate::stream::ConsumerView;
+use crate::stream::{ConsumerView, Stream};
 use crate::time::{DateTime, Timestamp};
 use crate::types::StreamSequence;
 use std::sync::Arc;
@@ -253,7 +253,12 @@ impl JetStream {
         }
         self.note_interest(stream_id, old);
         self.note_interest(stream_id, &config);
-        if old.deliver_subject != config.deliver_subject
+        if self.consumers.get(&id).is_some_and(|entry| entry.consumer.is_asleep()) {
+            // The stream's leader may be this server, where the consumer does not ask for that itself.
+            if !old.filters().eq(config.filters()) {
+                self.release_from(stream_id, StreamSequence::ZERO, now, out);
+            }
+        } else if old.deliver_subject != config.deliver_subject
             || old.deliver_group != config.deliver_group
         {
             self.watch_delivery(id, now, out);
@@ -495,7 +500,7 @@ impl JetStream {
         }
         self.note_interest(stream_id, entry.consumer.config());
         if retention == RetentionPolicy::Interest {
-            if empty {
+            if empty && !self.stream(stream_id).is_some_and(Stream::is_replicated) {
                 if let Some(stream) = self.streams.get_mut(&stream_id)
                     && let Err(error) = stream.stream.purge_all(now)
                 {
@@ -610,11 +615,14 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        let stream = self.streams.get(&stream_id).map(|entry| &entry.stream);
+        let stream = self.streams.get_mut(&stream_id).map(|entry| &mut entry.stream);
         if let Some(stream) = stream
             && stream.config().retention == RetentionPolicy::Interest
         {
             let last = stream.last_sequence();
+            if stream.is_replicated() {
+                return stream.request_review(first, last);
+            }
             self.release_acked(stream_id, first, last, now, out);
         }
     }
@@ -660,6 +668,9 @@ impl JetStream {
         self.with_consumer(id, now, out, |entry, turn| {
             let Incoming { reply, header, payload, .. } = message;
             entry.consumer.pull(turn, reply, header, payload);
+            if let Some(unsent) = &mut entry.unsent {
+                unsent.has_new_requests = true;
+            }
         });
     }
 
@@ -695,7 +706,11 @@ impl JetStream {
                 headers::append(&mut header, headers::STREAM_IDENTITY, &identity);
             }
             let answer = HeldAnswer::to_reset(account, message.reply.clone(), json);
-            self.hold(Awaited::Consumer(id), answer.with_header(header), out);
+            let answer = answer.with_header(header);
+            match self.consumers.get_mut(&id).and_then(|entry| entry.unsent.as_mut()) {
+                Some(unsent) => unsent.answer_when_committed(answer, out),
+                None => self.hold(Awaited::Consumer(id), answer, out),
+            }
         }
     }
 }

@@ -98,7 +98,7 @@ impl HeldAnswer {
     }
 
     /// Sends the answer, or what went wrong instead.
-    fn send(self, failed: Option<&str>, out: &mut dyn Outside) {
+    pub fn send(self, failed: Option<&str>, out: &mut dyn Outside) {
         let (header, json) = match failed {
             None => (self.header, self.json),
             Some(error) => {
@@ -188,7 +188,7 @@ impl JetStream {
         let announced = answer.announces;
         if let Some(mark) = answer.mark {
             // Where that failed, the log keeps what the files lack.
-            self.reached.extend(failed.is_none().then_some(mark));
+            self.for_cluster.marks.push_back((mark, failed.is_none()));
             return;
         }
         answer.send(failed, out);

@@ -60,7 +60,6 @@ pub use hosting::Asked;
 pub use monitor::{AccountDetail, AccountsInUse, StreamDetail, Totals, Unhealthy, Wanted};
 pub use outside::{ClientId, Delivery, Incoming, Level, Outgoing, Outside, Target};
 pub use planning::{Catalogue, Planned, PlannedConsumer, Scope};
-pub use replicas::{Missing, Proposal};
 pub use settings::{Commit, Keys, Settings};
 pub use usage::Tiers;
 
@@ -84,6 +83,7 @@ use files::{Files, Opened};
 use held::{HeldAnswer, Removal};
 use ingest::{Burst, Requests};
 use pump::News;
+use replicas::ForCluster;
 use restores::Restoring;
 use schedule::Schedule;
 use snapshots::Snapshot;
@@ -243,10 +243,7 @@ pub struct JetStream {
     spread: Spread,
     /// What was opened and not taken over yet.
     opened: Opened,
-    /// What streams want their copies on other servers to agree on.
-    proposals: VecDeque<(u64, Proposal)>,
-    /// Marks of streams whose files have everything up to there.
-    reached: VecDeque<u64>,
+    for_cluster: ForCluster,
     /// Why nothing is taken any more.
     failed: Option<StoreError>,
     api_total: u64,
@@ -328,8 +325,7 @@ impl JetStream {
             ready: VecDeque::new(),
             spread: crate::spread::in_turn(),
             opened: Opened::default(),
-            proposals: VecDeque::new(),
-            reached: VecDeque::new(),
+            for_cluster: ForCluster::default(),
             failed: None,
             api_total: 0,
             api_errors: 0,
@@ -419,6 +415,8 @@ impl JetStream {
         match target {
             Target::Publish(id) => self.publish(id, message, now, out),
             Target::Api => match self.consumer_to_reset(account, &message.subject) {
+                // Only its leader answers.
+                Some(id) if self.consumers.get(&id).is_some_and(|c| c.consumer.is_asleep()) => {}
                 Some(id) if self.counts_for_reset(id, account, &message) => {}
                 Some(id) => self.reset_consumer(id, &message, account, now, out),
                 None => self.api(account, &message, requester, now, out),

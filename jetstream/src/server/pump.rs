@@ -2,9 +2,8 @@
 
 use super::beside::Task;
 use super::commit::Owner;
-use super::replicas::Proposal;
 use super::schedule::Asset;
-use super::{ClientId, ConsumerEntry, JetStream, Level, Outgoing, Outside, Target};
+use super::{ClientId, ConsumerEntry, JetStream, Level, Outgoing, Outside, StreamEntry, Target};
 use crate::consumers::{Budget, ConsumerEffect, ReplyInterest, Turn};
 use crate::error::StoreError;
 use crate::filter::SubjectFilter;
@@ -191,19 +190,13 @@ impl JetStream {
                     entry.sources.remove(&source.get());
                     out.unsubscribe_all(Target::Source(id, source.get()));
                 }
-                StreamEffect::Propose(agreed) => {
-                    self.proposals.push_back((id, Proposal::Message(agreed)));
-                }
-                StreamEffect::ProposeRemoval { sequence } => {
-                    self.proposals.push_back((id, Proposal::Removal(sequence)));
-                }
-                StreamEffect::ProposeGap { first, count } => {
-                    self.proposals.push_back((id, Proposal::Gap(first, count)));
-                }
                 StreamEffect::MirrorCaughtUp => follow.caught_up = true,
                 StreamEffect::StoreFailed(error) => follow.failed = Some(error),
                 StreamEffect::Warn(text) => out.log(Level::Warn, &text),
             }
+        }
+        if entry.stream.proposed_bytes().is_some() {
+            self.for_cluster.proposers.insert(id);
         }
         let deadline = if entry.awaits_upkeep {
             entry.stream.own_deadline()
@@ -303,7 +296,7 @@ impl JetStream {
         let Some(stream) = self.streams.get_mut(&entry.stream) else { return };
         let (stream_id, account) = (entry.stream, &stream.account);
         let from = ClientId(stream_id);
-        while let Some(effect) = entry.next_effect(id, &mut self.proposals) {
+        while let Some(effect) = entry.next_effect() {
             match effect {
                 ConsumerEffect::Deliver(delivery) => {
                     let message = Outgoing {
@@ -342,7 +335,7 @@ impl JetStream {
                 ConsumerEffect::Acked { first, last } => acked.push((first, last)),
                 ConsumerEffect::InterestChanged { from } => review = Some(from),
                 ConsumerEffect::Delete if is_clustered && !entry.consumer.config().direct => {
-                    self.proposals.push_back((id, Proposal::Unused));
+                    self.for_cluster.unused.push_back(id);
                 }
                 ConsumerEffect::Delete => delete = true,
                 ConsumerEffect::Warn(text) => out.log(Level::Warn, &text),
@@ -353,8 +346,14 @@ impl JetStream {
         if entry.consumer.wants_write() {
             self.hurried.push(id);
         }
+        if let Some(unsent) = &mut entry.unsent {
+            unsent.send_answers(out);
+            if unsent.has_proposals() {
+                self.for_cluster.proposers.insert(id);
+            }
+        }
         let is_uncounted = entry.consumer.is_uncounted();
-        if entry.consumer.is_ready() && !entry.queued {
+        if entry.consumer.is_ready() && !entry.queued && !entry.awaits_quorum() {
             entry.queued = true;
             self.ready.push_back(id);
         }
@@ -395,12 +394,15 @@ impl JetStream {
                 continue;
             }
             if let Some(entry) = self.consumers.get_mut(&id) {
-                if entry.unannounced {
+                if entry.unannounced || entry.awaits_quorum() {
                     entry.queued = false;
                     continue;
                 }
                 let stream = self.streams.get_mut(&entry.stream);
-                if let Some(stream) = stream.filter(|stream| stream.rests()) {
+                let must_wait = |stream: &&mut StreamEntry| {
+                    stream.rests() || !stream.stream.standing().is_consistent
+                };
+                if let Some(stream) = stream.filter(must_wait) {
                     stream.waiting.push(id);
                     continue;
                 }

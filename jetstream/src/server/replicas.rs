@@ -1,57 +1,84 @@
-//! Streams of which other servers have copies: the cluster has them agree on what is done, and drives these
-//! copies with it (spec 08b §6).
+//! The calls by which a cluster drives the replicas of streams on this server (spec 08b §6 to §9).
+//!
+//! The cluster takes a leader's proposals ([`JetStream::take_proposers`]), and applies committed entries to
+//! [`JetStream::replica`] while [`JetStream::can_apply`], with [`JetStream::end_applying`] after each run.
 
 use super::held::{Awaited, HeldAnswer};
-use super::{JetStream, Outside};
+use super::{JetStream, Outside, StreamEntry};
 use crate::api::responses::ClusterInfo;
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
-use crate::consumers::ConsumerOp;
-use crate::deletes::ReplicatedState;
 use crate::error::{StoreError, StoreResult};
-use crate::filter::SubjectFilter;
-use crate::message::StoredMessage;
-use crate::store::{Lookup, PurgeRequest};
-use crate::stream::{Agreed, Applied};
+use crate::store::PurgeRequest;
+use crate::stream::{Demand, LARGE, NotApplied, PurgedStore, QueueLimits, Standing, Stream};
 use crate::time::Timestamp;
 use crate::types::{StreamSequence, StreamState};
 use bytes::Bytes;
+use std::collections::{BTreeSet, VecDeque};
 
-/// What the copies of a stream or consumer are to agree on.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Proposal {
-    /// A message.
-    Message(Box<Agreed>),
-    /// That a message is removed which nobody needs.
-    Removal(StreamSequence),
-    /// That sequences have no messages: the first, and how many.
-    Gap(u64, u64),
-    /// What a consumer does.
-    Consumer(ConsumerOp),
-    /// That a consumer is deleted which nobody uses.
-    Unused,
+/// What the engine has for the cluster.
+#[derive(Default)]
+pub(super) struct ForCluster {
+    /// Streams and consumers with proposals.
+    pub proposers: BTreeSet<u64>,
+    /// Consumers that nobody uses any more.
+    pub unused: VecDeque<u64>,
+    /// Marks of streams, and whether their files have everything up to there.
+    pub marks: VecDeque<(u64, bool)>,
+    /// Streams whose committed purge has ended, and how many messages it removed.
+    pub purged: VecDeque<(u64, StoreResult<u64>)>,
 }
 
 impl JetStream {
-    /// What a stream or consumer wants its copies to agree on, the oldest first.
-    pub fn take_proposal(&mut self) -> Option<(u64, Proposal)> {
-        self.proposals.pop_front()
+    /// Whether one of the four `take_` methods below has something.
+    pub fn has_news_for_cluster(&self) -> bool {
+        let ForCluster { proposers, unused, marks, purged } = &self.for_cluster;
+        !(proposers.is_empty() && unused.is_empty() && marks.is_empty() && purged.is_empty())
     }
 
-    /// A mark of [`mark_stream`](JetStream::mark_stream) that was reached.
-    pub fn take_reached(&mut self) -> Option<u64> {
-        self.reached.pop_front()
+    /// The streams and consumers that have got proposals since the last call.
+    pub fn take_proposers(&mut self) -> BTreeSet<u64> {
+        std::mem::take(&mut self.for_cluster.proposers)
     }
 
-    /// Has this server serve the publishers of a stream, or not any more.
+    /// A consumer that has been inactive for too long. The meta group deletes it.
+    pub fn take_unused(&mut self) -> Option<u64> {
+        self.for_cluster.unused.pop_front()
+    }
+
+    /// A mark of [`JetStream::mark_stream`], and whether the stream's files have everything up to it.
+    pub fn take_reached(&mut self) -> Option<(u64, bool)> {
+        self.for_cluster.marks.pop_front()
+    }
+
+    /// A stream whose [`JetStream::purge_agreed`] has ended, and how many messages that removed.
+    pub fn take_purged(&mut self) -> Option<(u64, StoreResult<u64>)> {
+        self.for_cluster.purged.pop_front()
+    }
+
+    /// A stream, to read its state.
+    pub fn stream(&self, id: u64) -> Option<&Stream> {
+        self.streams.get(&id).map(|entry| &entry.stream)
+    }
+
+    /// A stream, to take its proposals or to apply committed entries.
+    pub fn replica(&mut self, id: u64) -> Option<&mut Stream> {
+        self.streams.get_mut(&id).map(|entry| &mut entry.stream)
+    }
+
+    /// Starts or stops serving the publishers of a stream.
     pub fn lead_stream(&mut self, id: u64, leads: bool, now: Timestamp, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         if entry.stream.leads() == leads {
             return;
         }
         entry.stream.set_leads(leads, now);
-        if !leads {
-            // Mirrors and sources ask whoever leads now for others.
+        if leads {
+            // The last leader may have ended before it removed what consumers had acknowledged.
+            let last = entry.stream.last_sequence();
+            entry.stream.request_review(StreamSequence::ZERO, last);
+        } else {
+            // Mirrors and sources ask the next leader for new consumers.
             let is_direct = |id: &u64| {
                 self.consumers.get(id).is_some_and(|entry| entry.consumer.config().direct)
             };
@@ -69,94 +96,122 @@ impl JetStream {
         self.streams.get(&id).is_some_and(|entry| entry.stream.leads())
     }
 
-    /// Makes a stream one of several copies, or the only one. `state` is that of the last snapshot: what the
-    /// copies have agreed on since is applied again.
+    /// How much may wait for the leader of a stream: what the operator has set, else the default.
+    pub(super) fn queue_limits(&self) -> QueueLimits {
+        let (usual, settings) = (QueueLimits::default(), &self.settings);
+        let or = |set: u64, usual: u64| if set == 0 { usual } else { set };
+        QueueLimits {
+            messages: or(settings.max_buffered_messages, usual.messages),
+            bytes: or(settings.max_buffered_bytes, usual.bytes),
+        }
+    }
+
+    /// Makes an unreplicated stream a replica that does not lead yet. Does nothing to a replica.
     ///
     /// # Errors
-    /// Those of its store.
+    /// Those of syncing its store.
     pub fn replicate_stream(
         &mut self,
         id: u64,
-        state: Option<&ReplicatedState>,
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> StoreResult<()> {
+        let limits = self.queue_limits();
         let entry = self.streams.get_mut(&id).ok_or(StoreError::Closed)?;
-        entry.stream.replicate(0);
-        if let Some(state) = state {
-            entry.stream.go_back_to(state, now)?;
+        if entry.stream.is_replicated() {
+            return Ok(());
         }
+        // No log has these messages, and their acknowledgements may still wait for the disk.
+        entry.stream.sync()?;
+        entry.stream.replicate(limits, now);
         self.update_subscriptions(id, out);
         self.pump_stream(id, now, out);
         Ok(())
     }
 
-    /// The stream has no other copies any more.
+    /// Makes a replica an unreplicated stream.
     pub fn release_replica(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         if let Some(entry) = self.streams.get_mut(&id) {
             entry.stream.stand_alone();
             entry.stream.start(now);
             self.mark_dirty(id);
             self.update_subscriptions(id, out);
+            self.wake_waiting(id);
             self.pump_stream(id, now, out);
         }
     }
 
-    /// Whether something that was agreed on can be applied to a stream now: another thread may have its store,
-    /// or consumers have not heard of all yet.
+    /// Notes what the cluster knows about a replica: its consumers and direct gets stop or go on.
+    pub fn set_standing(&mut self, id: u64, standing: Standing, out: &mut dyn Outside) {
+        let Some(entry) = self.streams.get_mut(&id) else { return };
+        let before = entry.stream.standing();
+        entry.stream.set_standing(standing);
+        if before.is_current != standing.is_current {
+            self.update_direct_subscriptions(id, out);
+        }
+        if standing.is_consistent && !before.is_consistent {
+            self.wake_waiting(id);
+        }
+    }
+
+    /// The number of consumers of a stream on this server, without those that mirrors and sources read with.
+    pub fn hosted_consumers(&self, id: u64) -> usize {
+        let count = |entry: &StreamEntry| entry.consumers.len() - entry.direct_consumers;
+        self.streams.get(&id).map_or(0, count)
+    }
+
+    /// Whether committed entries can be applied to a stream now. They cannot while another thread has its store,
+    /// or while work that an earlier entry began is unfinished.
     pub fn can_apply(&self, id: u64) -> bool {
-        let busy = |entry: &super::StreamEntry| {
-            entry.rests() || entry.meanwhile.is_some() || entry.stream.has_rollup()
+        let is_busy = |entry: &StreamEntry| {
+            entry.rests() || entry.stream.has_more() || entry.stream.has_rollup()
         };
-        !self.streams.get(&id).is_some_and(busy)
+        !self.streams.get(&id).is_some_and(is_busy)
     }
 
-    /// Applies a message that the copies of a stream have agreed on.
-    pub fn apply_agreed(
-        &mut self,
-        id: u64,
-        agreed: &Agreed,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> Applied {
-        let Some(entry) = self.streams.get_mut(&id) else { return Applied::Known };
-        let applied = entry.stream.apply_agreed(agreed, now);
+    /// Carries out what follows from the entries applied to a stream: acknowledgements, deliveries, proposals.
+    pub fn end_applying(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
+        let Some(entry) = self.streams.get_mut(&id).filter(|entry| !entry.is_lent()) else {
+            return;
+        };
+        entry.stream.end_applying(now);
         self.pump_stream(id, now, out);
-        applied
+        self.wake_waiting(id);
     }
 
-    /// Removes a message, which is overwritten if `erase` is set. Whether it was there.
+    /// Applies a committed removal, which overwrites the message if `erase` is set. Returns the answer for the
+    /// client that asked for it.
     ///
     /// # Errors
-    /// Those of a request to delete a message.
+    /// When the store fails.
     pub fn remove_agreed(
         &mut self,
         id: u64,
         sequence: StreamSequence,
         erase: bool,
         now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> Result<(), ApiError> {
-        let mut random = erase.then(|| (self.secrets)());
-        let entry = self.streams.get_mut(&id).ok_or(ErrorKind::StreamNotFound)?;
-        let removed = match &mut random {
-            Some(random) => {
-                let removed = entry.stream.store().erase(sequence, &mut **random);
-                entry.stream.end_delete(sequence, removed, now)
-            }
-            None => {
-                let removed = entry.stream.remove_agreed(sequence, now);
-                entry.stream.end_delete(sequence, removed, now)
-            }
+    ) -> Result<Result<(), ApiError>, NotApplied> {
+        let Some(entry) = self.streams.get_mut(&id) else {
+            return Ok(Err(ErrorKind::StreamNotFound.into()));
         };
-        self.pump_stream(id, now, out);
-        removed
+        let stream = &mut entry.stream;
+        let removed = match (stream.begin_removal(sequence), erase) {
+            (false, _) => Err(StoreError::Eof),
+            (true, true) => stream.store().erase(sequence, &mut *(self.secrets)()),
+            (true, false) => stream.store().remove(sequence),
+        };
+        match removed {
+            Err(error) if error.is_passing() || matches!(error, StoreError::Io(_)) => {
+                Err(stream.removal_failed(error))
+            }
+            removed => Ok(stream.end_delete(sequence, removed, now)),
+        }
     }
 
-    /// Whether a stream may be purged by clients, or a message of it deleted.
+    /// Whether clients may purge a stream, or delete one of its messages.
     ///
     /// # Errors
-    /// What speaks against it.
+    /// What the stream's configuration has against it.
     pub fn check_removal(&self, id: u64, purge: Option<&PurgeRequest>) -> Result<(), ApiError> {
         let entry = self.streams.get(&id).ok_or(ErrorKind::StreamNotFound)?;
         match purge {
@@ -165,25 +220,44 @@ impl JetStream {
         }
     }
 
-    /// Purges a stream as the copies have agreed; returns how many messages that removed.
+    /// Begins to apply a committed purge; another thread does it in a large stream. [`JetStream::take_purged`]
+    /// reports its end. Must be called only while [`JetStream::can_apply`].
     ///
     /// # Errors
-    /// Those of a request to purge a stream.
+    /// When the store fails.
     pub fn purge_agreed(
         &mut self,
         id: u64,
         request: PurgeRequest,
         now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> Result<u64, ApiError> {
-        let entry = self.streams.get_mut(&id).ok_or(ErrorKind::StreamNotFound)?;
-        let purged = entry.stream.purge(request, now);
-        self.pump_stream(id, now, out);
-        purged
+    ) -> Result<(), NotApplied> {
+        let Some(entry) = self.streams.get_mut(&id) else { return Ok(()) };
+        entry.stream.begin_purge(now)?;
+        if entry.stream.state().messages >= LARGE && self.purge_beside(id, &request) {
+            return Ok(());
+        }
+        if let Some(entry) = self.streams.get_mut(&id) {
+            let purged = PurgedStore::of(entry.stream.store(), &request);
+            self.end_agreed_purge(id, request, purged, now);
+        }
+        Ok(())
     }
 
-    /// The state of a stream for a snapshot. It may take the place of what was agreed on once `mark` is reached:
-    /// then the stream's own files have all of it.
+    pub(super) fn end_agreed_purge(
+        &mut self,
+        id: u64,
+        request: PurgeRequest,
+        purged: PurgedStore,
+        now: Timestamp,
+    ) {
+        if let Some(entry) = self.streams.get_mut(&id) {
+            let purged = entry.stream.purge_applied(request, purged, now);
+            self.for_cluster.purged.push_back((id, purged));
+        }
+    }
+
+    /// Returns the state of a stream for a snapshot, and starts a sync of its store. The snapshot may replace the
+    /// log once [`JetStream::take_reached`] reports `mark`.
     ///
     /// # Errors
     /// Those of its store.
@@ -201,53 +275,30 @@ impl JetStream {
         Ok(state)
     }
 
-    /// Takes over a snapshot of the stream; the first sequence that this copy lacks then.
-    ///
-    /// # Errors
-    /// Those of its store.
-    pub fn follow_snapshot(
-        &mut self,
-        id: u64,
-        state: &ReplicatedState,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> StoreResult<Option<StreamSequence>> {
-        let entry = self.streams.get_mut(&id).ok_or(StoreError::Closed)?;
-        let missing = entry.stream.follow_snapshot(state, now);
-        self.pump_stream(id, now, out);
-        missing
-    }
-
-    /// Stores a message that this copy lacks, or passes over sequences that have none.
-    ///
-    /// # Errors
-    /// Those of its store.
-    pub fn fill_stream(
-        &mut self,
-        id: u64,
-        missing: &Missing,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> StoreResult<()> {
-        let entry = self.streams.get_mut(&id).ok_or(StoreError::Closed)?;
-        let filled = match missing {
-            Missing::Message(agreed) => entry.stream.fill(agreed, now),
-            Missing::Gap { first, count } => entry.stream.fill_gap(*first, *count, now),
+    /// Does a part of the review of an interest or work-queue stream. Whether the next part can follow at once.
+    pub fn review_part(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) -> bool {
+        if !self.can_apply(id) {
+            return false;
+        }
+        let Some(StreamEntry { stream, filters, consumers, .. }) = self.streams.get_mut(&id) else {
+            return false;
         };
+        let demand = |sequence, subject: &[u8]| {
+            let mut demand = Demand::default();
+            filters.matching(subject, |consumer| {
+                let entry = self.consumers.get(&consumer);
+                demand.is_taken = true;
+                demand.is_needed |=
+                    entry.is_some_and(|entry| entry.consumer.needs(sequence, subject));
+            });
+            demand
+        };
+        let goes_on = stream.review_part(!consumers.is_empty(), demand, now);
         self.pump_stream(id, now, out);
-        filled
+        goes_on
     }
 
-    /// The next message from a sequence on, for a copy that lacks it; or the last sequence that was looked at.
-    ///
-    /// # Errors
-    /// Those of its store.
-    pub fn next_of_stream(&mut self, id: u64, from: StreamSequence) -> StoreResult<Lookup> {
-        let entry = self.streams.get_mut(&id).ok_or(StoreError::Closed)?;
-        entry.stream.store().load_next(&SubjectFilter::All, from)
-    }
-
-    /// Which servers have copies of a stream, for whoever asks about it.
+    /// Sets which servers have replicas of a stream, for answers about it.
     pub fn show_cluster(&mut self, id: u64, cluster: ClusterInfo) {
         if let Some(entry) = self.streams.get_mut(&id) {
             entry.cluster = Some(Box::new(cluster));
@@ -257,35 +308,5 @@ impl JetStream {
     /// What a stream holds.
     pub fn state_of_stream(&self, id: u64) -> Option<StreamState> {
         self.streams.get(&id).map(|entry| entry.stream.state())
-    }
-}
-
-/// What a copy lacks.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Missing {
-    /// A message; `after` is its own sequence here.
-    Message(Box<Agreed>),
-    /// Sequences without messages.
-    Gap {
-        /// The first of them.
-        first: u64,
-        /// How many.
-        count: u64,
-    },
-}
-
-impl Missing {
-    /// A message as another copy gets it.
-    pub fn of(message: &StoredMessage) -> Missing {
-        let agreed = Agreed {
-            after: message.sequence().get(),
-            timestamp: message.timestamp(),
-            subject: message.subject_bytes(),
-            reply: Bytes::new(),
-            header: Bytes::copy_from_slice(message.header()),
-            payload: Bytes::copy_from_slice(message.payload()),
-            from_mirror: false,
-        };
-        Missing::Message(Box::new(agreed))
     }
 }

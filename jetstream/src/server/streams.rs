@@ -411,7 +411,7 @@ impl JetStream {
         let name = config.name.clone();
         let mut stream = Stream::new(config, created, store, context);
         if is_copy {
-            stream.replicate(0);
+            stream.replicate(self.queue_limits(), now);
         }
         let entry = StreamEntry {
             account: account.to_owned(),
@@ -504,11 +504,21 @@ impl JetStream {
         false
     }
 
-    fn update_direct_subscriptions(&mut self, id: u64, out: &mut dyn Outside) {
+    /// Subscribes to direct gets as the configuration says. A replica answers them only while it is current.
+    pub(super) fn update_direct_subscriptions(&mut self, id: u64, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let config = entry.stream.config();
-        let direct =
-            if config.allow_direct { direct_subjects(&entry.name, id) } else { Vec::new() };
+        let is_current = entry.stream.standing().is_current;
+        let mut direct = Vec::new();
+        if config.allow_direct && is_current {
+            direct = direct_subjects(&entry.name, id);
+        }
+        // The leader of a mirror waits until it has caught up with the origin.
+        let is_follower = is_current && !entry.stream.leads() && config.mirror_direct;
+        if let Some(mirror) = config.mirror.as_ref().filter(|m| m.external.is_none() && is_follower)
+        {
+            direct.extend(direct_subjects(&mirror.name, id));
+        }
         for (subject, target) in &entry.direct {
             if !direct.iter().any(|(wanted, _)| wanted == subject) {
                 out.unsubscribe(&entry.account, subject, *target);

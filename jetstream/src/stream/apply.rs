@@ -9,7 +9,6 @@ use super::outbox::OnFailure;
 use super::publish_headers::{PublishHeaders, Rollup, given, number};
 use super::{Stream, counter, rules};
 use crate::api_error::{ApiError, ErrorKind};
-use crate::config::RetentionPolicy;
 use crate::error::StoreError;
 use crate::filter::SubjectFilter;
 use crate::headers;
@@ -78,9 +77,7 @@ impl Stream {
             self.warn(format!("JetStream {storage} resource limits exceeded for server"));
             return self.refuse(&proposal.reply, ErrorKind::InsufficientResources.into());
         }
-        if self.config.retention == RetentionPolicy::Interest
-            && !self.interest.has_interest(&proposal.subject)
-        {
+        if self.lacks_interest(&proposal.subject) {
             return self.skip(proposal, &what_follows, member, now);
         }
         let republish = self.republish_destination(&proposal.subject);

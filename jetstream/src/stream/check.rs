@@ -206,6 +206,9 @@ impl Stream {
 
     /// The last state of the counter of a subject.
     pub(super) fn load_counter(&mut self, subject: &[u8]) -> Result<Counter, ApiError> {
+        if let Some((header, payload)) = self.counter_in_flight(subject) {
+            return Counter::of_message(&header, &payload);
+        }
         match self.store.load_last(&SubjectFilter::new(subject)) {
             Ok(last) => Counter::of_message(last.header(), last.payload()),
             Err(_) => Ok(Counter::default()),

@@ -50,12 +50,20 @@ impl Dedupe {
         if self.window.is_zero() {
             return;
         }
-        let id = Bytes::copy_from_slice(id);
-        self.entries.insert(id.clone(), Entry { sequence, stored });
+        let (id, entry) = (Bytes::copy_from_slice(id), Entry { sequence, stored });
+        if self.entries.insert(id.clone(), entry) == Some(entry) {
+            // A replica replays its log.
+            return;
+        }
         self.order.push_back((stored, id));
         if self.deadline.is_none() {
             self.deadline = Some(stored.saturating_add(self.window));
         }
+    }
+
+    /// Forgets the ids of messages that were cut off behind `last`.
+    pub(super) fn forget_above(&mut self, last: StreamSequence) {
+        self.entries.retain(|_, entry| entry.sequence <= last);
     }
 
     /// Takes over another window, which also counts for the ids held.

@@ -43,7 +43,7 @@ impl Stream {
         self.try_again_at = None;
         let (account, name) = (&self.context.account, &self.config.name);
         self.warn(format!("JetStream stores messages on stream '{account} > {name}' again"));
-        if self.config.mirror.is_some() || !self.config.sources.is_empty() {
+        if self.leads() && (self.config.mirror.is_some() || !self.config.sources.is_empty()) {
             self.start_sourcing(now);
         }
     }

@@ -1,6 +1,5 @@
 //! What goes into a stream and what comes out of it.
 
-use super::replicated::Agreed;
 use crate::api_error::ApiError;
 use crate::error::StoreError;
 use crate::filter::SubjectFilter;
@@ -162,20 +161,6 @@ pub enum StreamEffect {
         subject: String,
         /// The JSON.
         json: Vec<u8>,
-    },
-    /// Have the copies of a replicated stream agree on this message.
-    Propose(Box<Agreed>),
-    /// Have them agree that a message is removed.
-    ProposeRemoval {
-        /// Its sequence.
-        sequence: StreamSequence,
-    },
-    /// Have them agree that sequences have no messages.
-    ProposeGap {
-        /// The first of them.
-        first: u64,
-        /// How many.
-        count: u64,
     },
     /// The bytes the stream takes changed.
     Usage {

@@ -53,7 +53,9 @@ pub use context::StreamContext;
 pub use direct_get::{DirectGet, GetRequest};
 pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
 pub use removal::{LARGE, PurgedStore};
-pub use replicated::{Agreed, Applied};
+pub use replicated::{
+    Agreed, BatchPlace, Change, Demand, NotApplied, QueueLimits, Standing, Verdict,
+};
 pub use retention::{ConsumerView, is_unneeded};
 pub use rules::stored_size;
 pub use tracing::Traced;
@@ -76,7 +78,7 @@ use dedupe::Dedupe;
 use outbox::Outbox;
 use parts::LastOf;
 use publish_headers::{PublishHeaders, given};
-use replicated::Replica;
+use replicated::{Queued, Replica};
 use republish::Republish;
 use retention::Interest;
 use sourcing::Sourcing;
@@ -124,7 +126,7 @@ pub struct Stream {
     lacking: Option<(StoreError, u64)>,
     /// When to see whether that has passed; at once if this is not set.
     try_again_at: Option<Timestamp>,
-    /// The stream is one of several copies.
+    /// Set if the stream has replicas on other servers.
     replica: Option<Box<Replica>>,
 }
 
@@ -179,8 +181,8 @@ impl Stream {
         }
     }
 
-    /// Starts work: remembers the ids of recent messages, and sets up mirror and sources. A
-    /// replicated stream does so when it becomes leader.
+    /// Starts the work of an unreplicated stream: remembers the ids of recent messages, and sets up
+    /// mirror and sources.
     pub fn start(&mut self, now: Timestamp) {
         self.recover_ids(now);
         self.start_sourcing(now);
@@ -229,15 +231,15 @@ impl Stream {
         if let Some(header) = headers::without_status(&message.header) {
             message.header = header.into();
         }
-        let published = self.take_in(message, now);
+        let published = match self.replica {
+            Some(_) => self.admit(Queued { message, link: None }, now),
+            None => self.take_in(message, now),
+        };
         self.settle(now);
         published
     }
 
     fn take_in(&mut self, message: Inbound, now: Timestamp) -> Published {
-        if self.replica.is_some() {
-            return self.propose(message, now);
-        }
         let fast = FastReply::of(&message.reply, &message.header);
         if !message.header.is_empty() {
             let fields = PublishHeaders::parse(&message.header);
@@ -264,9 +266,9 @@ impl Stream {
 
     /// Takes in a message that is in no batch.
     fn publish_single(&mut self, message: Inbound, now: Timestamp) -> Published {
-        let reply = message.reply.clone();
+        let (subject, reply) = (message.subject.clone(), message.reply.clone());
         match self.check(message, now) {
-            Ok(proposal) => self.apply_as(&proposal, Place::Next, Member::No, now),
+            Ok(proposal) => self.store_or_propose(proposal, subject, Place::Next, Member::No, now),
             Err(refusal) => self.answer_refusal(&reply, refusal),
         }
     }
@@ -557,13 +559,15 @@ impl Stream {
     /// # Errors
     /// Those of the store.
     pub fn start_delete(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
-        self.advise(Action::Delete, now);
+        if self.leads() {
+            self.advise(Action::Delete, now);
+            self.delete_sourcing_consumers();
+        }
         (self.suspended, self.last_of) = (None, None);
         self.expired.clear();
         self.internal.clear();
         self.atomic.clear();
         self.fast.clear();
-        self.delete_sourcing_consumers();
         self.stop_sourcing();
         let deleted = self.store.start_delete();
         self.drain_store();

@@ -9,6 +9,7 @@
 //! Invariant: as long as [`Stream::has_more`], nothing else may be asked of the stream.
 
 use super::publish_headers::{PublishHeaders, given};
+use super::replicated::Queued;
 use super::{Inbound, LARGE, Published, Stream};
 use crate::filter::SubjectFilter;
 use crate::time::Timestamp;
@@ -113,13 +114,18 @@ impl Stream {
             && let Some(message) = self.internal.pop_front()
         {
             if self.replica.is_some() {
-                // Only where the stream is led: the others get it from there.
-                self.propose(message, now);
+                // A follower drops it, and gets it from the leader.
+                self.admit(Queued { message, link: None }, now);
             } else {
                 self.publish_single(message, now);
             }
             self.drain_store();
             left -= 1;
+        }
+        if self.replica.is_some() && !self.has_rollup() {
+            // A replica stores only what is durable in the logs of a quorum.
+            self.committed(self.last_sequence);
+            self.drain_queue(now);
         }
         #[cfg(debug_assertions)]
         self.check_invariants();

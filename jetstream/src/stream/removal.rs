@@ -176,7 +176,11 @@ impl Stream {
         self.store_purged(request, purged)
     }
 
-    fn store_purged(&mut self, request: PurgeRequest, purged: PurgedStore) -> StoreResult<u64> {
+    pub(super) fn store_purged(
+        &mut self,
+        request: PurgeRequest,
+        purged: PurgedStore,
+    ) -> StoreResult<u64> {
         let PurgedStore { messages, matching_first } = purged;
         let messages = messages?;
         self.drain_store();

@@ -70,6 +70,11 @@ impl Stream {
         self.config.retention != RetentionPolicy::Limits
     }
 
+    /// Whether this is an interest stream, and none of its consumers takes the subject.
+    pub(super) fn lacks_interest(&self, subject: &[u8]) -> bool {
+        self.config.retention == RetentionPolicy::Interest && !self.interest.has_interest(subject)
+    }
+
     /// Tells the stream the filters of all its consumers, where an empty one means everything.
     /// Interest streams store only what one of them takes. See [`Stream::note_interest`].
     pub fn set_interest<'a>(
@@ -102,6 +107,11 @@ impl Stream {
         if !self.removes_acknowledged() || sequence < self.store.fast_state().first_seq {
             return Ok(false);
         }
+        if sequence > self.last_sequence {
+            // The consumer's leader reads another replica, which is ahead of this one.
+            self.request_review(sequence, sequence);
+            return Ok(false);
+        }
         let Ok(subject) = self.store.subject_for_sequence(sequence) else { return Ok(false) };
         if is_needed(&subject) {
             return Ok(false);
@@ -122,7 +132,11 @@ impl Stream {
             return Ok(false);
         }
         if self.replica.is_some() {
-            self.propose_removal(sequence);
+            if self.standing().knows_consumers {
+                self.propose_removal(sequence);
+            } else {
+                self.request_review(sequence, sequence);
+            }
             return Ok(false);
         }
         let removed = self.store.remove(sequence);

@@ -38,7 +38,7 @@ impl Stream {
         }
         let in_batch = FastReply::of(&message.reply, &message.header).is_some()
             || batch_id(&message.header).is_some();
-        let traced = if in_batch && !only {
+        let traced = if (in_batch || self.is_replicated()) && !only {
             let subject = self.transformed(message.subject.clone());
             let published = self.publish(message, now);
             outcome(subject, published)

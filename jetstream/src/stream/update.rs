@@ -43,8 +43,10 @@ impl Stream {
         if !self.config.allow_batched {
             self.fast.clear();
         }
-        self.update_sourcing(&old, now);
-        self.advise(Action::Modify, now);
+        if self.leads() {
+            self.update_sourcing(&old, now);
+            self.advise(Action::Modify, now);
+        }
         self.settle(now);
     }
 }

@@ -123,6 +123,7 @@ pub(super) fn of_cluster(server: &Server, options: &Options) -> Option<ClusterSe
             unique_tag: options.jetstream.unique_tag.clone(),
             max_ha_assets: usize::try_from(options.jetstream.limits.max_ha_assets).unwrap_or(0),
         },
+        ..ClusterSettings::default()
     })
 }
 

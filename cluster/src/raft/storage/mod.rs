@@ -57,6 +57,7 @@ const SETTLE_WITHIN: Duration = Duration::from_secs(1);
 const CLOSE_AFTER: Duration = Duration::from_secs(60);
 
 /// How a group's log is opened.
+#[derive(Clone)]
 pub struct LogOptions {
     /// The disk.
     pub disk: SharedDisk,
@@ -146,6 +147,11 @@ impl GroupLog {
         if self.failure.is_none() {
             self.reads.push(read);
         }
+    }
+
+    /// Whether writes or questions wait for the next job.
+    pub fn has_work(&self) -> bool {
+        !self.writes.is_empty() || !self.reads.is_empty()
     }
 
     /// When [`GroupLog::begin`] has work without having been asked, if ever.

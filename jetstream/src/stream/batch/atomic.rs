@@ -15,7 +15,7 @@ use crate::store::{NewMessage, Store};
 use crate::stream::Stream;
 use crate::stream::apply::{Member, Place};
 use crate::stream::check::{Proposal, Refusal};
-use crate::stream::context::{self, BatchCount};
+use crate::stream::context::{self, BatchCount, MemoryStaging, StagingArea};
 use crate::stream::message::{Inbound, Outbound, Published};
 use crate::stream::publish_headers::{PublishHeaders, given, number};
 use crate::stream::sourcing::names::short_hash;
@@ -380,7 +380,12 @@ impl Stream {
             return Err(ErrorKind::AtomicPublishTooManyInflight.into());
         }
         let hash = short_hash(&String::from_utf8_lossy(id));
-        let store = match self.context.staging.open(&hash) {
+        // The log makes the batch of a replicated stream atomic.
+        let stage = match self.is_replicated() {
+            true => MemoryStaging.open(&hash),
+            false => self.context.staging.open(&hash),
+        };
+        let store = match stage {
             Ok(store) => store,
             Err(_) => {
                 context::subtract(self.atomic.count.atomic());
@@ -457,6 +462,12 @@ impl Stream {
                     Err(error) => return self.refuse_batch(id, reply, error),
                 }
             }
+            Phase::Storing { proposals, .. } if self.is_replicated() => {
+                return match self.propose_staged(id, std::mem::take(proposals), now) {
+                    Ok(()) => Step::Done(Published::Staged),
+                    Err(error) => self.refuse_batch(id, reply, error),
+                };
+            }
             Phase::Storing { proposals, published } => match proposals.next() {
                 Some(proposal) if !matches!(published, Published::Failed(_)) => {
                     *left = left.saturating_sub(cost(&proposal));
@@ -474,6 +485,24 @@ impl Stream {
         };
         *phase = next;
         Step::Next
+    }
+
+    /// Proposes the checked messages of a batch, and drops its stage.
+    fn propose_staged(
+        &mut self,
+        id: &Bytes,
+        proposals: impl Iterator<Item = Proposal>,
+        now: Timestamp,
+    ) -> Result<(), ApiError> {
+        let incomplete = || ApiError::from(ErrorKind::AtomicPublishIncompleteBatch);
+        let stage = &mut self.atomic.open.get_mut(id).ok_or_else(incomplete)?.store;
+        let with_subject = |(proposal, sequence): (Proposal, u64)| {
+            let subject = stage.subject_for_sequence(sequence.into());
+            subject.map(|subject| (proposal, subject)).map_err(|_| incomplete())
+        };
+        let messages = proposals.zip(1..).map(with_subject).collect::<Result<_, _>>()?;
+        self.atomic.remove(id);
+        self.propose_batch(id, messages, now)
     }
 
     fn refuse_batch(&mut self, id: &Bytes, reply: &Bytes, error: ApiError) -> Step {

@@ -43,6 +43,8 @@ struct FastBatch {
     gap_ok: bool,
     /// It ended, and the final acknowledgement waits for pending messages.
     committing: bool,
+    /// On a follower: where the publisher is told to go on, should this server become the leader.
+    reply: Bytes,
 }
 
 /// The open fast batches of a stream. Each also counts in the server's [`BatchCount`].
@@ -85,6 +87,13 @@ impl FastBatches {
         }
         self.open.clear();
         self.deadline = None;
+    }
+
+    /// The leadership has ended: only what the log brings counts from now on.
+    pub(in crate::stream) fn forget_pending(&mut self) {
+        for batch in self.open.values_mut() {
+            (batch.last, batch.pending, batch.committing) = (batch.persisted, 0, false);
+        }
     }
 
     /// Forgets the batches that were silent for too long; nobody is told.
@@ -152,6 +161,7 @@ impl Stream {
         now: Timestamp,
     ) -> Published {
         self.fast.expire(now);
+        let subject = message.subject.clone();
         message.subject = self.transformed(message.subject);
         let fast = match self.admit_fast(&message, fast, now) {
             Ok(fast) => fast,
@@ -172,7 +182,7 @@ impl Stream {
         if !self.follow_fast(&message, &fast) {
             return Published::Handled;
         }
-        self.store_fast(message, &fast, now)
+        self.store_fast(message, subject, &fast, now)
     }
 
     /// Sends a word on a batch, in the order of all answers.
@@ -205,6 +215,11 @@ impl Stream {
         if fast.sequence != 1 {
             return Err(ErrorKind::BatchPublishUnknownBatchId.into());
         }
+        self.open_fast(&fast, now)?;
+        Ok(fast)
+    }
+
+    fn open_fast(&mut self, fast: &FastReply, now: Timestamp) -> Result<(), ApiError> {
         let limits = self.context.batches;
         if self.fast.open.len() >= limits.fast_per_stream
             || !context::try_add(self.fast.count.fast(), limits.fast_total)
@@ -225,11 +240,45 @@ impl Stream {
             max_interval: fast.flow,
             gap_ok: fast.gap_ok,
             committing: false,
+            reply: Bytes::new(),
         };
         // The id must not keep the block alive that its message came in.
         self.fast.open.insert(Bytes::copy_from_slice(&fast.id), batch);
         self.fast.deadline = Some(self.fast.deadline.map_or(deadline, |d| d.min(deadline)));
-        Ok(fast)
+        Ok(())
+    }
+
+    /// Notes on a follower that a message of a batch is stored, so that the batch survives a change of leader.
+    pub(in crate::stream) fn follow_leaders_fast(
+        &mut self,
+        fast: &FastReply,
+        reply: &Bytes,
+        now: Timestamp,
+    ) {
+        if fast.operation == Operation::Commit {
+            return self.fast.remove(&fast.id);
+        }
+        if !self.fast.open.contains_key(&fast.id) && self.open_fast(fast, now).is_err() {
+            return;
+        }
+        let Some(batch) = self.fast.open.get_mut(&fast.id) else { return };
+        batch.deadline = now.saturating_add(self.context.batches.timeout);
+        (batch.last, batch.persisted) = (fast.sequence, fast.sequence);
+        batch.stream_sequence = self.last_sequence;
+        batch.reply = reply.clone();
+    }
+
+    /// Tells the publishers of open batches how far the new leader is.
+    pub(in crate::stream) fn resume_fast(&mut self) {
+        let mut answers = Vec::new();
+        for batch in self.fast.open.values_mut() {
+            batch.acknowledged = batch.persisted;
+            answers.push((std::mem::take(&mut batch.reply), batch.ack()));
+        }
+        answers.sort_unstable();
+        for (reply, ack) in answers {
+            self.send_flow(&reply, ack);
+        }
     }
 
     /// Says how far the batch is, and that messages got lost if the publisher is further.
@@ -329,7 +378,14 @@ impl Stream {
         self.send_flow(reply, ack);
     }
 
-    fn store_fast(&mut self, message: Inbound, fast: &FastReply, now: Timestamp) -> Published {
+    /// Stores or proposes a message; `original` is its subject before the stream's transform.
+    fn store_fast(
+        &mut self,
+        message: Inbound,
+        original: Bytes,
+        fast: &FastReply,
+        now: Timestamp,
+    ) -> Published {
         let Inbound { subject, reply, header, payload, .. } = message;
         let proposal = Proposal { subject, reply, header, payload, trusted: false };
         let fields_header = proposal.header.clone();
@@ -345,8 +401,10 @@ impl Stream {
         if let Some(batch) = self.fast.open.get_mut(&fast.id) {
             batch.pending = batch.pending.saturating_add(1);
         }
-        let published = self.apply_as(&proposal, Place::Next, Member::Fast(fast), now);
+        let published =
+            self.store_or_propose(proposal, original, Place::Next, Member::Fast(fast), now);
         if published.sequence().is_none()
+            && published != Published::Staged
             && let Some(batch) = self.fast.open.get_mut(&fast.id)
         {
             batch.pending = batch.pending.saturating_sub(1);

@@ -141,7 +141,7 @@ impl Stream {
         subject: &[u8],
     ) -> Result<(), ApiError> {
         if let Some(expected) = expected_sequence(fields.expected_last_sequence) {
-            let actual = self.last_sequence.get().saturating_add(staged.messages);
+            let actual = self.expected_last().saturating_add(staged.messages);
             if expected != actual {
                 return Err(ErrorKind::StreamWrongLastSequence.with(actual));
             }

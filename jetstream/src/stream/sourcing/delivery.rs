@@ -57,7 +57,7 @@ impl<'a> Delivery<'a> {
 }
 
 /// Whether a message is none of the origin's but its consumer's: a heartbeat, or flow control.
-pub(super) fn is_control(header: &[u8], payload: &[u8]) -> bool {
+pub(in crate::stream) fn is_control(header: &[u8], payload: &[u8]) -> bool {
     payload.is_empty() && header.starts_with(b"NATS/1.0 100 ")
 }
 

@@ -73,9 +73,9 @@ impl Stream {
             sequence: StreamSequence::new(delivery.stream_sequence),
             timestamp: delivery.timestamp,
         };
-        let published = match self.check_or_propose(inbound, Some(place), now) {
-            Ok(Ok(proposal)) => self.apply_as(&proposal, place, Member::No, now),
-            Ok(Err(proposed)) => proposed,
+        let subject = inbound.subject.clone();
+        let published = match self.check(inbound, now) {
+            Ok(proposal) => self.store_or_propose(proposal, subject, place, Member::No, now),
             Err(Refusal::Error(error)) => Published::Refused(error),
             Err(Refusal::Duplicate(sequence)) => Published::Duplicate(sequence),
         };
@@ -85,7 +85,7 @@ impl Stream {
                 self.context.account, self.config.name
             )),
             Published::OutOfSequence => {
-                let last = self.last_sequence.get();
+                let last = self.expected_last();
                 if let Some(link) = self.sourcing.link_mut(number) {
                     link.lag = lag;
                     link.delivered = delivered;
@@ -102,7 +102,11 @@ impl Stream {
     /// Uses up all sequences up to `last` without messages.
     pub(super) fn skip_to(&mut self, last: StreamSequence, now: Timestamp) -> StoreResult<()> {
         let count = last.get().saturating_sub(self.last_sequence.get());
-        if count == 0 || self.propose_gap(last) {
+        if count == 0 {
+            return Ok(());
+        }
+        if self.is_replicated() {
+            self.propose_gap(last);
             return Ok(());
         }
         self.store.skip_many(self.last_sequence.next(), count, now)?;

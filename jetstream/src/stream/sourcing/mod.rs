@@ -20,12 +20,13 @@ pub use info::StreamSourceInfo;
 
 use super::Stream;
 use super::message::{Inbound, Outbound, StreamEffect, SubscriptionId};
+use super::replicated::Queued;
 use crate::clock::ClockStep;
 use crate::config::StreamConfig;
 use crate::headers;
 use crate::time::Timestamp;
 use bytes::Bytes;
-use delivery::is_control;
+pub(super) use delivery::is_control;
 use link::{Link, Phase};
 use request::Kind;
 
@@ -239,6 +240,27 @@ impl Stream {
     /// Takes in a message that came in on a subscription of this stream. What came in on one that
     /// was dropped is passed over.
     pub fn received(&mut self, id: SubscriptionId, message: Inbound, now: Timestamp) {
+        if self.is_replicated() {
+            self.admit(Queued { message, link: Some(id) }, now);
+        } else {
+            self.take_from_origin(id, message, now);
+        }
+        self.settle(now);
+    }
+
+    /// Whether a message on a subscription is one of the origin's, and no answer, heartbeat or flow control.
+    pub(super) fn is_delivery(&self, id: SubscriptionId, message: &Inbound) -> bool {
+        let link = self.sourcing.links.iter().find(|link| link.subscription() == Some(id));
+        link.is_some_and(|link| matches!(link.phase, Phase::Receiving { .. }))
+            && !is_control(&message.header, &message.payload)
+    }
+
+    pub(super) fn take_from_origin(
+        &mut self,
+        id: SubscriptionId,
+        message: Inbound,
+        now: Timestamp,
+    ) {
         let links = &mut self.sourcing.links;
         let Some(number) = links.iter().position(|link| link.subscription() == Some(id)) else {
             return;
@@ -251,7 +273,6 @@ impl Stream {
             }
             _ => self.answered(number, &message, now),
         }
-        self.settle(now);
     }
 
     /// Takes in what a consumer delivers.

@@ -295,7 +295,7 @@ impl Stream {
         if delivered <= last {
             return Ok(());
         }
-        if state.messages == 0 {
+        if state.messages == 0 && !self.is_replicated() {
             self.purge_store(PurgeRequest {
                 filter: crate::filter::SubjectFilter::All,
                 below: StreamSequence::new(delivered).next(),

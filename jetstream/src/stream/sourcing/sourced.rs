@@ -59,9 +59,9 @@ impl Stream {
             payload: message.payload,
             from: Origin::Source,
         };
-        let published = match self.check_or_propose(inbound, None, now) {
-            Ok(Ok(proposal)) => self.apply_as(&proposal, Place::Next, Member::No, now),
-            Ok(Err(proposed)) => proposed,
+        let subject = inbound.subject.clone();
+        let published = match self.check(inbound, now) {
+            Ok(proposal) => self.store_or_propose(proposal, subject, Place::Next, Member::No, now),
             Err(Refusal::Error(error)) => Published::Refused(error),
             // It was sourced, or published here, before.
             Err(Refusal::Duplicate(sequence)) => Published::Duplicate(sequence),

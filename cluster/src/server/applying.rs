@@ -1,0 +1,336 @@
+//! Applying the committed entries of a stream's group to this server's replica (spec 08b §6.3, §6.4, §7).
+//!
+//! An entry that cannot be applied yet stays first in line ([`Progress::unfinished`]): the store is lent to
+//! another thread, a purge is running, earlier messages are being fetched, or the disk is full. Such a replica is
+//! *stalled*, and is looked at again in every turn.
+
+use super::catching_up::CatchUp;
+use super::{Cluster, Turn};
+use crate::raft::types::{Entry, EntryKind, Record};
+use crate::raft::{State, Time};
+use crate::replica::stream::{Asked, Purge, PurgeRequest, StreamOp};
+use bytes::Bytes;
+use jetstream::api::responses::{Purged, Response, Success};
+use jetstream::api::subjects::{Call, StreamCall};
+use jetstream::api_error::ApiError;
+use jetstream::deletes::ReplicatedState;
+use jetstream::error::StoreError;
+use jetstream::filter::SubjectFilter;
+use jetstream::server::{JetStream, Level};
+use jetstream::store;
+use jetstream::stream::{Agreed, NotApplied};
+use jetstream::types::StreamSequence;
+use serde::Serialize;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A new leader acknowledges messages of its predecessor up to this age: older ones have no publisher waiting.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
+
+/// How far a replica of a stream has come with its log.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// The group's log is open.
+    pub is_open: bool,
+    /// A snapshot that the store has to take over before anything else.
+    pub snapshot: Option<ReplicatedState>,
+    /// A record that is not fully applied, and its next entry.
+    pub unfinished: Option<(Arc<Record>, usize)>,
+    /// Who asked for the purge that is running.
+    purge: Option<Asked>,
+    pub catch_up: Option<CatchUp>,
+    /// Bytes of entries applied since the last snapshot.
+    pub bytes: usize,
+    /// The failure ends when the store takes messages again.
+    pub retries: bool,
+    /// When the replica was last seen up to date with a leader.
+    pub current_at: Option<Time>,
+}
+
+impl Progress {
+    /// Whether all entries that the group has handed over are applied.
+    pub fn is_idle(&self) -> bool {
+        self.snapshot.is_none() && self.unfinished.is_none() && self.catch_up.is_none()
+    }
+}
+
+/// What became of one entry.
+enum Step {
+    Done,
+    /// The entry is done, and has begun something that the next one must wait for.
+    Began,
+    /// The entry comes again.
+    Stalled,
+}
+
+impl Cluster {
+    /// Whether the next record of a group can be applied.
+    pub(super) fn can_apply(&self, id: u64, engine: &JetStream) -> bool {
+        self.copies.get(&id).is_none_or(|copy| {
+            copy.failure.is_none() && copy.progress.is_idle() && engine.can_apply(copy.stream)
+        })
+    }
+
+    /// Has a replica take over a snapshot, which replaces everything it was applying.
+    pub(super) fn restore_stream(&mut self, id: u64, snapshot: &[u8], turn: &mut Turn<'_>) {
+        self.end_catch_up(id, turn);
+        let Some(copy) = self.copies.get_mut(&id) else { return };
+        copy.progress.unfinished = None;
+        self.await_snapshot(id, snapshot, turn);
+    }
+
+    fn await_snapshot(&mut self, id: u64, snapshot: &[u8], turn: &mut Turn<'_>) {
+        let Some(copy) = self.copies.get_mut(&id) else { return };
+        match ReplicatedState::decode(snapshot) {
+            Ok(state) => {
+                copy.progress.snapshot = Some(state);
+                self.replication.stalled.insert(id);
+                self.update_standing(id, turn);
+            }
+            Err(error) => self.fail_copy(id, format!("bad stream snapshot: {error}"), turn),
+        }
+    }
+
+    /// Stops applying entries to a replica: the next ones may build on what is missing.
+    pub(super) fn fail_copy(&mut self, id: u64, error: String, turn: &mut Turn<'_>) {
+        let Some(copy) = self.copies.get_mut(&id) else { return };
+        if copy.failure.is_none() {
+            let text = format!("JetStream stream {} critical write error: {error}", copy.label());
+            turn.out.log(Level::Error, &text);
+            copy.failure = Some(error);
+        }
+        copy.progress.retries = false;
+        self.give_up_leadership(id, turn);
+        self.update_standing(id, turn);
+    }
+
+    /// The store of a replica has failed. If it only lacks room, the replica goes on when there is some.
+    pub(super) fn store_failed(&mut self, id: u64, error: &StoreError, turn: &mut Turn<'_>) {
+        self.fail_copy(id, error.to_string(), turn);
+        if let Some(copy) = self.copies.get_mut(&id) {
+            copy.progress.retries = error.is_passing();
+        }
+    }
+
+    /// Whether [`Cluster::resume_stalled`] has something to do.
+    pub(super) fn can_resume(&self, engine: &JetStream) -> bool {
+        self.replication.stalled.iter().any(|id| self.can_resume_one(*id, engine))
+    }
+
+    fn can_resume_one(&self, id: u64, engine: &JetStream) -> bool {
+        self.copies.get(&id).is_none_or(|copy| {
+            copy.failure.is_none()
+                && copy.progress.purge.is_none()
+                && copy.progress.catch_up.as_ref().is_none_or(CatchUp::has_messages)
+                && engine.can_apply(copy.stream)
+        })
+    }
+
+    /// Goes on with the stalled replicas that can.
+    pub(super) fn resume_stalled(&mut self, turn: &mut Turn<'_>) {
+        self.end_purges(turn);
+        let stalled = self.replication.stalled.iter().copied();
+        let ready: Vec<u64> = stalled.filter(|id| self.can_resume_one(*id, turn.engine)).collect();
+        for id in ready {
+            self.replication.stalled.remove(&id);
+            self.resume(id, turn);
+            let Some(copy) = self.copies.get(&id) else { continue };
+            if copy.progress.is_idle() {
+                self.groups.applied(id, turn.time, turn.out);
+                self.update_standing(id, turn);
+            } else {
+                self.replication.stalled.insert(id);
+            }
+        }
+    }
+
+    fn resume(&mut self, id: u64, turn: &mut Turn<'_>) {
+        let Some(copy) = self.copies.get_mut(&id) else { return };
+        let (stream, progress) = (copy.stream, &mut copy.progress);
+        if let Some(state) = progress.snapshot.take() {
+            let Some(replica) = turn.engine.replica(stream) else { return };
+            let followed = replica.follow_snapshot(&state, turn.now);
+            let lacks_messages = replica.last_sequence() < state.last;
+            turn.engine.end_applying(stream, turn.now, turn.out);
+            match followed {
+                Ok(()) if lacks_messages => self.start_catch_up(id, state.last, turn),
+                Ok(()) => {}
+                Err(error) => {
+                    progress.snapshot = Some(state);
+                    self.store_failed(id, &error, turn);
+                }
+            }
+        } else if progress.catch_up.is_some() {
+            self.store_caught_up(id, turn);
+        } else if let Some((record, from)) = progress.unfinished.take() {
+            self.apply_to_stream(id, &record, from, turn);
+        }
+    }
+
+    /// Applies the entries of a record to a replica, from the one at `from` on. Whether all are applied.
+    pub(super) fn apply_to_stream(
+        &mut self,
+        id: u64,
+        record: &Arc<Record>,
+        from: usize,
+        turn: &mut Turn<'_>,
+    ) -> bool {
+        let Some(copy) = self.copies.get_mut(&id) else { return true };
+        let stream = copy.stream;
+        let entries = record.entry.entries.get(from..).unwrap_or_default();
+        copy.progress.bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+        let role = match self.groups.raft(id).map(|raft| raft.state()) {
+            _ if copy.leads.is_some() => Role::Leader,
+            Some(State::Leader) => Role::Successor,
+            _ => Role::Follower,
+        };
+        let next = (from..).zip(entries).find_map(|(at, entry)| {
+            match self.apply_entry(id, stream, entry, role, turn) {
+                Step::Done => None,
+                Step::Began => Some(at + 1),
+                Step::Stalled => Some(at),
+            }
+        });
+        turn.engine.end_applying(stream, turn.now, turn.out);
+        if let Some(next) = next
+            && let Some(copy) = self.copies.get_mut(&id)
+        {
+            copy.progress.unfinished = Some((record.clone(), next));
+            self.replication.stalled.insert(id);
+        }
+        next.is_none()
+    }
+
+    fn apply_entry(
+        &mut self,
+        id: u64,
+        stream: u64,
+        entry: &Entry,
+        role: Role,
+        turn: &mut Turn<'_>,
+    ) -> Step {
+        let now = turn.now;
+        let Some(replica) = turn.engine.replica(stream) else { return Step::Done };
+        match entry.kind {
+            EntryKind::Normal => {}
+            EntryKind::Snapshot => {
+                self.await_snapshot(id, &entry.data, turn);
+                return Step::Began;
+            }
+            _ => {
+                replica.abandon_batch();
+                return Step::Done;
+            }
+        }
+        let answers = |message: &Agreed| match role {
+            Role::Leader => true,
+            Role::Successor => now.saturating_since(message.timestamp) < ANSWERED_WITHIN,
+            Role::Follower => false,
+        };
+        let applied = match StreamOp::decode(&entry.data) {
+            Ok(StreamOp::Message(message)) => {
+                replica.apply_agreed(&message, answers(&message), now)
+            }
+            Ok(StreamOp::Batched(place, message)) => {
+                replica.apply_batched(&place, &message, answers(&message), now)
+            }
+            Ok(StreamOp::Gap { first, count }) => replica.apply_gap(first, count, now),
+            Ok(StreamOp::Delete(delete)) => {
+                let (sequence, erase) = (StreamSequence::new(delete.sequence), !delete.no_erase);
+                turn.engine.remove_agreed(stream, sequence, erase, now).map(|removed| {
+                    let answer = removed.map(|()| Success { success: true });
+                    if role == Role::Leader {
+                        self.tell(&delete.asked, StreamCall::MessageDelete, answer, turn);
+                    }
+                })
+            }
+            // The purge may lend the store, which the entries before it must be done with.
+            Ok(StreamOp::Purge(purge)) => return self.begin_purge(id, stream, purge, turn),
+            Err(error) => {
+                self.fail_copy(id, error.to_string(), turn);
+                return Step::Stalled;
+            }
+        };
+        applied.map_or_else(|why| self.not_applied(id, why, turn), |()| Step::Done)
+    }
+
+    fn not_applied(&mut self, id: u64, why: NotApplied, turn: &mut Turn<'_>) -> Step {
+        match why {
+            NotApplied::Missing(last) => self.start_catch_up(id, last, turn),
+            NotApplied::Failed(error) => self.store_failed(id, &error, turn),
+        }
+        Step::Stalled
+    }
+
+    fn begin_purge(&mut self, id: u64, stream: u64, purge: Purge, turn: &mut Turn<'_>) -> Step {
+        turn.engine.end_applying(stream, turn.now, turn.out);
+        if !turn.engine.can_apply(stream) {
+            return Step::Stalled;
+        }
+        let PurgeRequest { sequence, filter, keep } = purge.request.unwrap_or_default();
+        // Messages that came after the request stay.
+        let below =
+            if sequence == 0 && keep == 0 { purge.last.saturating_add(1) } else { sequence };
+        let filter =
+            if filter.is_empty() { SubjectFilter::All } else { SubjectFilter::any([&*filter]) };
+        let request = store::PurgeRequest { filter, below: StreamSequence::new(below), keep };
+        if let Err(why) = turn.engine.purge_agreed(stream, request, turn.now) {
+            return self.not_applied(id, why, turn);
+        }
+        if let Some(copy) = self.copies.get_mut(&id) {
+            copy.progress.purge = Some(purge.asked);
+        }
+        Step::Began
+    }
+
+    /// Answers the purges that have ended. One that failed is applied again.
+    fn end_purges(&mut self, turn: &mut Turn<'_>) {
+        while let Some((stream, purged)) = turn.engine.take_purged() {
+            let Some(id) = self.groups_of.get(&stream).copied() else { continue };
+            let Some(copy) = self.copies.get_mut(&id) else { continue };
+            let asked = copy.progress.purge.take().filter(|_| copy.leads.is_some());
+            match purged {
+                Ok(purged) => {
+                    let answer = Ok(Purged { success: true, purged });
+                    self.tell(&asked.unwrap_or_default(), StreamCall::Purge, answer, turn);
+                }
+                Err(error) => {
+                    if let Some((_, next)) = &mut copy.progress.unfinished {
+                        *next = next.saturating_sub(1);
+                    }
+                    self.store_failed(id, &error, turn);
+                }
+            }
+        }
+    }
+
+    /// Answers the client that asked for a purge or a deletion, if there is one.
+    fn tell<T: Serialize + Default>(
+        &self,
+        asked: &Asked,
+        call: StreamCall,
+        outcome: Result<T, ApiError>,
+        turn: &mut Turn<'_>,
+    ) {
+        if asked.reply.is_empty() {
+            return;
+        }
+        let (body, error) = match outcome {
+            Ok(body) => (body, None),
+            Err(error) => (T::default(), Some(error)),
+        };
+        let kind = Call::Stream { stream: "", call }.response_type();
+        let json = Response { kind, error, body }.to_json();
+        self.send_answer(&Bytes::copy_from_slice(asked.reply.as_bytes()), &json, turn);
+    }
+}
+
+/// What this server is to the entries that it applies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// It has proposed them.
+    Leader,
+    /// It has just been elected, and commits the last entries of the former leader.
+    Successor,
+    Follower,
+}

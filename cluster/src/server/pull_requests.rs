@@ -1,0 +1,70 @@
+//! Pull requests over a change of a consumer's leader (spec 08b §10).
+//!
+//! A leader that steps down ends the requests it holds with `409 Leadership Change`. One that dies cannot, so its
+//! followers keep the reply subjects, and the next leader ends them. The reference writes each request into the
+//! consumer's log. Here the leader sends the list of open requests as a plain message, so that an idle consumer
+//! writes nothing to the disk:
+//!
+//! ```text
+//! $JSC.PULLS.<peer id of the follower>:  group name · for each request: ' ' reply subject
+//! ```
+
+use super::{Cluster, Turn};
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use bytes::Bytes;
+use jetstream::server::{ClientId, Outgoing};
+
+/// What the subjects of these messages begin with.
+pub(super) const PREFIX: &str = "$JSC.PULLS.";
+/// The least time between two lists of a consumer. Requests that are served sooner are never shared.
+const INTERVAL: Time = Time::from_millis(50);
+/// Requests of one consumer that a follower keeps.
+pub(super) const MAX_KEPT: usize = 4_096;
+
+/// The subject on which a server gets the lists.
+pub(super) fn subject(peer: PeerId) -> String {
+    format!("{PREFIX}{peer}")
+}
+
+impl Cluster {
+    /// A consumer that this server leads has got a pull request.
+    pub(super) fn note_new_requests(&mut self, id: u64, turn: &Turn<'_>) {
+        if self.replication.new_requests.is_empty() {
+            self.replication.requests_due = turn.time + INTERVAL;
+        }
+        self.replication.new_requests.insert(id);
+    }
+
+    /// Sends followers the open requests of the consumers that have got new ones.
+    pub(super) fn share_requests(&mut self, turn: &mut Turn<'_>) {
+        if turn.time < self.replication.requests_due {
+            return;
+        }
+        for id in std::mem::take(&mut self.replication.new_requests) {
+            let Some((copy, raft)) = self.consumers.get(&id).zip(self.groups.raft(id)) else {
+                continue;
+            };
+            let mut list = copy.group.clone().into_bytes();
+            for reply in turn.engine.open_requests(copy.consumer).iter().take(MAX_KEPT) {
+                list.push(b' ');
+                list.extend_from_slice(reply);
+            }
+            for peer in raft.members().peers.iter().filter(|peer| **peer != self.own) {
+                let subject = subject(*peer);
+                let message = Outgoing::plain(subject.as_bytes(), &list);
+                turn.out.send(&self.settings.system_account, ClientId(id), message);
+            }
+        }
+    }
+
+    /// Takes in a leader's list.
+    pub(super) fn requests_shared(&mut self, list: &[u8]) {
+        let mut parts = list.split(|byte| *byte == b' ');
+        let group = parts.next().and_then(|name| std::str::from_utf8(name).ok());
+        let id = group.and_then(|name| self.replication.consumer_groups.get(name));
+        if let Some(copy) = id.and_then(|id| self.consumers.get_mut(id)) {
+            copy.requests = parts.take(MAX_KEPT).map(Bytes::copy_from_slice).collect();
+        }
+    }
+}

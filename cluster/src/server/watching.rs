@@ -1,0 +1,222 @@
+//! What a server checks on all its replicas a few times a second (CLUSTER.md §3, §7).
+//!
+//! - A follower whose leader's server has gone campaigns at once, not after the election timeout.
+//! - A replica answers direct gets only while it is current, and feeds consumers only while it is consistent.
+//! - A replica that is elected but cannot serve hands the leadership on. It is no observer: its log may be the
+//!   only one that can win, and as the leader it passes that log to a member that has the messages.
+//! - A replica that failed for a full disk tries again.
+
+use super::catching_up::Served;
+use super::compaction::PendingSnapshot;
+use super::{Cluster, Turn};
+use crate::raft::types::PeerId;
+use crate::raft::{State, Time};
+use jetstream::config::RetentionPolicy;
+use jetstream::server::Level;
+use jetstream::stream::Standing;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How often all replicas are checked.
+const INTERVAL: Time = Time::from_millis(250);
+/// How long a replica still counts as current: a busy follower is often an entry behind, and a change of leader
+/// takes a moment.
+const CURRENT_FOR: Time = Time::from_millis(750);
+/// How long a consumer's leader goes on while its replica of the stream is not current.
+const BEHIND_FOR: Time = Time::from_secs(10);
+
+/// What a server keeps about all its replicas of streams and consumers, which it knows by the ids of their groups.
+#[derive(Default)]
+pub(super) struct Replication {
+    /// Replicas of streams that cannot apply their next entry yet.
+    pub stalled: BTreeSet<u64>,
+    /// Streams and consumers, by their own ids, whose proposals wait for room in their groups.
+    pub held_back: BTreeSet<u64>,
+    /// Replicas of streams whose review goes on in the next turn.
+    pub reviewing: BTreeSet<u64>,
+    /// Snapshots that wait for the syncs of their streams' stores.
+    pub snapshots: BTreeMap<u64, PendingSnapshot>,
+    /// Replicas that are catching up, by their inboxes.
+    pub inboxes: BTreeMap<String, u64>,
+    /// Catch-ups of other servers' replicas, by the subjects of their acknowledgements.
+    pub served: BTreeMap<String, Served>,
+    /// Consumers' groups by name.
+    pub consumer_groups: BTreeMap<String, u64>,
+    /// Consumers whose followers are to be told of new pull requests, and when.
+    pub new_requests: BTreeSet<u64>,
+    pub requests_due: Time,
+    /// Whether the assignments could be trusted when streams were last told so.
+    trusts_assignments: bool,
+    check_due: Time,
+    /// Counts the checks, to spread the snapshots of idle groups over them.
+    checks: u64,
+}
+
+impl Replication {
+    /// When [`Cluster::watch_replicas`] has work.
+    pub fn deadline(&self) -> Time {
+        let requests = if self.new_requests.is_empty() { Time::MAX } else { self.requests_due };
+        self.check_due.min(requests)
+    }
+}
+
+impl Cluster {
+    /// Does the checks that are due.
+    pub(super) fn watch_replicas(&mut self, turn: &mut Turn<'_>) {
+        self.share_requests(turn);
+        if turn.time < self.replication.check_due {
+            return;
+        }
+        self.replication.check_due = turn.time + INTERVAL;
+        self.replication.checks += 1;
+        self.groups.notice_lost_leaders(turn.time, turn.out);
+        self.groups.reopen_due(turn.time, turn.now);
+        self.check_catch_ups(turn);
+        let period = (self.settings.compaction.interval.as_millis() / INTERVAL.as_millis()).max(1);
+        let checks = self.replication.checks;
+        let groups: Vec<u64> = self.copies.keys().chain(self.consumers.keys()).copied().collect();
+        for id in groups {
+            if self.copies.contains_key(&id) {
+                self.watch_stream(id, turn);
+            } else {
+                self.watch_consumer(id, turn);
+            }
+            if u128::from(checks.wrapping_add(id)) % period == 0 {
+                self.compact(id, turn);
+            }
+        }
+    }
+
+    fn watch_stream(&mut self, id: u64, turn: &mut Turn<'_>) {
+        let Some(copy) = self.copies.get_mut(&id) else { return };
+        let Some(stream) = turn.engine.stream(copy.stream) else { return };
+        if copy.progress.retries && stream.write_error().is_none() {
+            (copy.failure, copy.progress.retries) = (None, false);
+            let text = format!("JetStream stream {} applies its log again", copy.label());
+            turn.out.log(Level::Info, &text);
+        } else if let Some(error) = stream.write_error().filter(|_| copy.failure.is_none()) {
+            // A write or a sync in the background has failed.
+            return self.store_failed(id, &error.clone(), turn);
+        }
+        if stream.has_review() {
+            self.replication.reviewing.insert(id);
+        }
+        if copy.failure.is_some() || copy.progress.catch_up.is_some() {
+            self.pass_leadership_on(id, turn);
+        }
+        self.update_standing(id, turn);
+    }
+
+    fn watch_consumer(&mut self, id: u64, turn: &mut Turn<'_>) {
+        let is_elected = self.groups.raft(id).is_some_and(|raft| raft.state() == State::Leader);
+        if !is_elected {
+            return;
+        }
+        self.start_delivering(id, turn);
+        let Some(copy) = self.consumers.get(&id) else { return };
+        let stream = turn.engine.stream_of_consumer(copy.consumer);
+        let stream = stream.and_then(|stream| self.copies.get(self.groups_of.get(&stream)?));
+        let is_behind = stream.is_some_and(|stream| {
+            let current_at = stream.progress.current_at.unwrap_or_default().max(copy.elected_at);
+            let has_leader = stream.leader.is_some_and(|leader| leader != self.own);
+            stream.failure.is_some()
+                || (stream.progress.catch_up.is_some() && has_leader)
+                || current_at + BEHIND_FOR < turn.time
+        });
+        if is_behind || copy.failure.is_some() {
+            self.pass_leadership_on(id, turn);
+        }
+    }
+
+    /// Steps down in favour of a member that has this server's whole log, once there is one. The choice is random,
+    /// because that member may be unable to serve too.
+    fn pass_leadership_on(&mut self, id: u64, turn: &mut Turn<'_>) {
+        let Some(raft) = self.groups.raft(id).filter(|raft| raft.state() == State::Leader) else {
+            return;
+        };
+        let is_committed = raft.progress().0 == raft.last().index;
+        let ready = raft.replicas().into_iter().filter(|replica| replica.lag == 0);
+        let ready: Vec<PeerId> = ready.map(|replica| replica.peer).collect();
+        let choice = self.random.next().checked_rem(ready.len() as u64).unwrap_or(0);
+        let successor = ready.get(usize::try_from(choice).unwrap_or(0)).copied();
+        let serves = self.consumers.get(&id).is_some_and(|copy| copy.leads.is_some());
+        if successor.is_some() && (is_committed || serves) {
+            let time = turn.time;
+            self.groups.call(id, time, turn.out, |raft, effects| {
+                let _refused = raft.step_down(successor, time, effects);
+            });
+        }
+    }
+
+    /// Steps down at once, if this server leads a group.
+    pub(super) fn give_up_leadership(&mut self, id: u64, turn: &mut Turn<'_>) {
+        let time = turn.time;
+        self.groups.call(id, time, turn.out, |raft, effects| {
+            // A follower has nothing to give up.
+            let _refused = raft.step_down(None, time, effects);
+        });
+    }
+
+    /// Whether this server has applied every assignment that a client may have been told of. Without a meta
+    /// leader there are no new ones.
+    fn trusts_assignments(&self, now: Time) -> bool {
+        let Some(raft) = self.groups.raft(self.meta.id) else { return false };
+        let is_current = raft.current(now) && raft.progress().1 == raft.last().index;
+        !self.meta.assignments().is_recovering() && (is_current || raft.leader().is_none())
+    }
+
+    /// Tells interest and work-queue streams when the assignments become uncertain, or certain again.
+    pub(super) fn follow_assignments(&mut self, turn: &mut Turn<'_>) {
+        let trusts = self.trusts_assignments(turn.time);
+        if std::mem::replace(&mut self.replication.trusts_assignments, trusts) == trusts {
+            return;
+        }
+        let has_retention = |stream: u64| {
+            let stream = turn.engine.stream(stream);
+            stream.is_some_and(|stream| stream.config().retention != RetentionPolicy::Limits)
+        };
+        let concerned = self.copies.iter().filter(|(_, copy)| has_retention(copy.stream));
+        for id in concerned.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.update_standing(id, turn);
+        }
+    }
+
+    /// Tells a replica of a stream what it may do.
+    pub(super) fn update_standing(&mut self, id: u64, turn: &mut Turn<'_>) {
+        let Some(copy) = self.copies.get_mut(&id) else { return };
+        let Some(stream) = turn.engine.stream(copy.stream) else { return };
+        let progress = &mut copy.progress;
+        let is_whole =
+            progress.is_open && progress.snapshot.is_none() && progress.catch_up.is_none();
+        let is_up_to_date = self.groups.raft(id).is_some_and(|raft| match raft.state() {
+            State::Leader => copy.leads.is_some(),
+            _ => raft.leader().is_some() && raft.current(turn.time) && !raft.damaged(),
+        });
+        if !is_whole || copy.failure.is_some() {
+            progress.current_at = None;
+        } else if is_up_to_date {
+            progress.current_at = Some(turn.time);
+        }
+        let is_current = progress.current_at.is_some_and(|at| turn.time < at + CURRENT_FOR);
+        // After a power loss, the part of the store that replay has not compared yet may have holes.
+        let is_consistent =
+            is_whole && (progress.current_at.is_some() || !stream.is_ahead_of_log());
+        let knows_consumers =
+            stream.removes_acknowledged() && self.replication.trusts_assignments && {
+                let assigned = self.meta.assignments().stream(&copy.account, &copy.name);
+                let hosted = turn.engine.hosted_consumers(copy.stream);
+                assigned.is_some_and(|assigned| assigned.consumers.len() <= hosted)
+            };
+        let standing = Standing { is_consistent, is_current, knows_consumers };
+        turn.engine.set_standing(copy.stream, standing, turn.out);
+    }
+
+    /// Goes on with the reviews of interest and work-queue streams, one part of each.
+    pub(super) fn review_streams(&mut self, turn: &mut Turn<'_>) {
+        for id in std::mem::take(&mut self.replication.reviewing) {
+            let Some(copy) = self.copies.get(&id) else { continue };
+            if turn.engine.review_part(copy.stream, turn.now, turn.out) {
+                self.replication.reviewing.insert(id);
+            }
+        }
+    }
+}

@@ -1,0 +1,439 @@
+//! Applying committed entries, snapshots and catch-up messages to a replica (spec 08b §6.4, §7, §9.1).
+//!
+//! Every call can be repeated: what was applied before is skipped. After a run of calls the driver calls
+//! [`Stream::end_applying`].
+
+use super::{Agreed, BatchPlace, NotApplied, Verdict};
+use crate::api_error::{ApiError, ErrorKind};
+use crate::deletes::ReplicatedState;
+use crate::error::{StoreError, StoreResult};
+use crate::headers;
+use crate::store::{DiscardNewCheck, NewMessage, PurgeRequest};
+use crate::stream::apply::Member;
+use crate::stream::batch::FastReply;
+use crate::stream::check::{Consequences, Proposal};
+use crate::stream::outbox::OnFailure;
+use crate::stream::publish_headers::{PublishHeaders, given};
+use crate::stream::sourcing::is_control;
+use crate::stream::{PurgedStore, Stream, rules};
+use crate::time::Timestamp;
+use crate::types::{MessageTtl, StreamSequence};
+use bytes::Bytes;
+
+/// The entries of an atomic batch so far.
+#[derive(Debug)]
+pub(super) struct OpenBatch {
+    id: Bytes,
+    messages: Vec<Agreed>,
+}
+
+impl Stream {
+    /// The last sequence according to the applied entries.
+    pub fn position(&self) -> StreamSequence {
+        self.replica.as_ref().map_or(self.last_sequence, |replica| replica.position)
+    }
+
+    /// The sequence of a message in the log; 0 for one that is applied already.
+    fn sequence_of(&self, agreed: &Agreed) -> StreamSequence {
+        let failed = self.replica.as_ref().map_or(0, |replica| replica.failed);
+        let sequence = StreamSequence::new(agreed.after.saturating_add(1).saturating_sub(failed));
+        if sequence > self.position() { sequence } else { StreamSequence::ZERO }
+    }
+
+    /// Moves the position, and counts refused messages.
+    fn advance_to(&mut self, position: StreamSequence, refused: u64) {
+        let Some(replica) = &mut self.replica else { return };
+        replica.position = position;
+        replica.failed = replica.failed.saturating_add(refused);
+        if let Some(leader) = &mut replica.leader {
+            leader.applied_before(position.get().saturating_add(replica.failed));
+        }
+    }
+
+    /// Applies a committed message. With `answers` its publisher is answered and the message republished.
+    ///
+    /// # Errors
+    /// See [`NotApplied`].
+    pub fn apply_agreed(
+        &mut self,
+        agreed: &Agreed,
+        answers: bool,
+        now: Timestamp,
+    ) -> Result<(), NotApplied> {
+        self.abandon_batch();
+        self.apply_message(agreed, false, answers, now)
+    }
+
+    /// Applies a committed message of an atomic batch: all of the batch is stored with its last message.
+    ///
+    /// # Errors
+    /// See [`NotApplied`].
+    pub fn apply_batched(
+        &mut self,
+        place: &BatchPlace,
+        agreed: &Agreed,
+        answers: bool,
+        now: Timestamp,
+    ) -> Result<(), NotApplied> {
+        let open = self.replica.as_ref().and_then(|replica| replica.batch.as_ref());
+        if place.sequence == 1 || open.is_some_and(|batch| batch.id != place.id) {
+            self.abandon_batch();
+        }
+        let is_applied = self.sequence_of(agreed).is_zero();
+        let Some(replica) = &mut self.replica else { return Ok(()) };
+        if replica.batch.is_none() && place.sequence > 1 && is_applied {
+            // The snapshot has the whole batch, and the log only its end.
+            return Ok(());
+        }
+        let new = || OpenBatch { id: place.id.clone(), messages: Vec::new() };
+        let batch = replica.batch.get_or_insert_with(new);
+        batch.messages.push(agreed.clone());
+        if batch.messages.len() as u64 != place.sequence {
+            self.abandon_batch();
+            return Ok(());
+        }
+        let Some(mut batch) = replica.batch.take_if(|_| place.commits) else { return Ok(()) };
+        let mut messages = batch.messages.iter();
+        let applied =
+            messages.try_for_each(|message| self.apply_message(message, true, answers, now));
+        if applied.is_err()
+            && let Some(replica) = &mut self.replica
+        {
+            // The last entry comes again.
+            batch.messages.pop();
+            replica.batch = Some(batch);
+        }
+        applied
+    }
+
+    /// Refuses the messages of an open batch: the log goes on with something else, as its leader was replaced.
+    pub fn abandon_batch(&mut self) {
+        if let Some(batch) = self.replica.as_mut().and_then(|replica| replica.batch.take()) {
+            self.advance_to(self.position(), batch.messages.len() as u64);
+        }
+    }
+
+    fn apply_message(
+        &mut self,
+        agreed: &Agreed,
+        in_batch: bool,
+        answers: bool,
+        now: Timestamp,
+    ) -> Result<(), NotApplied> {
+        let sequence = self.sequence_of(agreed);
+        // A reference leader sends the flow control of its mirror or sources through the log.
+        let is_flow_control =
+            !agreed.reply.is_empty() && is_control(&agreed.header, &agreed.payload);
+        if sequence.is_zero() || is_flow_control {
+            return Ok(());
+        }
+        if let Some(error) = self.write_error.clone() {
+            return Err(NotApplied::Failed(error));
+        }
+        if sequence > self.last_sequence.next() {
+            return Err(NotApplied::Missing(sequence.previous()));
+        }
+        if let Some(replica) = &mut self.replica {
+            replica.follows_reference = agreed.verdict == Verdict::Open;
+        }
+        let fields = PublishHeaders::parse(&agreed.header);
+        if sequence <= self.last_sequence && self.has_stored(agreed, &fields, sequence) {
+            self.remember(fields.message_id.unwrap_or_default(), sequence, agreed.timestamp);
+            self.advance_to(sequence, 0);
+            return Ok(());
+        }
+        let stored = self.cut_to(sequence.previous(), now).and_then(|()| {
+            let member = if in_batch { Stream::atomic_member(&fields) } else { Member::No };
+            self.store_agreed(agreed, &fields, member, answers, now)
+        });
+        match stored {
+            Ok(true) => self.advance_to(sequence, 0),
+            Ok(false) => self.advance_to(sequence.previous(), 1),
+            Err(error) => return Err(self.not_applied(error)),
+        }
+        Ok(())
+    }
+
+    fn not_applied(&mut self, error: StoreError) -> NotApplied {
+        self.store_failed(error.clone());
+        NotApplied::Failed(error)
+    }
+
+    /// Whether replaying a message would change nothing. A message that removes others is always applied again:
+    /// the removal may not have reached the disk.
+    fn has_stored(
+        &mut self,
+        agreed: &Agreed,
+        fields: &PublishHeaders<'_>,
+        sequence: StreamSequence,
+    ) -> bool {
+        let special = [fields.rollup, fields.schedule_next, fields.expected_last_message_id];
+        special.iter().all(Option::is_none)
+            && self.store.load(sequence).is_ok_and(|stored| {
+                stored.timestamp() == agreed.timestamp && stored.payload() == agreed.payload
+            })
+    }
+
+    /// Cuts off what the store has behind `last`: the log gives it back.
+    fn cut_to(&mut self, last: StreamSequence, now: Timestamp) -> StoreResult<()> {
+        if self.last_sequence <= last {
+            return Ok(());
+        }
+        self.store.truncate(last, now)?;
+        self.drain_store();
+        self.last_sequence = self.store.fast_state().last_seq;
+        self.rollups.clear();
+        self.dedupe.forget_above(last);
+        let message = self.store.load(last).ok().filter(|_| !last.is_zero());
+        let id =
+            message.as_ref().and_then(|last| headers::value(last.header(), headers::MESSAGE_ID));
+        self.last_message_id = id.unwrap_or_default().to_vec();
+        if self.last_sequence == last { Ok(()) } else { Err(StoreError::SequenceMismatch) }
+    }
+
+    /// Stores a message at the next sequence. False if all replicas refuse it.
+    fn store_agreed(
+        &mut self,
+        agreed: &Agreed,
+        fields: &PublishHeaders<'_>,
+        member: Member<'_>,
+        answers: bool,
+        now: Timestamp,
+    ) -> StoreResult<bool> {
+        let sequence = self.last_sequence.next();
+        if agreed.is_skip() {
+            self.last_sequence = self.store.skip(sequence, now)?;
+            self.drain_store();
+            return Ok(true);
+        }
+        let proposal = Proposal {
+            subject: self.transformed(agreed.subject.clone()),
+            reply: if answers { agreed.reply.clone() } else { Bytes::new() },
+            header: agreed.header.clone(),
+            payload: agreed.payload.clone(),
+            trusted: true,
+        };
+        if agreed.verdict == Verdict::Open
+            && let Err(error) = self.check_last_message_id(fields)
+        {
+            return Ok(self.refuse_agreed(&proposal, error));
+        }
+        let what_follows = Consequences::of(fields);
+        if agreed.verdict == Verdict::NoInterest {
+            self.last_sequence = self.store.skip_no_interest(sequence, agreed.timestamp)?;
+            self.remember(what_follows.message_id, sequence, agreed.timestamp);
+            self.drain_store();
+            self.roll_up(&proposal.subject, &what_follows, 0)?;
+        } else {
+            let republish = answers.then(|| self.republish_destination(&proposal.subject));
+            // The leader has refused a time to live that cannot be read.
+            let (ttl, header) = self
+                .time_to_live(fields, &proposal.header)
+                .unwrap_or_else(|_| (MessageTtl::Unset, proposal.header.clone()));
+            let (subject, payload) = (&proposal.subject, &proposal.payload);
+            let message = NewMessage { subject, header: &header, payload, ttl };
+            // The leader has looked at the limits.
+            let (time, check) = (agreed.timestamp, DiscardNewCheck::Skip);
+            let stored = match self.store.store_raw_message(message, sequence, time, check, now) {
+                Ok(stored) => stored,
+                Err(
+                    error @ (StoreError::MaxMessages
+                    | StoreError::MaxBytes
+                    | StoreError::MaxMessagesPerSubject
+                    | StoreError::MessageTooLarge),
+                ) => {
+                    self.drain_store();
+                    let error = ErrorKind::StreamStoreFailed.with(error);
+                    return Ok(self.refuse_agreed(&proposal, error));
+                }
+                Err(error) => return Err(error),
+            };
+            self.last_sequence = sequence;
+            self.remember(what_follows.message_id, sequence, stored.timestamp);
+            self.drain_store();
+            self.outbox.stored(sequence, proposal.subject.clone());
+            if self.lacks_interest(&proposal.subject) {
+                self.request_review(sequence, sequence);
+            }
+            self.roll_up(&proposal.subject, &what_follows, 1)?;
+            if let Some((destination, last)) = republish.flatten() {
+                let message = self.republished(destination, last, &proposal, &header, &stored);
+                self.outbox.hold(sequence, message, OnFailure::Drop);
+            }
+        }
+        if self.config.allow_batched && self.register_agreed_fast(agreed, now) {
+            return Ok(true);
+        }
+        self.acknowledge(&proposal, sequence, member, now);
+        Ok(true)
+    }
+
+    /// Notes a stored message in its fast batch. Whether it is in one.
+    fn register_agreed_fast(&mut self, agreed: &Agreed, now: Timestamp) -> bool {
+        if let Some(leader) = self.leader_mut() {
+            let Some(fast) = leader.take_fast() else { return false };
+            self.register_fast(&fast, &agreed.reply, now);
+            return true;
+        }
+        let Some(Some(fast)) = FastReply::of(&agreed.reply, &agreed.header) else { return false };
+        self.follow_leaders_fast(&fast, &agreed.reply, now);
+        true
+    }
+
+    fn refuse_agreed(&mut self, proposal: &Proposal, error: ApiError) -> bool {
+        self.refuse(&proposal.reply, error);
+        false
+    }
+
+    /// Applies a committed gap: `count` sequences from `first` on have no messages.
+    ///
+    /// # Errors
+    /// See [`NotApplied`].
+    pub fn apply_gap(&mut self, first: u64, count: u64, now: Timestamp) -> Result<(), NotApplied> {
+        self.abandon_batch();
+        let last = StreamSequence::new(first.saturating_add(count)).previous();
+        if count == 0 || last <= self.position() {
+            return Ok(());
+        }
+        let before = StreamSequence::new(first).previous();
+        if before > self.last_sequence {
+            return Err(NotApplied::Missing(before));
+        }
+        self.fill_gap(first, count, now).map_err(|error| self.not_applied(error))?;
+        self.advance_to(last, 0);
+        Ok(())
+    }
+
+    /// Prepares for a committed removal. False if the message comes later in the log, and must stay.
+    pub fn begin_removal(&mut self, sequence: StreamSequence) -> bool {
+        self.abandon_batch();
+        if let Some(leader) = self.leader_mut() {
+            leader.removal_applied(sequence);
+        }
+        sequence <= self.position()
+    }
+
+    /// Prepares for a committed purge, which must see the store as it was at that place in the log.
+    ///
+    /// # Errors
+    /// See [`NotApplied`].
+    pub fn begin_purge(&mut self, now: Timestamp) -> Result<(), NotApplied> {
+        self.abandon_batch();
+        self.cut_to(self.position(), now).map_err(|error| self.not_applied(error))
+    }
+
+    /// The store was purged for a committed entry. Returns how many messages that removed.
+    ///
+    /// # Errors
+    /// Those of the store: the entry must be applied again.
+    pub fn purge_applied(
+        &mut self,
+        request: PurgeRequest,
+        purged: PurgedStore,
+        now: Timestamp,
+    ) -> StoreResult<u64> {
+        let purged = self.store_purged(request, purged);
+        let purged = purged.inspect_err(|error| drop(self.store_failed(error.clone())))?;
+        self.advance_to(self.last_sequence, 0);
+        if let Some(leader) = self.leader_mut() {
+            leader.purge_applied();
+        }
+        self.settle(now);
+        Ok(purged)
+    }
+
+    /// Notes an error of the store that kept a committed removal from being applied.
+    pub fn removal_failed(&mut self, error: StoreError) -> NotApplied {
+        self.not_applied(error)
+    }
+
+    /// Lets acknowledgements and consumers see what was applied, and takes in messages that waited for it.
+    pub fn end_applying(&mut self, now: Timestamp) {
+        self.settle(now);
+    }
+
+    /// The state for a snapshot of the RAFT group (spec 08b §8).
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub fn agreed_state(&mut self) -> StoreResult<Vec<u8>> {
+        let failed = self.replica.as_ref().map_or(0, |replica| replica.failed);
+        self.store.encoded_state(failed)
+    }
+
+    /// Takes over a snapshot: removes what it does not have, and applies entries from its end on. Messages behind
+    /// the store's last one must come from the leader ([`Stream::fill`]).
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub fn follow_snapshot(&mut self, state: &ReplicatedState, now: Timestamp) -> StoreResult<()> {
+        if let Some(replica) = &mut self.replica {
+            replica.batch = None;
+            // A snapshot inside the log of a reference leader may be older than the entries before it.
+            if state.last >= replica.position {
+                (replica.position, replica.failed) = (state.last, state.failed);
+            }
+        }
+        let stored = self.store.fast_state();
+        if stored.first_seq.max(StreamSequence::new(1)) < state.first {
+            self.store.compact(state.first)?;
+        }
+        self.store.sync_deleted(&state.deleted)?;
+        for (name, position) in &state.sources {
+            self.store.set_source_position(&String::from_utf8_lossy(name), position.clone());
+        }
+        self.drain_store();
+        self.last_sequence = self.store.fast_state().last_seq;
+        self.settle(now);
+        Ok(())
+    }
+
+    /// Stores a message from a catch-up, in which `after` is its sequence.
+    ///
+    /// # Errors
+    /// Those of the store; [`StoreError::SequenceMismatch`] if earlier messages are missing.
+    pub fn fill(&mut self, agreed: &Agreed, now: Timestamp) -> StoreResult<()> {
+        let sequence = StreamSequence::new(agreed.after);
+        if agreed.is_skip() {
+            return self.fill_gap(agreed.after, 1, now);
+        }
+        if sequence <= self.last_sequence {
+            return Ok(());
+        }
+        if sequence != self.last_sequence.next() {
+            return Err(StoreError::SequenceMismatch);
+        }
+        let fields = PublishHeaders::parse(&agreed.header);
+        let ttl = rules::ttl(&fields).unwrap_or_default();
+        let Agreed { subject, header, payload, timestamp, .. } = agreed;
+        let message = NewMessage { subject, header, payload, ttl };
+        let check = DiscardNewCheck::Skip;
+        let stored = self.store.store_raw_message(message, sequence, *timestamp, check, now);
+        stored.inspect_err(|error| drop(self.store_failed(error.clone())))?;
+        self.last_sequence = sequence;
+        self.remember(given(fields.message_id).unwrap_or_default(), sequence, *timestamp);
+        self.drain_store();
+        self.outbox.stored(sequence, subject.clone());
+        Ok(())
+    }
+
+    /// Uses up sequences that have no messages on the leader.
+    ///
+    /// # Errors
+    /// Those of the store; [`StoreError::SequenceMismatch`] if earlier messages are missing.
+    pub fn fill_gap(&mut self, first: u64, count: u64, now: Timestamp) -> StoreResult<()> {
+        let next = self.last_sequence.next();
+        let end = first.saturating_add(count);
+        if end <= next.get() {
+            return Ok(());
+        }
+        if first > next.get() {
+            return Err(StoreError::SequenceMismatch);
+        }
+        let skipped = self.store.skip_many(next, end - next.get(), now);
+        skipped.inspect_err(|error| drop(self.store_failed(error.clone())))?;
+        self.last_sequence = StreamSequence::new(end - 1);
+        self.drain_store();
+        Ok(())
+    }
+}

@@ -1,0 +1,212 @@
+//! A stream with replicas on several servers (spec 08b §6, §7; CLUSTER.md §3).
+//!
+//! The leader checks a message and proposes it ([`proposing`]). Every replica stores what the RAFT group has
+//! committed, in the same order and at the same sequences ([`applying`]). The leader takes every decision that
+//! depends on local state, and writes it into the entry: a follower never decides otherwise.
+//!
+//! Invariants:
+//! - The store holds only committed messages. After a restart it may be ahead of the log entries applied so far
+//!   (the `position`); replay then compares entries with the store instead of storing them again.
+//! - A leader answers nothing that depends on a proposal before that proposal is applied.
+
+mod applying;
+mod proposing;
+mod review;
+
+use super::Stream;
+use crate::error::StoreError;
+use crate::time::Timestamp;
+use crate::types::StreamSequence;
+use applying::OpenBatch;
+use bytes::Bytes;
+use proposing::Leader;
+
+pub use proposing::QueueLimits;
+pub(super) use proposing::Queued;
+pub use review::Demand;
+
+/// A message as the log of a replicated stream carries it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Agreed {
+    /// In the log: the number of messages proposed before it, refused ones included. In a catch-up: its sequence.
+    pub after: u64,
+    /// The time that every replica stores it with.
+    pub timestamp: Timestamp,
+    /// The subject before the stream's transform.
+    pub subject: Bytes,
+    /// Where its acknowledgement goes.
+    pub reply: Bytes,
+    /// The header block to store.
+    pub header: Bytes,
+    /// The payload to store.
+    pub payload: Bytes,
+    /// Whether it comes from the origin of a mirror.
+    pub from_mirror: bool,
+    /// What the leader has decided.
+    pub verdict: Verdict,
+}
+
+impl Agreed {
+    /// Whether it stands for a sequence without a message.
+    fn is_skip(&self) -> bool {
+        self.subject.is_empty() && self.header.is_empty() && self.payload.is_empty()
+    }
+}
+
+/// What the leader has decided about a message. The reference ignores this, and decides on each replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Verdict {
+    /// The leader is a reference server: each replica checks `Nats-Expected-Last-Msg-Id` and interest itself.
+    #[default]
+    Open,
+    /// The message has passed all checks.
+    Store,
+    /// No consumer of this interest stream takes the message: it only uses up a sequence.
+    NoInterest,
+}
+
+/// The place of a message in an atomic batch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BatchPlace {
+    /// The batch's id.
+    pub id: Bytes,
+    /// The number of the message in the batch, from 1.
+    pub sequence: u64,
+    /// Whether the message is the last of the batch.
+    pub commits: bool,
+}
+
+/// A change that the leader of a stream proposes to its RAFT group.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Change {
+    /// Store a message.
+    Message(Agreed),
+    /// Store a message together with the others of its atomic batch.
+    Batched(BatchPlace, Agreed),
+    /// Remove a message that has expired, or that no consumer needs.
+    Removal(StreamSequence),
+    /// Remove all messages up to this one: an interest stream has no consumers.
+    Purge(StreamSequence),
+    /// Use up sequences that the origin of a mirror has no messages for.
+    Gap {
+        /// The first of them.
+        first: u64,
+        /// How many.
+        count: u64,
+    },
+}
+
+/// Why a committed entry was not applied. The caller applies it again once the cause is gone.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum NotApplied {
+    /// The store lacks the messages before the entry, up to this sequence.
+    Missing(StreamSequence),
+    /// The store failed.
+    Failed(StoreError),
+}
+
+/// What the cluster knows about the state of a replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Standing {
+    /// The store is a prefix of the stream without holes, so consumers may read it.
+    pub is_consistent: bool,
+    /// The replica is up to date with its leader, so it answers direct gets.
+    pub is_current: bool,
+    /// This server runs all consumers assigned to the stream, so it can tell which messages none of them needs.
+    pub knows_consumers: bool,
+}
+
+/// What a replica has besides the stream.
+#[derive(Debug, Default)]
+pub(super) struct Replica {
+    /// Committed messages that all replicas refused.
+    failed: u64,
+    /// The last sequence according to the snapshot and the entries applied since.
+    position: StreamSequence,
+    /// The entries of an atomic batch whose last entry has not come yet.
+    batch: Option<OpenBatch>,
+    leader: Option<Box<Leader>>,
+    standing: Standing,
+    limits: QueueLimits,
+    /// The first and the last sequence of messages that consumers may not need any more.
+    review: Option<(StreamSequence, StreamSequence)>,
+    /// The last message came from a reference server, which proposes no removals for lack of interest.
+    follows_reference: bool,
+}
+
+impl Stream {
+    /// Makes the stream a replica whose log is applied from its first entry on.
+    pub fn replicate(&mut self, limits: QueueLimits, now: Timestamp) {
+        let position = StreamSequence::new(self.config.first_seq).previous();
+        self.replica = Some(Box::new(Replica { position, limits, ..Replica::default() }));
+        self.stop_sourcing();
+        self.atomic.clear();
+        self.recover_ids(now);
+    }
+
+    /// Makes the replica an unreplicated stream.
+    pub fn stand_alone(&mut self) {
+        self.replica = None;
+    }
+
+    /// Whether the stream is a replica.
+    pub fn is_replicated(&self) -> bool {
+        self.replica.is_some()
+    }
+
+    /// Whether this server serves the stream's publishers.
+    pub fn leads(&self) -> bool {
+        self.replica.as_ref().is_none_or(|replica| replica.leader.is_some())
+    }
+
+    /// Starts or stops serving publishers. A new leader has applied all entries of earlier ones.
+    pub fn set_leads(&mut self, leads: bool, now: Timestamp) {
+        let Some(replica) = &mut self.replica else { return };
+        let former = replica.leader.take();
+        if leads {
+            replica.position = self.last_sequence;
+            replica.follows_reference = false;
+            replica.leader = Some(Box::new(Leader::new(self.store.fast_state().last_time)));
+            self.store.reset_proposals();
+            self.start_sourcing(now);
+            self.resume_fast();
+        } else {
+            self.stop_sourcing();
+            self.atomic.clear();
+            self.fast.forget_pending();
+            (self.suspended, self.last_of) = (None, None);
+            former.into_iter().for_each(|leader| self.turn_away(*leader));
+        }
+        self.settle(now);
+    }
+
+    /// The state of the replica as it was last set. An unreplicated stream is always in the best one.
+    pub fn standing(&self) -> Standing {
+        let alone = Standing { is_consistent: true, is_current: true, knows_consumers: true };
+        self.replica.as_ref().map_or(alone, |replica| replica.standing)
+    }
+
+    /// Notes what the cluster knows about the replica.
+    pub fn set_standing(&mut self, standing: Standing) {
+        if let Some(replica) = &mut self.replica {
+            replica.standing = standing;
+        }
+    }
+
+    /// Whether the store holds messages that the applied entries do not account for.
+    pub fn is_ahead_of_log(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.position < self.last_sequence)
+    }
+
+    /// Whether the store is exactly what the applied entries make of it, so that a snapshot can replace them.
+    pub fn matches_log(&self) -> bool {
+        let matches =
+            |replica: &Replica| replica.position == self.last_sequence && replica.batch.is_none();
+        self.replica.as_deref().is_some_and(matches) && self.write_error.is_none()
+    }
+
+    /// Whether this follower must itself remove messages that no consumer takes.
+    pub fn follows_reference(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.follows_reference)
+    }
+}
