@@ -220,11 +220,12 @@ impl Groups {
 
     /// Tries again to open the logs that failed for a full disk.
     pub fn reopen_due(&mut self, now: Time, wall: Timestamp) {
-        for (id, _) in self.reopening.extract_if(.., |_, due| *due <= now) {
-            if let Some(unopened) = self.opening.get(&id) {
-                self.openings.push_back(Opening::new(id, unopened.options.clone(), wall));
+        self.reopening.retain(|id, due| {
+            if let Some(unopened) = self.opening.get(id).filter(|_| *due <= now) {
+                self.openings.push_back(Opening::new(*id, unopened.options.clone(), wall));
             }
-        }
+            *due > now
+        });
     }
 
     /// Lets the followers of a server campaign whose interest has ended with its last link (CLUSTER.md §7).

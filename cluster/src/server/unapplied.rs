@@ -69,7 +69,7 @@ impl Unapplied {
                 return size;
             }
             LogWrite::Truncate(last) => {
-                while let Some(record) = self.newest.pop_back_if(|record| index_of(record) > *last)
+                while self.newest.back().is_some_and(|record| index_of(record) > *last) && let Some(record) = self.newest.pop_back()
                 {
                     self.newest_bytes -= size_of(&record);
                 }

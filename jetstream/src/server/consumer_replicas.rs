@@ -45,8 +45,8 @@ impl Unsent {
     }
 
     pub fn send_answers(&mut self, out: &mut dyn Outside) {
-        while let Some((_, answer)) =
-            self.answers.pop_front_if(|(number, _)| *number <= self.committed)
+        while self.answers.front().is_some_and(|(number, _)| *number <= self.committed)
+            && let Some((_, answer)) = self.answers.pop_front()
         {
             answer.send(None, out);
         }
@@ -66,8 +66,8 @@ impl ConsumerEntry {
         let unsent = self.unsent.as_mut().filter(|_| !self.consumer.is_closed());
         let Some(unsent) = unsent else { return self.consumer.poll_effect() };
         let committed = unsent.committed;
-        if let Some((_, effect)) = unsent.effects.pop_front_if(|(number, _)| *number <= committed) {
-            return Some(effect);
+        if unsent.effects.front().is_some_and(|(number, _)| *number <= committed) {
+            return unsent.effects.pop_front().map(|(_, effect)| effect);
         }
         if unsent.effects.is_empty() {
             unsent.effects.shrink_to(0);
