@@ -69,7 +69,8 @@ impl Unapplied {
                 return size;
             }
             LogWrite::Truncate(last) => {
-                while self.newest.back().is_some_and(|record| index_of(record) > *last) && let Some(record) = self.newest.pop_back()
+                while self.newest.back().is_some_and(|record| index_of(record) > *last)
+                    && let Some(record) = self.newest.pop_back()
                 {
                     self.newest_bytes -= size_of(&record);
                 }

@@ -111,7 +111,9 @@ impl Leader {
 
     /// Forgets the proposals that are applied, which are those before `next`.
     pub fn applied_before(&mut self, next: u64) {
-        while self.in_flight.front().is_some_and(|first| first.end <= next) && let Some(applied) = self.in_flight.pop_front() {
+        while self.in_flight.front().is_some_and(|first| first.end <= next)
+            && let Some(applied) = self.in_flight.pop_front()
+        {
             self.bytes_in_flight = self.bytes_in_flight.saturating_sub(applied.bytes);
             self.rollups -= usize::from(applied.rolls_up);
             if !applied.id.is_empty() {
