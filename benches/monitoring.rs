@@ -61,7 +61,6 @@ impl Running {
             let label = ConnectionLabel::new(ConnectionKind::Client, like.peer(), None, cid);
             let egress = like.egress.clone();
             let server = self.server.core().clone();
-            let server = self.server.clone();
             let client = ClientShared::new(server, cid, like.peer(), egress, 0, label);
             assert!(self.server.client_opened(&Arc::new(client)), "there is room");
         }

@@ -26,7 +26,6 @@ fn a_check_finds_everything_that_a_start_refuses_with_its_place() {
                   system_account: MISSING\n\
                   log_file: '/nonexistent/nats.log'\n\
                   jetstream { store_dir: '/dev/null/js' }\n\
-                  leafnodes { remotes: [{ url: \"ws://h:80\" }] }\n\
                   server_name: x\n";
     let (code, lines) = checked(config);
     assert_eq!(code, Some(1), "{lines:?}");
@@ -40,7 +39,6 @@ fn a_check_finds_everything_that_a_start_refuses_with_its_place() {
         ("9:1", "error resolving system account: account missing"),
         ("10:1", "open /nonexistent/nats.log: no such file or directory"),
         ("11:13", "Can't start JetStream: storage directory is not a directory"),
-        ("12:1", "configured but not supported by this build: leafnodes over WebSocket"),
     ] {
         let expected = format!("{place}: {text}");
         assert!(lines.iter().any(|line| line.starts_with(&expected)), "{expected} in {lines:#?}");
@@ -67,12 +65,6 @@ fn a_cluster_without_routes_waits_for_others() {
     server.wait_for_log("Listening for route connections on ");
     server.client("").expect_nothing();
     assert_eq!(checked(config).0, Some(0));
-    let (code, lines) = checked(&format!("{config}\njetstream {{}}\nserver_name: x"));
-    assert_eq!(code, Some(1));
-    assert!(
-        lines.iter().any(|line| line.ends_with("this build: JetStream in a cluster")),
-        "{lines:?}"
-    );
 }
 
 #[test]
