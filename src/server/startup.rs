@@ -1,8 +1,10 @@
 //! From options to a running server, and from signals to its end (spec 02 §8 and §9).
 
 mod check;
+mod migration;
 
 pub use check::check;
+pub use migration::check_migration;
 
 use crate::base::config::cli::Exit;
 use crate::base::config::options::auth::ConnectionType;

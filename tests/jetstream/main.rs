@@ -2,6 +2,9 @@
 
 #[path = "../support/mod.rs"]
 mod support;
+#[allow(dead_code)] // The tests of TLS use the rest.
+#[path = "../tls/certificates.rs"]
+mod certificates;
 
 use std::path::Path;
 use support::{Server, Wire};
@@ -14,6 +17,7 @@ mod extensions;
 mod faults;
 mod importing;
 mod killing;
+mod migration;
 mod monitoring;
 mod reloading;
 mod streams;

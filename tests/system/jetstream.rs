@@ -190,7 +190,7 @@ fn statistics_and_queues_tell_of_jetstream() {
     assert_eq!(told["limits"]["max_request_batch"], 250);
     assert_eq!(told["limits"]["max_ha_assets"], 10);
     assert_eq!(told["stats"]["accounts"], 1);
-    assert_eq!(told["stats"]["api"], json!({"level": 4, "total": 3, "errors": 1}));
+    assert_eq!(told["stats"]["api"], json!({"level": 5, "total": 3, "errors": 1}));
     // The system account, and the one with a stream: no client of it is connected.
     assert_eq!(answer["statsz"]["active_accounts"], 2);
     let queues = asker.ask(&format!("{PING}.IPQUEUESZ"), r#"{"all":true}"#)["data"].clone();
@@ -314,7 +314,7 @@ fn accounts_come_in_pages_by_name() {
     ));
     let names = |query: &str| -> Vec<String> {
         let jsz = server.monitor(&format!("/jsz{query}"));
-        assert_eq!((&jsz["total"], &jsz["api"]["level"]), (&json!(2), &json!(4)));
+        assert_eq!((&jsz["total"], &jsz["api"]["level"]), (&json!(2), &json!(5)));
         let details = jsz["account_details"].as_array().cloned().unwrap_or_default();
         details.iter().filter_map(|a| a["id"].as_str().map(str::to_owned)).collect()
     };

@@ -143,7 +143,8 @@ impl fmt::Display for Report {
 pub struct Places(HashMap<String, Position>);
 
 impl Places {
-    /// The keys of a table, and those of its blocks as `block.key`.
+    /// The keys of a table, and those of its blocks as `block.key`, and one key of each name at any depth as
+    /// `*.key`.
     #[must_use]
     pub fn of(table: &Table) -> Places {
         let mut places = HashMap::new();
@@ -156,6 +157,14 @@ impl Places {
             add(key.to_owned(), value);
             for (inner, value) in value.as_table().into_iter().flat_map(Table::iter) {
                 add(format!("{key}.{inner}"), value);
+            }
+        }
+        let mut tables = vec![table];
+        while let Some(table) = tables.pop() {
+            for (key, value) in table.iter() {
+                add(format!("*.{key}"), value);
+                let elements = value.as_array().into_iter().flatten();
+                tables.extend(elements.chain([value]).filter_map(Value::as_table));
             }
         }
         Places(places)

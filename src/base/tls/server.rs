@@ -183,7 +183,7 @@ impl ServerTls {
             pinned: options.pinned_certs.clone(),
             handshake_first: options.handshake_first,
             fallback: options.handshake_first_fallback,
-            not_after: certificates.first().and_then(|c| c.cert.first()).and_then(|c| end(c)),
+            not_after: certificates.first().and_then(|c| c.cert.first()).and_then(|c| expiry(c)),
             warnings,
             staple,
             staple_error,
@@ -307,7 +307,8 @@ fn groups(options: &TlsOptions) -> Vec<&'static dyn SupportedKxGroup> {
 }
 
 /// When a certificate ends.
-fn end(certificate: &[u8]) -> Option<SystemTime> {
+/// When a certificate expires; `None` if it cannot be read.
+pub fn expiry(certificate: &[u8]) -> Option<SystemTime> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let seconds = u64::try_from(parsed.validity().not_after.timestamp()).ok()?;
     UNIX_EPOCH.checked_add(Duration::from_secs(seconds))

@@ -50,6 +50,9 @@ fn conclude(options: &Options, report: &Report) -> Exit {
         return Exit::failure(report.to_string().trim_end());
     }
     let (path, digest) = (&options.config_file, &options.config_digest);
+    if path.is_empty() {
+        return Exit::default();
+    }
     let stderr = format!("{PROGRAM}: configuration file {path} is valid ({digest})\n");
     Exit { stderr, ..Exit::default() }
 }

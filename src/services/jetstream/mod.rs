@@ -12,6 +12,7 @@ mod relocation;
 mod requester;
 mod settings;
 mod store_lock;
+pub mod survey;
 mod worker;
 
 pub(crate) use settings::facts;

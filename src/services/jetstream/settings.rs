@@ -184,13 +184,13 @@ fn refuse_tpm(o: &JetStreamOptions) -> Result<(), StartError> {
 }
 
 /// Where streams are stored.
-enum StoreDir {
+pub(super) enum StoreDir {
     Lasting(PathBuf),
     /// The system may empty it.
     Temporary(PathBuf),
 }
 
-fn store_dir(options: &Options) -> StoreDir {
+pub(super) fn store_dir(options: &Options) -> StoreDir {
     const NAME: &str = "jetstream";
     if !options.store_dir.is_empty() {
         return StoreDir::Lasting(Path::new(&options.store_dir).join(NAME));
@@ -251,14 +251,14 @@ fn three_quarters(bytes: i64) -> i64 {
 }
 
 /// Bytes that unprivileged users can still write where `dir` is.
-fn free_disk(dir: &Path) -> Option<i64> {
+pub(super) fn free_disk(dir: &Path) -> Option<i64> {
     let found = nix::sys::statvfs::statvfs(dir).ok()?;
     let bytes = u128::from(found.blocks_available()) * u128::from(found.fragment_size());
     i64::try_from(bytes).ok()
 }
 
 /// Bytes that the files of a directory take on the disk, as far as they can be seen.
-fn stored_bytes(dir: &Path) -> i64 {
+pub(super) fn stored_bytes(dir: &Path) -> i64 {
     const BLOCK_BYTES: u64 = 512;
     let mut bytes = 0_u64;
     let mut dirs = vec![dir.to_owned()];

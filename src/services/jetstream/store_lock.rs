@@ -55,6 +55,11 @@ fn in_use(dir: &Path, process: Option<u32>) -> StartError {
     StartError(format!("store directory {dir:?} is in use by {by}"))
 }
 
+/// The id of another server's process that uses the store directory, as far as `/proc` shows.
+pub(super) fn user(dir: &Path) -> Option<u32> {
+    holder(dir).or_else(|| writer(dir))
+}
+
 /// The process that has locked a directory, as `/proc/locks` tells:
 /// `1: FLOCK ADVISORY WRITE <process> <device>:<inode> 0 EOF`.
 fn holder(dir: &Path) -> Option<u32> {

@@ -318,7 +318,7 @@ pub fn gatewayz(server: &ServerServices, options: &GatewayzOptions) -> Gatewayz 
         name: gateways.map(|own| own.name.clone()).unwrap_or_default(),
         host: gateways.map(|own| own.told_at.0.clone()).unwrap_or_default(),
         port: gateways.map_or(0, |own| own.told_at.1),
-        outbound_gateways: name.is_empty().then(BTreeMap::new),
+        outbound_gateways: (name.is_empty() || gateways.is_none()).then(BTreeMap::new),
         inbound_gateways: BTreeMap::new(),
     };
     for link in server.links.of_kind(Kind::Gateway) {

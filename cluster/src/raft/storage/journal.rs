@@ -51,7 +51,7 @@ const FRAME_HEAD: usize = 12;
 /// Bytes before a record's group.
 const RECORD_HEAD: usize = 7;
 /// The directory beside those of the groups, whose names begin with `S-`, `C-` or `_meta_`.
-const DIR: &str = "_journal_";
+pub const DIR: &str = "_journal_";
 
 const ENTRY: u8 = 1;
 const HARD_STATE: u8 = 2;

@@ -49,7 +49,7 @@ use self::group::{GroupFiles, Rest};
 use super::types::{LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Recovered, WriteId};
 
 use self::journal::{Frame, Lease};
-pub use self::journal::{Journal, JournalOptions};
+pub use self::journal::{DIR as JOURNAL_DIR, Journal, JournalOptions};
 
 /// How long a log may rely on the journal, and its mark lag behind its syncs.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);

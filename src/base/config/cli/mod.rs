@@ -37,6 +37,8 @@ pub enum Action {
     Run(Box<Startup>),
     /// Check whether it would start.
     Check(Box<Startup>),
+    /// Check that, and list what to know before it replaces a Go server or is replaced by one.
+    CheckMigration(Box<Startup>),
 }
 
 /// Texts to print, and the status to end with.
@@ -106,7 +108,7 @@ pub fn load_again(
     match try_evaluate(arguments, environment, claims)? {
         Action::Run(startup) => Ok(startup.options),
         // The same arguments have started the server.
-        Action::Exit(_) | Action::Signal(_) | Action::Check(_) => {
+        Action::Exit(_) | Action::Signal(_) | Action::Check(_) | Action::CheckMigration(_) => {
             Err("no server is to be started".to_owned())
         }
     }
@@ -146,7 +148,7 @@ fn try_evaluate(
         return Err(text.to_owned());
     }
     apply_groups(&mut flags, &parsed, environment)?;
-    let options = flags.options;
+    let (options, migrate) = (flags.options, flags.migrate);
     if !options.routes_text.is_empty()
         && options.cluster.listen_text.is_empty()
         && options.cluster.host.is_empty()
@@ -156,7 +158,11 @@ fn try_evaluate(
         return Err(text.to_owned());
     }
     let startup = Box::new(Startup { options, report });
-    Ok(if check { Action::Check(startup) } else { Action::Run(startup) })
+    Ok(match (migrate, check) {
+ (true, _) => Action::CheckMigration(startup),
+ (false, true) => Action::Check(startup),
+ (false, false) => Action::Run(startup),
+ })
 }
 
 /// Requests for nothing but a text.

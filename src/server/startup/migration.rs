@@ -1,0 +1,273 @@
+//! `--migrate`: what an operator should know before this server replaces a Go server, and before going back
+//! (docs/replacing.md). It reads the configuration and the store directory, and changes neither.
+
+use super::{check, has_plaintext_password};
+use crate::base::config::cli::{Exit, Startup};
+use crate::base::config::options::Options;
+use crate::base::config::options::tls::TlsOptions;
+use crate::base::config::report::Places;
+use crate::base::logging::Logger;
+use crate::base::ocsp::Ocsp;
+use crate::base::process::limits;
+use crate::base::tls::{ServerTls, certificates, server::expiry};
+use crate::services::jetstream::survey::{Asset, Config, Survey};
+use jetstream::api_level;
+use jetstream::consumers::config::extensions::{DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT};
+use std::fmt::Write;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+const DAY: Duration = Duration::from_secs(86_400);
+/// A certificate that expires within this many days is reported.
+const EXPIRY_DAYS: u64 = 30;
+/// A hard limit of open files below this is reported, whatever `max_connections` is.
+const FEW_FILES: u64 = 4096;
+/// Free disk below this is reported, as is less than a tenth of what is stored.
+const LITTLE_DISK_BYTES: u64 = 1 << 30;
+/// A Go server of 2.15 allows a stream this many consumers, unless a limit is configured.
+const GO_MAX_CONSUMERS: usize = 1000;
+/// Directories that systems empty.
+const TEMPORARY: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/run"];
+/// Keys that a Go server refuses as unknown fields, as [`Places::find`] takes them.
+const OWN_KEYS: [&str; 5] =
+    ["log_format", "read_permissions", "http_gateway", "authorization.oidc", "*.rate_limit"];
+const STORE_KEYS: &str = "jetstream.store_dir|store_dir|storedir|jetstream";
+
+/// The kinds of notes, in the order in which they are printed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    /// This server would not serve something that is there.
+    Problem,
+    /// This server behaves differently.
+    Differs,
+    /// Risky with either server.
+    Unwise,
+    /// A Go server would refuse or ignore something.
+    WayBack,
+}
+
+impl Kind {
+    fn label(self) -> &'static str {
+        match self {
+            Kind::Problem => "problem",
+            Kind::Differs => "differs",
+            Kind::Unwise => "unwise",
+            Kind::WayBack => "way back",
+        }
+    }
+}
+
+/// The lines to print.
+struct Notes {
+    places: Places,
+    lines: Vec<(Kind, String)>,
+}
+
+impl Notes {
+    /// Adds a line, with the place of the first of `keys` that the configuration has.
+    fn add(&mut self, kind: Kind, keys: &str, text: &str) {
+        let place = self.places.find(keys).map(|place| format!(" ({place})")).unwrap_or_default();
+        self.lines.push((kind, format!("{text}{place}")));
+    }
+}
+
+/// Makes the checks of `-t`, and prints a line for each note. The status is 1 if `-t` fails or a note is a
+/// problem.
+pub fn check_migration(startup: Startup) -> Exit {
+    let mut options = startup.options.clone();
+    let mut notes = Notes { places: startup.report.places.clone(), lines: Vec::new() };
+    let mut exit = check(startup);
+    options.set_baseline();
+    configuration(&options, &mut notes);
+    for (keys, tls) in tls_blocks(&options) {
+        tls_block(keys, tls, &options, &mut notes);
+    }
+    if options.jetstream.enabled {
+        let survey = Survey::of(&options);
+        jetstream(&options, &mut notes);
+        store(&survey, &options, &mut notes);
+        assets(&survey, &options, &mut notes);
+        let (dir, streams) = (survey.dir.display(), survey.streams.len());
+        let consumers: usize = survey.streams.iter().map(|stream| stream.consumers.len()).sum();
+        exit.stdout = format!("store: {dir}, streams: {streams}, consumers: {consumers}\n");
+    }
+    notes.lines.sort_by_key(|(kind, _)| *kind);
+    for (kind, text) in &notes.lines {
+        // Writing to a string cannot fail.
+        let _ = writeln!(exit.stdout, "{}: {text}", kind.label());
+    }
+    if notes.lines.iter().any(|(kind, _)| *kind == Kind::Problem) {
+        exit.code = 1;
+    }
+    exit
+}
+
+fn is_clustered(options: &Options) -> bool {
+    options.cluster.port.is_set() || options.gateway.port.is_set()
+}
+
+fn configuration(options: &Options, notes: &mut Notes) {
+    if has_plaintext_password(options) {
+        let text = "passwords stand in the configuration as plain text; use bcrypt hashes or nkeys";
+        notes.add(Kind::Unwise, "*.password|*.pass", text);
+    }
+    // The server raises its limit like this when it starts.
+    if let Ok(files) = limits::raise_open_files() {
+        let configured = notes.places.find("max_connections|max_conn").is_some();
+        let wanted = u64::try_from(options.max_connections).ok().filter(|_| configured);
+        let needed = wanted.unwrap_or(0).max(FEW_FILES);
+        if files.hard < needed {
+            let text = format!(
+                "this process may open {} files, and each connection takes one; allow at least {needed}",
+                files.hard
+            );
+            notes.add(Kind::Unwise, "max_connections|max_conn", &text);
+        }
+    }
+    for key in OWN_KEYS {
+        if notes.places.find(key).is_some() {
+            let name = key.rsplit('.').next().unwrap_or(key);
+            notes.add(Kind::WayBack, key, &format!("a Go server does not start with `{name}`"));
+        }
+    }
+}
+
+fn tls_blocks(options: &Options) -> impl Iterator<Item = (&'static str, &TlsOptions)> {
+    let ports = [
+        ("tls", &options.tls),
+        ("cluster.tls", &options.cluster.tls),
+        ("gateway.tls", &options.gateway.tls),
+        ("leafnodes.tls|leaf.tls", &options.leafnode.tls),
+        ("websocket.tls|ws.tls", &options.websocket.tls),
+        ("mqtt.tls", &options.mqtt.tls),
+    ];
+    let gateways = options.gateway.remotes.iter().map(|remote| ("gateway.gateways", &remote.tls));
+    let hubs = options.leafnode.remotes.iter().map(|remote| ("leafnodes.remotes", &remote.tls));
+    let all = ports.into_iter().chain(gateways).chain(hubs);
+    all.filter_map(|(keys, tls)| Some((keys, tls.as_ref()?)))
+}
+
+fn tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut Notes) {
+    // Without stapling no responder is asked.
+    let alone = Options { ocsp: None, ..options.clone() };
+    if let Ok(made) = ServerTls::new(tls, &alone, &Ocsp::new(Arc::new(Logger::new()))) {
+        for warning in &made.warnings {
+            notes.add(Kind::Differs, keys, warning);
+        }
+    }
+    for pair in &tls.certificates {
+        let chain = certificates::chain(&pair.chain);
+        let Some(end) = chain.iter().filter_map(|link| expiry(link)).min() else { continue };
+        let when = match end.duration_since(SystemTime::now()) {
+            Err(_) => "has expired".to_owned(),
+            Ok(left) => match left.as_secs() / DAY.as_secs() {
+                days @ ..EXPIRY_DAYS => format!("expires in {days} days"),
+                _ => continue,
+            },
+        };
+        notes.add(Kind::Unwise, keys, &format!("the certificate {} {when}", pair.cert_file));
+    }
+}
+
+fn jetstream(options: &Options, notes: &mut Notes) {
+    const SYNC_KEYS: &str = "jetstream.sync_interval|jetstream.sync|jetstream";
+    let o = &options.jetstream;
+    if !o.sync_set {
+        let text = "a publish is acknowledged after it is synced, so a client that sends one at a time waits \
+                    for the disk; `sync_interval: \"2m\"` acknowledges before, as a Go server does";
+        notes.add(Kind::Differs, SYNC_KEYS, text);
+    }
+    if is_clustered(options) && !o.sync_always {
+        let text = "Go servers confirm replicated messages before they sync them; restart them with \
+                    `sync_interval: always` if a power loss must lose nothing while the cluster is mixed";
+        notes.add(Kind::Unwise, SYNC_KEYS, text);
+    }
+    if options.feature_flags.get("js_tar_backups") != Some(&true) {
+        let text = "a Go server before 2.15 restores only backups that were taken with \
+                    `feature_flags { js_tar_backups: true }`";
+        notes.add(Kind::WayBack, "", text);
+    }
+}
+
+fn store(survey: &Survey, options: &Options, notes: &mut Notes) {
+    let dir = survey.dir.display();
+    let temporary = std::env::temp_dir();
+    let mut temporary = TEMPORARY.iter().map(Path::new).chain([temporary.as_path()]);
+    if temporary.any(|temporary| survey.dir.starts_with(temporary)) {
+        let text = format!("the system may empty {dir}; move it, and set `store_dir`");
+        notes.add(Kind::Unwise, STORE_KEYS, &text);
+    }
+    if let Some(process) = survey.used_by {
+        let text = format!("process {process} uses {dir}; stop it before the other server starts");
+        notes.add(Kind::Unwise, STORE_KEYS, &text);
+    }
+    if let Some(free) = survey.free_bytes {
+        let limit = options.jetstream.store_limit().and_then(|limit| u64::try_from(limit).ok());
+        let allowed = limit.unwrap_or(0).saturating_sub(survey.stored_bytes);
+        let wanted = allowed.max(LITTLE_DISK_BYTES).max(survey.stored_bytes / 10);
+        if free < wanted {
+            let (free, wanted) = (free >> 20, wanted >> 20);
+            let text = format!("the disk has {free} MiB free, and streams may need {wanted} MiB more");
+            notes.add(Kind::Unwise, "jetstream.max_file_store|jetstream.max_file|jetstream", &text);
+        }
+    }
+    if survey.has_journal {
+        let text = "the RAFT journal has entries that a Go server would not read; start this server if it is \
+                    not running, and stop it with SIGTERM or lame duck mode";
+        notes.add(Kind::WayBack, STORE_KEYS, text);
+    }
+}
+
+fn assets(survey: &Survey, options: &Options, notes: &mut Notes) {
+    let mut encrypted = 0;
+    for stream in &survey.streams {
+        let name = &stream.asset.name;
+        match &stream.asset.config {
+            Config::Encrypted => encrypted += 1,
+            Config::Plain(fields) if fields.num_replicas > 1 && !is_clustered(options) => {
+                let text = format!("a single Go server does not open {name} with several replicas");
+                notes.add(Kind::WayBack, "", &text);
+            }
+            _ => {}
+        }
+        if stream.consumers.len() > GO_MAX_CONSUMERS {
+            let text = format!(
+                "{name} has {} consumers; Go 2.15 adds none beyond {GO_MAX_CONSUMERS} unless \
+                 `max_consumers` allows it",
+                stream.consumers.len()
+            );
+            notes.add(Kind::WayBack, "", &text);
+        }
+        for each in std::iter::once(&stream.asset).chain(&stream.consumers) {
+            asset(each, notes);
+        }
+    }
+    if encrypted > 0 && options.jetstream.key.is_empty() {
+        let text = format!("{encrypted} streams are encrypted, and no key is configured");
+        notes.add(Kind::Problem, "jetstream", &text);
+    } else if encrypted > 0 {
+        let text = format!("{encrypted} streams are encrypted; this check has not read their settings");
+        notes.add(Kind::Unwise, "jetstream.key|jetstream", &text);
+    }
+}
+
+fn asset(Asset { name, config }: &Asset, notes: &mut Notes) {
+    match config {
+        Config::Encrypted => {}
+        Config::Unreadable(reason) => {
+            notes.add(Kind::Problem, "", &format!("meta.inf of {name} cannot be read: {reason}"));
+        }
+        Config::Plain(fields) => {
+            if !api_level::supports(&fields.metadata) {
+                let text = format!("{name} needs a newer server, and stays offline here");
+                notes.add(Kind::Problem, "", &text);
+            }
+            for key in [DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT] {
+                if fields.metadata.get(key).is_some() {
+                    notes.add(Kind::WayBack, "", &format!("a Go server ignores `{key}` of {name}"));
+                }
+            }
+        }
+    }
+}

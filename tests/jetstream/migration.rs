@@ -1,0 +1,115 @@
+//! `--migrate`: the check before a change of servers.
+
+use crate::certificates::Authority;
+use crate::support::Server;
+use crate::{client, config, consumer, create, start};
+use std::fs;
+
+/// The status and the lines of the check.
+fn checked(config: &str) -> (Option<i32>, Vec<String>) {
+    let (code, output) = Server::launch(Some(config), &["-t", "--migrate"]).wait_for_exit();
+    (code, output.lines().map(str::to_owned).collect())
+}
+
+/// The line of that kind with that text.
+fn line<'a>(lines: &'a [String], kind: &str, text: &str) -> Option<&'a String> {
+    lines.iter().find(|line| line.starts_with(kind) && line.contains(text))
+}
+
+#[track_caller]
+fn expect(lines: &[String], expected: &[(&str, &str)]) {
+    for (kind, text) in expected {
+        assert!(line(lines, kind, text).is_some(), "{kind}: {text} in {lines:#?}");
+    }
+}
+
+#[test]
+fn a_store_in_use_is_read_and_left_as_it_is() {
+    let store = tempfile::tempdir().expect("a directory");
+    let server = start(store.path(), "", "");
+    let mut wire = client(&server, "");
+    create(&mut wire, "ORDERS", "");
+    consumer(&mut wire, "ORDERS", "worker", r#","metadata":{"dead_letter_subject":"dead"}"#);
+    let (code, lines) = checked(&config(store.path(), "max_file_store: 1000TB", ""));
+    assert_eq!(code, Some(0), "{lines:#?}");
+    expect(
+        &lines,
+        &[
+            ("store", "streams: 1, consumers: 1"),
+            ("differs", "acknowledged after it is synced"),
+            ("unwise", "the system may empty"),
+            ("unwise", &format!("process {} uses", server.pid())),
+            ("unwise", "MiB free"),
+            ("way back", "`dead_letter_subject` of $G > ORDERS > worker"),
+            ("way back", "js_tar_backups"),
+        ],
+    );
+    create(&mut wire, "LATER", "");
+    drop(server);
+    let (_, lines) = checked(&config(store.path(), "sync_interval: always", ""));
+    assert_eq!(line(&lines, "unwise", " uses "), None);
+    assert_eq!(line(&lines, "differs", ""), None);
+}
+
+#[test]
+fn streams_that_would_not_be_served_are_problems() {
+    let store = tempfile::tempdir().expect("a directory");
+    let write = |path: &str, text: &str| {
+        let path = store.path().join("jetstream").join(path);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("made");
+        fs::write(path, text).expect("written");
+    };
+    write("A/streams/NEW/meta.inf", r#"{"metadata":{"_nats.req.level":"99"}}"#);
+    write("A/streams/CUT/meta.inf", r#"{"name":"#);
+    write("A/streams/SECRET/meta.key", "key");
+    write("A/streams/THREE/meta.inf", r#"{"num_replicas":3}"#);
+    write("A/streams/.DELETED/meta.inf", "");
+    write("$SYS/_js_/_journal_/1", "entries");
+    let (code, lines) = checked(&config(store.path(), "", ""));
+    assert_eq!(code, Some(1), "{lines:#?}");
+    expect(
+        &lines,
+        &[
+            ("store", "streams: 4,"),
+            ("problem", "A > NEW needs a newer server"),
+            ("problem", "meta.inf of A > CUT cannot be read"),
+            ("problem", "1 streams are encrypted, and no key"),
+            ("way back", "A > THREE with several replicas"),
+            ("way back", "RAFT journal"),
+        ],
+    );
+}
+
+#[test]
+fn settings_are_named_with_their_places() {
+    let authority = Authority::new();
+    let expired = authority.issue(|params| params.not_after = rcgen::date_time_ymd(2020, 1, 1));
+    let (cert, key) = authority.write("old", &expired);
+    let (code, lines) = checked(&format!(
+        "log_format: json\n\
+         authorization {{ users: [{{ user: a, password: plain }}] }}\n\
+         max_connections: 2000000000\n\
+         tls {{ cert_file: {cert:?}, key_file: {key:?}, \
+                cipher_suites: [TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA] }}"
+    ));
+    assert_eq!(code, Some(0), "{lines:#?}");
+    for (kind, text, place) in [
+        ("way back", "`log_format`", "server.conf:1:"),
+        ("unwise", "plain text", "server.conf:2:"),
+        ("unwise", "allow at least 2000000000", "server.conf:3:"),
+        ("unwise", "has expired", "server.conf:4:"),
+        ("differs", "AES_128_CBC_SHA is not supported", "server.conf:4:"),
+    ] {
+        let found = line(&lines, kind, text);
+        assert!(found.is_some_and(|line| line.contains(place)), "{text} at {place} in {lines:#?}");
+    }
+    let (code, lines) = checked(&authority.server_config());
+    assert_eq!((code, line(&lines, "unwise", "certificate")), (Some(0), None));
+}
+
+#[test]
+fn what_a_start_refuses_fails_this_check_too() {
+    let (code, lines) = checked("max_payload: 9000\nmax_pending: 8000");
+    assert_eq!(code, Some(1));
+    assert!(line(&lines, "", "cannot be higher than max_pending").is_some(), "{lines:#?}");
+}
