@@ -1,10 +1,10 @@
 //! JetStream of the real binary, over sockets.
 
-#[path = "../support/mod.rs"]
-mod support;
 #[allow(dead_code)] // The tests of TLS use the rest.
 #[path = "../tls/certificates.rs"]
 mod certificates;
+#[path = "../support/mod.rs"]
+mod support;
 
 use std::path::Path;
 use support::{Server, Wire};

@@ -306,7 +306,6 @@ fn groups(options: &TlsOptions) -> Vec<&'static dyn SupportedKxGroup> {
     configured.iter().map(group).collect()
 }
 
-/// When a certificate ends.
 /// When a certificate expires; `None` if it cannot be read.
 pub fn expiry(certificate: &[u8]) -> Option<SystemTime> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;

@@ -208,7 +208,8 @@ fn store(survey: &Survey, options: &Options, notes: &mut Notes) {
         let wanted = allowed.max(LITTLE_DISK_BYTES).max(survey.stored_bytes / 10);
         if free < wanted {
             let (free, wanted) = (free >> 20, wanted >> 20);
-            let text = format!("the disk has {free} MiB free, and streams may need {wanted} MiB more");
+            let text =
+                format!("the disk has {free} MiB free, and streams may need {wanted} MiB more");
             notes.add(Kind::Unwise, "jetstream.max_file_store|jetstream.max_file|jetstream", &text);
         }
     }
@@ -247,7 +248,8 @@ fn assets(survey: &Survey, options: &Options, notes: &mut Notes) {
         let text = format!("{encrypted} streams are encrypted, and no key is configured");
         notes.add(Kind::Problem, "jetstream", &text);
     } else if encrypted > 0 {
-        let text = format!("{encrypted} streams are encrypted; this check has not read their settings");
+        let text =
+            format!("{encrypted} streams are encrypted; this check has not read their settings");
         notes.add(Kind::Unwise, "jetstream.key|jetstream", &text);
     }
 }

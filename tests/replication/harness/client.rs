@@ -63,10 +63,17 @@ impl Client {
     }
 
     /// Connects with these fields of CONNECT.
-    pub fn connect_with(address: SocketAddr, mut options: Value) -> Client {
+    pub fn connect_with(address: SocketAddr, options: Value) -> Client {
+        let mut client = Client::open(address, options).expect("connects");
+        client.flush();
+        client
+    }
+
+    /// Sends CONNECT without waiting for the server, which may be paused or about to be killed.
+    pub fn open(address: SocketAddr, mut options: Value) -> std::io::Result<Client> {
         static CLIENTS: AtomicU64 = AtomicU64::new(0);
-        let stream = TcpStream::connect(address).expect("connects");
-        stream.set_nodelay(true).expect("nodelay");
+        let stream = TcpStream::connect(address)?;
+        stream.set_nodelay(true)?;
         let inbox = format!("_INBOX.{}.", CLIENTS.fetch_add(1, Ordering::Relaxed));
         let mut client = Client {
             stream,
@@ -81,8 +88,7 @@ impl Client {
         options["headers"] = true.into();
         options["no_responders"] = true.into();
         client.write(format!("CONNECT {options}\r\nSUB {}* 0\r\n", client.inbox).as_bytes());
-        client.flush();
-        client
+        Ok(client)
     }
 
     /// A server that was killed shows as a request without a reply.
@@ -238,24 +244,27 @@ impl Client {
     /// Pulls one message from a consumer, asking again until one comes.
     #[track_caller]
     pub fn fetch(&mut self, stream: &str, consumer: &str) -> Message {
+        eventually(&format!("a message of {consumer}"), || self.try_fetch(stream, consumer))
+    }
+
+    /// One pull request for one message.
+    pub fn try_fetch(&mut self, stream: &str, consumer: &str) -> Result<Message, String> {
         let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}");
         let body = json!({ "batch": 1, "expires": 1_000_000_000 }).to_string();
-        eventually(&subject, || {
-            self.requests += 1;
-            let reply = format!("{}{}", self.inbox, self.requests);
-            self.send(&subject, &reply, &[], body.as_bytes());
-            let until = Instant::now() + ATTEMPT;
-            loop {
-                let message = self.read(until).ok_or("no reply")?;
-                if message.reply.starts_with("$JS.ACK.") {
-                    return Ok(message);
-                }
-                if message.subject == reply {
-                    return Err(message.header);
-                }
-                self.keep(message);
+        self.requests += 1;
+        let reply = format!("{}{}", self.inbox, self.requests);
+        self.send(&subject, &reply, &[], body.as_bytes());
+        let until = Instant::now() + ATTEMPT;
+        loop {
+            let message = self.read(until).ok_or("no reply")?;
+            if message.reply.starts_with("$JS.ACK.") {
+                return Ok(message);
             }
-        })
+            if message.subject == reply {
+                return Err(message.header);
+            }
+            self.keep(message);
+        }
     }
 
     /// Acknowledges a delivered message until the consumer confirms it.

@@ -19,6 +19,7 @@
 mod client;
 mod cluster;
 mod network;
+mod workload;
 
 #[allow(unused_imports)]
 pub use client::{Client, Message, error_code};
@@ -26,6 +27,8 @@ pub use client::{Client, Message, error_code};
 pub use cluster::{ACCOUNTS, Cluster, Layout, Node};
 #[allow(unused_imports)]
 pub use network::{Port, Proxy};
+#[allow(unused_imports)]
+pub use workload::Workload;
 
 use std::time::{Duration, Instant};
 

@@ -48,8 +48,8 @@ use jetstream::time::Timestamp;
 use self::group::{GroupFiles, Rest};
 use super::types::{LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Recovered, WriteId};
 
-use self::journal::{Frame, Lease};
 pub use self::journal::{DIR as JOURNAL_DIR, Journal, JournalOptions};
+use self::journal::{Frame, Lease};
 
 /// How long a log may rely on the journal, and its mark lag behind its syncs.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);

@@ -159,10 +159,10 @@ fn try_evaluate(
     }
     let startup = Box::new(Startup { options, report });
     Ok(match (migrate, check) {
- (true, _) => Action::CheckMigration(startup),
- (false, true) => Action::Check(startup),
- (false, false) => Action::Run(startup),
- })
+        (true, _) => Action::CheckMigration(startup),
+        (false, true) => Action::Check(startup),
+        (false, false) => Action::Run(startup),
+    })
 }
 
 /// Requests for nothing but a text.
