@@ -96,3 +96,15 @@ fn the_readme_names_flags_and_files_that_exist() {
         assert!(readme.contains(said), "{said}");
     }
 }
+
+#[test]
+fn the_configurations_of_the_package_and_of_the_compose_file_are_valid() {
+    let store = tempfile::tempdir().expect("a directory");
+    for file in ["packaging/debian/nats-server.conf", "packaging/compose/cluster.conf"] {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
+        let mut check = Command::new(SERVER);
+        check.env("SERVER_NAME", "n1").arg("-t").arg("-c").arg(file).arg("-sd").arg(store.path());
+        let checked = check.output().expect("it runs");
+        assert!(checked.status.success(), "{checked:?}");
+    }
+}

@@ -1,0 +1,31 @@
+# A cluster of three with JetStream: `docker compose -f packaging/compose/compose.yaml up`.
+# Clients connect to localhost:4222, 4223 or 4224; the status page is at http://localhost:8222.
+
+x-server: &server
+  image: nats-server
+  build: { context: ../.., dockerfile: packaging/docker/Dockerfile }
+  command: [--config, /etc/nats/cluster.conf]
+  configs: [{ source: cluster, target: /etc/nats/cluster.conf }]
+  restart: unless-stopped
+
+services:
+  n1:
+    <<: *server
+    environment: { SERVER_NAME: n1 }
+    ports: ["127.0.0.1:4222:4222", "127.0.0.1:8222:8222"]
+    volumes: ["n1:/data"]
+  n2:
+    <<: *server
+    environment: { SERVER_NAME: n2 }
+    ports: ["127.0.0.1:4223:4222"]
+    volumes: ["n2:/data"]
+  n3:
+    <<: *server
+    environment: { SERVER_NAME: n3 }
+    ports: ["127.0.0.1:4224:4222"]
+    volumes: ["n3:/data"]
+
+configs:
+  cluster: { file: cluster.conf }
+
+volumes: { n1: {}, n2: {}, n3: {} }
