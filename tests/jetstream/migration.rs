@@ -103,7 +103,7 @@ fn settings_are_named_with_their_places() {
         let found = line(&lines, kind, text);
         assert!(found.is_some_and(|line| line.contains(place)), "{text} at {place} in {lines:#?}");
     }
-    let (code, lines) = checked(&authority.server_config());
+    let (code, lines) = checked(&format!("tls {{ {} }}", authority.server_config()));
     assert_eq!((code, line(&lines, "unwise", "certificate")), (Some(0), None));
 }
 
