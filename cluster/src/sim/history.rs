@@ -13,6 +13,8 @@ use crate::raft::types::{PeerId, Position, Term};
 pub(super) struct History {
     asked: BTreeMap<u64, Time>,
     answers: Vec<Answer>,
+    /// The answers that confirm an operation. The run asks for this number after every step.
+    confirmed: usize,
     applied: BTreeMap<u64, (Position, u64)>,
     leaders: BTreeMap<Term, PeerId>,
 }
@@ -31,13 +33,14 @@ impl History {
 
     pub(super) fn answer(&mut self, id: u64, outcome: Outcome, now: Time) {
         if let Some(asked) = self.asked.get(&id) {
+            self.confirmed += usize::from(matches!(outcome, Outcome::At(_)));
             self.answers.push(Answer { id, asked: *asked, answered: now, outcome });
         }
     }
 
     /// Operations that were confirmed.
     pub(super) fn confirmed(&self) -> usize {
-        self.answers.iter().filter(|answer| matches!(answer.outcome, Outcome::At(_))).count()
+        self.confirmed
     }
 
     pub(super) fn apply(&mut self, position: Position, content: u64) -> Result<(), String> {
@@ -72,9 +75,17 @@ impl History {
         };
         let mut by_answer: Vec<&Answer> = self.answers.iter().collect();
         by_answer.sort_by_key(|answer| answer.answered);
+        // For each answer, the longest list that it or an earlier answer has shown.
+        let longest_shown: Vec<_> = by_answer
+            .iter()
+            .scan(0, |longest, answer| {
+                *longest = length(answer).1.max(*longest);
+                Some(*longest)
+            })
+            .collect();
         self.answers.iter().try_for_each(|later| {
             let before = by_answer.partition_point(|earlier| earlier.answered < later.asked);
-            let shown = by_answer[..before].iter().map(|earlier| length(earlier).1).max();
+            let shown = longest_shown[..before].last().copied();
             match shown.filter(|shown| *shown > length(later).0) {
                 Some(shown) => Err(format!("{} was asked for after {shown} were known", later.id)),
                 None => Ok(()),
