@@ -405,15 +405,16 @@ fn one_proposal(dir: &Path, rounds: usize) -> Outcome<()> {
 fn many_groups(dir: &Path, count: usize, share_syncs: bool, time: Duration) -> Outcome<f64> {
     let mut groups = Groups::new(count, Some(dir), share_syncs)?;
     groups.elect()?;
-    let (began, mut committed) = (Instant::now(), 0);
+    // The first seconds create files, and do not count.
+    let (began, warm_up, mut committed) = (Instant::now(), time / 5, 0);
     for group in 0..count {
         groups.propose(group, 1)?;
     }
     let mut next_tick = Duration::ZERO;
-    while began.elapsed() < time {
+    while began.elapsed() < warm_up + time {
         groups.wait()?;
         for group in std::mem::take(&mut groups.committed) {
-            committed += 1;
+            committed += u32::from(began.elapsed() > warm_up);
             groups.propose(group, 1)?;
         }
         if groups.began.elapsed() >= next_tick {
@@ -421,7 +422,7 @@ fn many_groups(dir: &Path, count: usize, share_syncs: bool, time: Duration) -> O
             groups.tick(groups.began.elapsed())?;
         }
     }
-    Ok(f64::from(committed) / began.elapsed().as_secs_f64())
+    Ok(f64::from(committed) / (began.elapsed() - warm_up).as_secs_f64())
 }
 
 /// Heartbeats of groups in which nothing happens. Time passes as fast as they allow. A server has
@@ -467,7 +468,7 @@ fn main() -> Outcome<()> {
         one_proposal(&dir("alone"), if tried_out { 3 } else { 300 })?;
     }
     if is_wanted("many_groups") {
-        let (count, time) = if tried_out { (3, 20) } else { (1000, 5000) };
+        let (count, time) = if tried_out { (3, 20) } else { (1000, 16_000) };
         let time = Duration::from_millis(time);
         let own = many_groups(&dir("own"), count, false, time)?;
         let shared = many_groups(&dir("shared"), count, true, time)?;

@@ -1,5 +1,6 @@
 //! What the log of a RAFT group makes of the disk: one group that syncs large batches, one proposal
 //! alone, and many groups with one proposal each in flight, which share the syncs of a journal.
+//! The last scenario also runs with votes in place of proposals, as after the loss of a server.
 //!
 //! Figures go to standard output. The disk is the one that holds the directory for temporary files.
 
@@ -12,7 +13,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cluster::raft::storage::{GroupLog, Journal, JournalOptions, LogJob, LogOptions};
 use cluster::raft::types::{
-    AppendEntry, Entry, EntryKind, LogEvent, LogWrite, PeerId, PeerState, Position, Record, Term,
+    AppendEntry, Entry, EntryKind, HardState, LogEvent, LogWrite, PeerId, PeerState, Position,
+    Record, Term,
 };
 use jetstream::config::StorageType;
 use jetstream::disk::RealDisk;
@@ -58,7 +60,7 @@ fn open(dir: &Path, group: usize, began: Instant) -> Outcome<Group> {
         bootstrap: Some(PeerState::default()),
         was_member: false,
     };
-    Ok(Group { log: GroupLog::open(options, now(began))?.0, last: Position::START })
+    Ok(Group { log: GroupLog::open(options, now(began))?.0, last: Position::START, term: Term(0) })
 }
 
 fn now(began: Instant) -> Timestamp {
@@ -69,9 +71,16 @@ fn now(began: Instant) -> Timestamp {
 struct Group {
     log: GroupLog,
     last: Position,
+    term: Term,
 }
 
 impl Group {
+    fn vote(&mut self) {
+        self.term.0 += 1;
+        let vote = Some(PeerId(*b"S1Nunr6R"));
+        self.log.write(LogWrite::HardState(HardState { term: self.term, vote }));
+    }
+
     fn propose(&mut self, proposals: usize) {
         let previous = self.last;
         let entries = vec![Entry { kind: EntryKind::Normal, data: PROPOSAL }; proposals];
@@ -165,8 +174,14 @@ enum Syncs {
     Shared,
 }
 
-/// Many groups, each of which proposes again as soon as its last proposal is durable.
-fn many_groups(dir: &Path, count: usize, syncs: Syncs, time: Duration) -> Outcome<f64> {
+/// Many groups, each of which calls `write` again as soon as its last write is durable.
+fn many_groups(
+    dir: &Path,
+    count: usize,
+    syncs: Syncs,
+    time: Duration,
+    write: fn(&mut Group),
+) -> Outcome<f64> {
     let (opened, keys) = (Instant::now(), None);
     let options = JournalOptions {
         disk: Arc::new(RealDisk),
@@ -216,7 +231,7 @@ fn many_groups(dir: &Path, count: usize, syncs: Syncs, time: Duration) -> Outcom
     };
     let began = Instant::now();
     for group in 0..count {
-        groups[group].propose(1);
+        write(&mut groups[group]);
         begin(group, &mut groups)?;
     }
     let mut durable = 0;
@@ -226,7 +241,7 @@ fn many_groups(dir: &Path, count: usize, syncs: Syncs, time: Duration) -> Outcom
                 match event {
                     LogEvent::Synced(_) => {
                         durable += 1;
-                        groups[group].propose(1);
+                        write(&mut groups[group]);
                     }
                     other => return Err(format!("{other:?}").into()),
                 }
@@ -286,10 +301,18 @@ fn main() -> Outcome<()> {
         one_proposal(&dir("one"), rounds)?;
     }
     if is_wanted("many_groups") {
-        let own = many_groups(&dir("own"), groups, Syncs::Own, time)?;
-        let shared = many_groups(&dir("shared"), groups, Syncs::Shared, time)?;
+        let propose = |group: &mut Group| group.propose(1);
+        let own = many_groups(&dir("own"), groups, Syncs::Own, time, propose)?;
+        let shared = many_groups(&dir("shared"), groups, Syncs::Shared, time, propose)?;
         println!("{groups} groups, one proposal each in flight: {own:.0}/s with a sync for each");
         println!("  {shared:.0}/s with shared syncs, {:.1} times as many", shared / own);
+    }
+    if is_wanted("votes") {
+        for count in [1, 16, 128, 512].into_iter().filter(|count| *count <= groups) {
+            let dir = dir(&format!("votes-{count}"));
+            let rate = many_groups(&dir, count, Syncs::Shared, time / 5, Group::vote)?;
+            println!("{count} groups that vote: {rate:.0} votes/s durable");
+        }
     }
     Ok(())
 }

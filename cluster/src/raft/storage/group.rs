@@ -4,6 +4,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use jetstream::config::StorageType;
 use jetstream::disk::remove_dir_if_exists;
@@ -22,6 +23,10 @@ use crate::raft::types::{
     Condition, Damage, Found, HardState, Index, LogRead, LogWrite, Position, Record, Recovered,
 };
 
+/// How long a log may rely on the journal. With one second, the syncs of 1,000 busy logs took most
+/// of the disk's time. The journal's size does not depend on this: a full part recalls its leases.
+const LEASE_WITHIN: Duration = Duration::from_secs(16);
+
 /// The files of one group. Every call may wait for the disk.
 #[derive(Debug)]
 pub(super) struct GroupFiles {
@@ -36,6 +41,8 @@ pub(super) struct GroupFiles {
     end: Position,
     /// Parts of the journal that this log still needs.
     leases: Vec<Arc<Lease>>,
+    /// When the log took the first of these leases.
+    leased_at: Timestamp,
 }
 
 /// How much of a group's files is at rest.
@@ -52,13 +59,13 @@ pub(super) enum Rest {
 impl GroupFiles {
     /// Opens a group's directory, or makes it. What is damaged is cut off, and the damage noted.
     pub fn open(options: LogOptions, now: Timestamp) -> StoreResult<(GroupFiles, Recovered)> {
-        GroupFiles::open_with(options, None, now)
+        GroupFiles::open_with(options, &Recorded::default(), now)
     }
 
-    /// As [`GroupFiles::open`], with a term and vote that the journal has.
+    /// As [`GroupFiles::open`], with what the journal has of the group.
     fn open_with(
         options: LogOptions,
-        recorded: Option<HardState>,
+        recorded: &Recorded,
         now: Timestamp,
     ) -> StoreResult<(GroupFiles, Recovered)> {
         let LogOptions { metadata, bootstrap, was_member, .. } = options;
@@ -78,7 +85,7 @@ impl GroupFiles {
         let found_entries = entries.find(start, now)?;
         let end = found_entries.log.last();
         let mut promised = votes.content().clone();
-        promised.hard_state = latest(promised.hard_state, recorded);
+        promised.hard_state = latest(promised.hard_state, recorded.hard_state);
         let has_voted = promised.hard_state.is_some();
         let mut hard_state = promised.hard_state.unwrap_or_default();
         if hard_state.term < end.term {
@@ -87,18 +94,31 @@ impl GroupFiles {
         let was_used = was_member || end > Position::START || mark.marked() > Position::START;
         let votes_lost = !has_voted && was_used;
         let mut reached = found_entries.headless.max(found.damaged.unwrap_or_default());
+        let is_cut = reached > end;
         // A mark of a term that the member never saw is of another time of this directory.
         if votes_lost || mark.marked().term <= hard_state.term {
             reached = reached.max(mark.marked());
         }
-        let log_lost = reached > end || (has_voted && !is_kept);
+        // The mark also covers entries that were durable only in the journal.
+        let restored_end = recorded.entries_after(end).last().map_or(end, |it| it.entry.position());
+        let log_lost = is_cut || reached > restored_end || (has_voted && !is_kept);
         if votes_lost || log_lost {
             promised.condition = worse(promised.condition, Damage { mark: reached, votes_lost });
         }
         promised.peers = promised.peers.or(bootstrap);
         let members = found.snapshot.map(|snapshot| snapshot.peers).or(promised.peers.clone());
         let (condition, leases) = (promised.condition, Vec::new());
-        let mut files = GroupFiles { home, entries, snapshots, votes, promised, mark, end, leases };
+        let mut files = GroupFiles {
+            home,
+            entries,
+            snapshots,
+            votes,
+            promised,
+            mark,
+            end,
+            leases,
+            leased_at: now,
+        };
         // What tells of the damage is about to go.
         files.keep_promises()?;
         files.entries.cut(&found_entries, now)?;
@@ -115,13 +135,11 @@ impl GroupFiles {
         recorded: &Recorded,
         now: Timestamp,
     ) -> StoreResult<usize> {
-        let (mut files, _) = GroupFiles::open_with(options, recorded.hard_state, now)?;
+        let (mut files, _) = GroupFiles::open_with(options, recorded, now)?;
         let mut taken = 0;
-        for record in &recorded.entries {
-            if record.entry.previous == files.end {
-                files.append(record, now)?;
-                taken += 1;
-            }
+        for record in recorded.entries_after(files.end) {
+            files.append(record, now)?;
+            taken += 1;
         }
         files.sync(now)?;
         Ok(taken)
@@ -219,16 +237,34 @@ impl GroupFiles {
     }
 
     /// Relies on the journal for what was written last.
-    pub fn lean_on(&mut self, lease: &Arc<Lease>) {
+    pub fn lean_on(&mut self, lease: &Arc<Lease>, now: Timestamp) {
+        if self.leases.is_empty() {
+            self.leased_at = now;
+        }
         if self.leases.last().is_none_or(|held| !Arc::ptr_eq(held, lease)) {
             lease.take();
             self.leases.push(lease.clone());
         }
     }
 
-    /// A number that differs from group to group.
-    pub fn turn(&self) -> u8 {
-        self.home.seed() as u8
+    /// Whether the log may go on relying on the journal instead of syncing its own files.
+    pub fn may_keep_leases(&self, now: Timestamp) -> bool {
+        let until = self.leased_at.saturating_add(self.staggered(LEASE_WITHIN));
+        !self.leases.is_empty()
+            && (self.leased_at..until).contains(&now)
+            && !self.leases.iter().any(|lease| lease.is_recalled())
+    }
+
+    /// Notes that the log is durable up to its end, in its own files or in the journal.
+    pub fn write_mark(&mut self) {
+        // Without a mark, a later loss goes unnoticed. That is no reason to stop the group.
+        let _ = self.mark.write(self.end);
+    }
+
+    /// A time between half of `longest` and `longest` that differs from group to group, so that
+    /// groups that were used together do not ask for the disk together.
+    pub fn staggered(&self, longest: Duration) -> Duration {
+        longest / 2 + longest / 2 / 256 * u32::from(self.home.seed() as u8)
     }
 
     /// What [`GroupFiles::settle`] has to do, and how soon.
@@ -248,8 +284,7 @@ impl GroupFiles {
         }
         self.sync(now)?;
         self.leases.drain(..).for_each(|lease| lease.give_back());
-        // Without a mark, a loss would not be noticed. That is no reason to have one.
-        let _ = self.mark.write(self.end);
+        self.write_mark();
         self.entries.rest();
         Ok(())
     }

@@ -2,9 +2,11 @@
 //! §4).
 //!
 //! A [`Journal`] runs the jobs of many logs together: their entries, terms and votes go to the
-//! logs, unsynced, and to the journal, which is synced once. Within a second each log syncs its own
-//! files ([`super::GroupLog::next_deadline`]) and gives back its [`Lease`]; a part of the journal
-//! that nobody leans on is removed. After a crash, [`Journal::open`] takes over into the logs what
+//! logs, unsynced, and to the journal, which is synced once. When the journal has begun a new part,
+//! or after 8 to 16 seconds, each log syncs its own files ([`super::GroupLog::next_deadline`]) and
+//! returns its [`Lease`]; a part without leases is removed.
+//!
+//! After a crash, [`Journal::open`] takes over into the logs what
 //! they lack, before any group is opened; a clean stop leaves nothing to take over. A Go server does
 //! not know the journal: it is to get the directory after a clean stop only.
 //!
@@ -25,7 +27,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::{Buf, BufMut, Bytes};
@@ -42,7 +44,7 @@ use xxhash_rust::xxh64::xxh64;
 
 use super::group::GroupFiles;
 use super::{LogJob, LogOptions, encryption};
-use crate::raft::types::{HardState, Record};
+use crate::raft::types::{HardState, Position, Record};
 
 /// A part that has grown to this is followed by a new one.
 const PART_LEN: u64 = 16 << 20;
@@ -58,21 +60,29 @@ const HARD_STATE: u8 = 2;
 
 /// How many logs lean on a part of the journal.
 #[derive(Debug, Default)]
-pub(super) struct Lease(AtomicUsize);
+pub(super) struct Lease {
+    holders: AtomicUsize,
+    is_recalled: AtomicBool,
+}
 
 impl Lease {
     pub fn take(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
+        self.holders.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Called when the log's own files are synced. Whoever does not call it keeps the part for the
     /// next start.
     pub fn give_back(&self) {
-        self.0.fetch_sub(1, Ordering::Release);
+        self.holders.fetch_sub(1, Ordering::Release);
+    }
+
+    /// Whether the journal has ended this part and waits to remove it.
+    pub fn is_recalled(&self) -> bool {
+        self.is_recalled.load(Ordering::Relaxed)
     }
 
     fn is_free(&self) -> bool {
-        self.0.load(Ordering::Acquire) == 0
+        self.holders.load(Ordering::Acquire) == 0
     }
 }
 
@@ -317,7 +327,7 @@ impl Parts {
     fn write(&mut self, frame: Frame) -> StoreResult<Arc<Lease>> {
         let is_full = self.current.as_ref().is_some_and(|part| part.len >= PART_LEN);
         if is_full && let Some(part) = self.current.take() {
-            self.full.push(part);
+            self.retire(part);
         }
         self.remove_free();
         let mut part = match self.current.take() {
@@ -327,10 +337,16 @@ impl Parts {
         let written = part.write(frame);
         // After an error nothing is known of this part any more: the next frame goes to a new one.
         if let Err(error) = written {
-            self.full.push(part);
+            self.retire(part);
             return Err(error);
         }
         Ok(self.current.insert(part).lease.clone())
+    }
+
+    /// Ends a part. Its logs sync their own files at their next deadline.
+    fn retire(&mut self, part: Part) {
+        part.lease.is_recalled.store(true, Ordering::Relaxed);
+        self.full.push(part);
     }
 
     /// Starts a part.
@@ -468,6 +484,17 @@ pub(super) struct Recorded {
 }
 
 impl Recorded {
+    /// The entries that continue a log which ends at `end`, in order.
+    pub fn entries_after(&self, mut end: Position) -> impl Iterator<Item = &Record> {
+        self.entries.iter().filter(move |record| {
+            let continues = record.entry.previous == end;
+            if continues {
+                end = record.entry.position();
+            }
+            continues
+        })
+    }
+
     fn add(&mut self, kind: u8, data: Bytes) {
         match kind {
             ENTRY => {

@@ -1,5 +1,5 @@
-//! `mark.idx`: up to where the log was synced, as far as that was noted (CLUSTER.md §2). The file
-//! is ours alone.
+//! `mark.idx`: up to where the log was synced, in its own files or in the journal, as far as that
+//! was noted (CLUSTER.md §2). The file is ours alone.
 //!
 //! ```text
 //! two slots of 32 bytes: 0 number · 8 term · 16 index · 24 XXH64 of what is before

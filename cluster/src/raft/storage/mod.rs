@@ -51,7 +51,7 @@ use super::types::{LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Recov
 use self::journal::{Frame, Lease};
 pub use self::journal::{Journal, JournalOptions};
 
-/// How long a log may rely on the journal, and its mark lag behind its syncs.
+/// How long the mark may lag behind the last durable entry.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
 /// How long a log that nobody uses keeps what it has in memory: a server may have ten thousand.
 const CLOSE_AFTER: Duration = Duration::from_secs(60);
@@ -158,17 +158,23 @@ impl GroupLog {
     pub fn begin(&mut self, now: Timestamp) -> Option<LogJob> {
         // Also after the clock was set back.
         let is_due = |due: Timestamp| due <= now || due.saturating_since(now) > CLOSE_AFTER;
-        self.begin_with(now, self.settle_at.is_some_and(is_due))
+        let upkeep = match self.files.as_ref()? {
+            _ if !self.settle_at.is_some_and(is_due) => Upkeep::None,
+            files if files.may_keep_leases(now) => Upkeep::Mark,
+            _ => Upkeep::Settle,
+        };
+        self.begin_with(now, upkeep)
     }
 
     /// As [`GroupLog::begin`], for the last job before a clean stop: the log needs no journal after
     /// it.
     pub fn begin_last(&mut self, now: Timestamp) -> Option<LogJob> {
-        self.begin_with(now, self.settle_at.is_some() || !self.writes.is_empty())
+        let is_unsettled = self.settle_at.is_some() || !self.writes.is_empty();
+        self.begin_with(now, if is_unsettled { Upkeep::Settle } else { Upkeep::None })
     }
 
-    fn begin_with(&mut self, now: Timestamp, settles: bool) -> Option<LogJob> {
-        if self.writes.is_empty() && self.reads.is_empty() && !settles {
+    fn begin_with(&mut self, now: Timestamp, upkeep: Upkeep) -> Option<LogJob> {
+        if self.writes.is_empty() && self.reads.is_empty() && upkeep == Upkeep::None {
             return None;
         }
         Some(LogJob {
@@ -177,7 +183,7 @@ impl GroupLog {
             reads: std::mem::take(&mut self.reads),
             through: self.taken,
             now,
-            settles,
+            upkeep,
             written: Ok(()),
             is_shared: false,
             events: Vec::new(),
@@ -186,11 +192,11 @@ impl GroupLog {
 
     /// Takes back the files of a job that was run, and says what came of it.
     pub fn finish(&mut self, job: LogJob) -> Vec<LogEvent> {
-        let LogJob { mut files, written, events, settles, now, .. } = job;
+        let LogJob { mut files, written, events, upkeep, now, .. } = job;
         self.warnings.extend(files.take_warnings());
         match written {
             Ok(()) => {
-                let before = self.settle_at.filter(|_| !settles);
+                let before = self.settle_at.filter(|_| upkeep == Upkeep::None);
                 self.settle_at = settle_at(&files, before, now);
                 self.files = Some(files);
             }
@@ -229,9 +235,18 @@ fn settle_at(files: &GroupFiles, before: Option<Timestamp>, now: Timestamp) -> O
         Rest::Open => CLOSE_AFTER,
         Rest::Closed => return None,
     };
-    // Groups that were last used together must not ask for the disk together.
-    let due = now.saturating_add(within / 2 + within / 2 / 256 * u32::from(files.turn()));
+    let due = now.saturating_add(files.staggered(within));
     Some(before.map_or(due, |before| before.min(due)))
+}
+
+/// What a job does besides its writes and reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Upkeep {
+    None,
+    /// Writes the mark. The log goes on relying on the journal.
+    Mark,
+    /// Syncs the log's own files, writes the mark and returns the leases; closes an idle log.
+    Settle,
 }
 
 /// Writes and reads of one group, with its files. Waits for the disk when run.
@@ -243,7 +258,7 @@ pub struct LogJob {
     /// The last write it includes.
     through: WriteId,
     now: Timestamp,
-    settles: bool,
+    upkeep: Upkeep,
     written: StoreResult<()>,
     /// The journal has it.
     is_shared: bool,
@@ -256,7 +271,7 @@ impl LogJob {
     pub fn shares_syncs(&self) -> bool {
         let is_small =
             |write: &LogWrite| matches!(write, LogWrite::Append(_) | LogWrite::HardState(_));
-        !self.settles && !self.writes.is_empty() && self.writes.iter().all(is_small)
+        self.upkeep != Upkeep::Settle && !self.writes.is_empty() && self.writes.iter().all(is_small)
     }
 
     /// Does everything, with syncs of its own.
@@ -264,7 +279,7 @@ impl LogJob {
         let (files, now) = (&mut self.files, self.now);
         self.written =
             self.writes.iter().try_for_each(|write| files.carry_out(write, None, now)).and_then(
-                |()| match (self.settles, self.writes.is_empty()) {
+                |()| match (self.upkeep == Upkeep::Settle, self.writes.is_empty()) {
                     (true, _) => files.settle(now),
                     (false, true) => Ok(()),
                     (false, false) => files.sync(now),
@@ -284,7 +299,7 @@ impl LogJob {
     /// Takes note of the part of the journal that has its writes, if one has.
     fn lean_on(&mut self, lease: Option<&Arc<Lease>>) {
         if let (true, Ok(()), Some(lease)) = (self.is_shared, &self.written, lease) {
-            self.files.lean_on(lease);
+            self.files.lean_on(lease, self.now);
         }
     }
 
@@ -302,6 +317,9 @@ impl LogJob {
         if let Err(error) = &self.written {
             self.events.push(LogEvent::Failed(error.to_string()));
             return;
+        }
+        if self.upkeep == Upkeep::Mark {
+            self.files.write_mark();
         }
         if !self.writes.is_empty() {
             self.events.push(LogEvent::Synced(self.through));

@@ -53,6 +53,57 @@ fn many_groups_share_one_sync() {
     }
 }
 
+/// Runs the job that a log wants at its next deadline.
+fn run_upkeep(log: &mut GroupLog) {
+    let due = log.next_deadline().expect("the log has a deadline");
+    let mut job = log.begin(due).expect("it is due");
+    job.run();
+    log.finish(job);
+}
+
+/// Every log once synced its own files each second, which left 1,000 groups a fifth of their rate.
+#[test]
+fn the_mark_covers_the_journal_without_a_sync_of_the_log() {
+    for is_journal_lost in [false, true] {
+        let disk = SimDisk::new(1);
+        let (journal, _) = journal(&disk, None).expect("opened");
+        let mut logs = [open(&disk, GROUP, None).expect("opened").0];
+        write_together(&journal, &mut logs, |_| entries(2));
+        let before = disk.sync_counts().files;
+        run_upkeep(&mut logs[0]);
+        assert_eq!(disk.sync_counts().files, before);
+        // The worst case: the mark has reached the disk, and the log's own entries have not.
+        disk.sync_all();
+        disk.power_loss();
+        if is_journal_lost {
+            disk.remove_file(&Path::new(GROUPS).join("_journal_/1")).expect("there");
+        }
+        self::journal(&disk, None).expect("opened");
+        let (_, found) = open(&disk, GROUP, None).expect("opened");
+        let end = Position::new(1, 2);
+        match found.condition {
+            Condition::Sound => assert!(!is_journal_lost && found.log.last() == end, "{found:?}"),
+            Condition::Damaged(damage) => assert!(is_journal_lost && damage.mark == end),
+        }
+    }
+}
+
+#[test]
+fn a_part_that_has_ended_is_released_at_the_next_deadline() {
+    let disk = SimDisk::new(1);
+    let (journal, _) = journal(&disk, None).expect("opened");
+    let mut logs = NAMES.map(|name| open(&disk, name, None).expect("opened").0);
+    write_together(&journal, &mut logs, |_| entries(1));
+    let vote = |term| vec![LogWrite::HardState(HardState { term: Term(term), vote: None })];
+    // A failed write ends a part just as reaching its full length does.
+    disk.set_fault(disk.calls() + 1, Fault::Fail);
+    write_together(&journal, &mut logs, |_| vote(2));
+    logs.iter_mut().for_each(run_upkeep);
+    write_together(&journal, &mut logs, |_| vote(3));
+    let parts = disk.list(&Path::new(GROUPS).join("_journal_")).expect("there");
+    assert_eq!(parts.iter().map(|part| part.name.as_str()).collect::<Vec<_>>(), ["2"]);
+}
+
 #[test]
 fn a_clean_stop_leaves_no_journal() {
     let disk = SimDisk::new(1);
@@ -171,6 +222,9 @@ fn run(disk: &SimDisk, keys: &Option<Keys>) -> [usize; 5] {
         }
         if number == 3 {
             settle(&mut logs[0]);
+        }
+        if number == 5 {
+            run_upkeep(&mut logs[1]);
         }
     }
     durable
