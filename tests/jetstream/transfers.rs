@@ -1,6 +1,6 @@
 //! Snapshots and restores.
 
-use crate::support::{Server, Wire};
+use crate::support::{Server, Wire, wait_until};
 use crate::{api, client, consumer, create, request, start};
 
 /// Takes a snapshot of a stream, acknowledging every chunk; the archive.
@@ -78,6 +78,36 @@ fn a_stream_moves_to_another_server() {
     assert_eq!((&after["state"], &after["created"]), (&before["state"], &before["created"]));
     assert_eq!(api(&mut wire, "CONSUMER.INFO.S.c", "")["num_pending"], 500);
     assert_eq!(request(&mut wire, "S", "x"), r#"{"stream":"S","seq":501}"#);
+}
+
+/// The reference gives a restored stream a new identity, so its sources copy every message again.
+#[test]
+fn a_source_does_not_copy_a_restored_origin_again() {
+    let store = tempfile::tempdir().expect("a directory");
+    let mut server = start(store.path(), "", "");
+    let mut wire = client(&server, "");
+    create(&mut wire, "S", "");
+    create(&mut wire, "COPY", r#","sources":[{"name":"S"}]"#);
+    let copied_up_to = |wire: &mut Wire, origin_sequence: u64| {
+        wait_until("the source to catch up", || {
+            let info = api(wire, "STREAM.INFO.COPY", "");
+            (info["sources"][0]["seq"] == origin_sequence)
+                .then(|| info["state"]["messages"].clone())
+        })
+    };
+    fill(&mut wire, 5);
+    assert_eq!(copied_up_to(&mut wire, 5), 5);
+    let archive = snapshot(&server, "S", "");
+    // The old connection has also received the answer to the snapshot request.
+    let mut wire = client(&server, "");
+    assert_eq!(api(&mut wire, "STREAM.DELETE.S", "")["success"], true);
+    assert_eq!(restore(&mut wire, "S", &archive)["state"]["messages"], 5);
+    fill(&mut wire, 1);
+    // After a restart the source asks for a new consumer without waiting for missed heartbeats.
+    server.signal("TERM");
+    server.wait_for_exit();
+    let server = start(store.path(), "", "");
+    assert_eq!(copied_up_to(&mut client(&server, ""), 6), 6);
 }
 
 #[test]

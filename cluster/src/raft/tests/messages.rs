@@ -516,6 +516,55 @@ fn a_follower_that_is_far_behind_in_applying_takes_nothing_more() {
 }
 
 #[test]
+fn an_overrun_follower_cancels_its_catch_up() {
+    let mut group = Group::of(true);
+    group.add(0, &Recovered::nothing(peers(3), false), |config| {
+        config.parameters.overrun = 5;
+        config.parameters.overrun_end = 2;
+    });
+    group.members[0].applies = false;
+    hear(&mut group, heartbeat(B, 1, (1, 20), 20), None);
+    group.run(Duration::from_millis(30));
+    let (_, Some(inbox)) = answers(&mut group).pop().unwrap() else { panic!("a catch-up inbox") };
+    let missed = |index: u64| AppendEntry {
+        sender_term: Term(1),
+        commit: Index(index + 1),
+        ..entry(B, 1, (index.min(1), index), normal())
+    };
+    for index in 0..7 {
+        hear(&mut group, missed(index), Some(inbox.clone()));
+    }
+    assert_eq!(last(&group), Position::new(1, 6));
+    assert!(group.members[0].notices.contains(&Notice::Overrun));
+    // The backlog is gone, but the old inbox stays closed: the leader may have a newer snapshot.
+    group.step(0, Input::Applied(Index(6)));
+    hear(&mut group, missed(6), Some(inbox.clone()));
+    assert_eq!(last(&group), Position::new(1, 6));
+    hear(&mut group, heartbeat(B, 1, (1, 20), 20), None);
+    group.run(Duration::from_millis(30));
+    let (request, next_inbox) = answers(&mut group).pop().unwrap();
+    assert_eq!(request.position, Position::new(1, 6));
+    assert!(next_inbox.is_some_and(|next| next != inbox));
+}
+
+/// The layer above pauses by not reporting [`Input::Applied`].
+#[test]
+fn a_paused_follower_is_current_only_while_no_commit_waits() {
+    let mut group = member();
+    let current = |group: &Group| group.raft(0).current(group.now);
+    hear(&mut group, entry(B, 1, (0, 0), normal()), None);
+    assert!(!current(&group), "nothing is committed yet");
+    hear(&mut group, AppendEntry { commit: Index(1), ..entry(B, 1, (1, 1), normal()) }, None);
+    group.members[0].applies = false;
+    assert!(current(&group));
+    hear(&mut group, heartbeat(B, 1, (1, 2), 2), None);
+    assert!(!current(&group));
+    group.members[0].applies = true;
+    group.apply(0);
+    assert!(current(&group));
+}
+
+#[test]
 fn heartbeats_of_a_removed_leader_do_not_make_it_a_member_again() {
     let mut group = Group::of(true);
     group.add(0, &Recovered::nothing(peers(2), false), |_| {});

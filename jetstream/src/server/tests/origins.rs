@@ -157,6 +157,22 @@ fn a_stream_tells_who_sources_it_which_one_it_is() {
     }
 }
 
+/// Before 2.15 the reference did not answer, because a direct consumer has no store.
+#[test]
+fn a_direct_consumer_can_be_reset() {
+    let mut net = Net::new();
+    net.stream(json!({"name": "O", "subjects": ["foo"]}));
+    net.publish_many("foo", 3);
+    let inbox = net.subscribe("d");
+    let direct = json!({"name": "C", "deliver_subject": "d", "direct": true, "ack_policy": "none"});
+    let created = net.api("CONSUMER.CREATE.O.C", json!({"stream_name": "O", "config": direct}));
+    assert_eq!(code(&created), 0, "{created}");
+    assert_eq!(net.take(inbox).len(), 3);
+    assert_eq!(net.api("CONSUMER.RESET.O.C", json!({"seq": 2}))["reset_seq"], 2);
+    let again: Vec<u64> = net.take(inbox).iter().map(|it| it.stream_sequence()).collect();
+    assert_eq!(again, [2, 3]);
+}
+
 /// After a purge and a restart, sourcing began again from a time, or from the beginning.
 #[test]
 fn positions_of_sources_outlive_their_messages() {

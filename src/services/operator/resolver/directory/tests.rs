@@ -268,3 +268,19 @@ fn what_is_saved_or_deleted_survives_a_power_loss() {
         assert_eq!(start().accounts(NOW), keys[1..], "{seed}");
     }
 }
+
+/// `CLAIMS.LIST` and `CLAIMS.PACK` once read and verified every file, which held up logins for
+/// seconds with 6,000 accounts.
+#[test]
+fn listing_and_hashing_accounts_reads_no_file() {
+    let disk = Arc::new(SimDisk::new(1));
+    let (o, trusted) = (options(Path::new("/jwt")), [OPERATOR.public_key()].into());
+    let mut directory = Directory::open_on(disk.clone(), &o, false, trusted, NOW).unwrap();
+    for account in (0..10).map(|_| KeyPair::new_account()) {
+        directory.save(&account.public_key(), &token(&account, NOW, 0), NOW).unwrap();
+    }
+    let before = (disk.calls(), disk.bytes_read());
+    assert_eq!(directory.accounts(NOW).len(), 10);
+    assert_ne!(directory.hash(), [0; 32]);
+    assert_eq!((disk.calls(), disk.bytes_read()), before);
+}
