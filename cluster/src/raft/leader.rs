@@ -320,7 +320,11 @@ impl Raft {
             progress.sending = Some(Sending { inbox, next });
             self.read_for(peer, effects);
         }
-        self.add_who_answered(peer, now, effects);
+        // A late confirmation of an earlier term does not show that its sender still exists. Adding
+        // a server that was removed and switched off would raise the quorum for nothing.
+        if own_term || !success {
+            self.add_who_answered(peer, now, effects);
+        }
     }
 
     /// In `_meta_`, whoever answers becomes a member, unless it was removed lately.

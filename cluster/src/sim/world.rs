@@ -247,6 +247,14 @@ impl World {
         !members.contains(&self.servers[at].id) && !others.any(waits)
     }
 
+    /// Whether a late request for catch-up has made a retired server a member of `_meta_` again. If
+    /// another member is damaged, the group needs that server's vote, and the operator starts it.
+    fn is_added_again(&self, at: usize) -> bool {
+        let members = self.servers.iter().filter(|it| self.members.1.peers.contains(&it.id));
+        let mut running = members.flat_map(|server| &server.running);
+        !self.managed && running.any(|it| it.raft.members().peers.contains(&self.servers[at].id))
+    }
+
     fn members_are_wanted(&self) -> bool {
         let wanted = self.wanted.iter().map(|at| self.servers[*at].id);
         self.members.1.peers.iter().copied().collect::<BTreeSet<_>>() == wanted.collect()
@@ -387,6 +395,10 @@ impl World {
         }
         let seed = self.random.next();
         let assigned = self.assigned();
+        let is_outsider = |(other, server): &(usize, &Server)| {
+            (*other == at || server.was_member) && !self.members.1.peers.contains(&server.id)
+        };
+        let outsiders = self.servers.iter().enumerate().filter(is_outsider).count();
         let server = &mut self.servers[at];
         let mut config = Config::new(server.id, 1, seed);
         config.parameters = parameters();
@@ -399,9 +411,10 @@ impl World {
         config.joining = fresh && !first;
         let mut peers = self.members.1.clone();
         if !self.managed {
-            // A new group expects its members; a server that comes later knows how many there are.
-            let new = !first && !peers.peers.contains(&server.id);
-            let expected = peers.cluster_size + u32::from(new);
+            // A new group expects its members. The routes of a server that comes later name all
+            // servers that exist: two newcomers that each expected only one other server would
+            // found a second group.
+            let expected = peers.cluster_size + if first { 0 } else { outsiders as u32 };
             peers = PeerState::expecting(expected, &[server.id]);
         } else if !peers.peers.contains(&server.id) {
             peers.peers.push(server.id);
@@ -735,12 +748,11 @@ impl World {
     fn administrate(&mut self) -> Result<(), String> {
         self.after(Duration::from_millis(40), Happening::Administration);
         for at in 0..SERVERS {
-            if self.wanted.contains(&at) {
-                let server = &self.servers[at];
-                if server.running.is_none() && !server.was_member {
+            if !self.servers[at].was_member {
+                if self.wanted.contains(&at) || self.is_added_again(at) {
                     self.start(at)?;
                 }
-            } else if self.servers[at].was_member && self.is_free(at) {
+            } else if !self.wanted.contains(&at) && self.is_free(at) {
                 // Removed for good: a later member of this name starts with nothing.
                 self.stop(at, false);
                 let disk = disk(&self.options, self.random.next());

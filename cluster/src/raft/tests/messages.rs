@@ -564,6 +564,22 @@ fn a_paused_follower_is_current_only_while_no_commit_waits() {
     assert!(current(&group));
 }
 
+/// Found by the simulator: a restarted leader added a removed server again, and the group then
+/// waited for that server's vote.
+#[test]
+fn a_confirmation_of_an_earlier_term_adds_nobody_to_the_meta_group() {
+    let mut group = Group::of(false);
+    group.add(0, &Recovered::nothing(peers(3), false), |config| config.initializing = true);
+    hear(&mut group, entry(B, 1, (0, 0), normal()), None);
+    let term = elect(&mut group).0;
+    confirm(&mut group, B, (term, 2));
+    let stranger = 3;
+    confirm(&mut group, stranger, (1, 1));
+    assert_eq!(group.raft(0).members().peers.len(), 3);
+    confirm(&mut group, stranger, (term, 2));
+    assert_eq!(group.raft(0).members().peers.len(), 4);
+}
+
 #[test]
 fn heartbeats_of_a_removed_leader_do_not_make_it_a_member_again() {
     let mut group = Group::of(true);
