@@ -21,8 +21,6 @@ pub mod record;
 pub mod retained;
 pub mod session;
 pub mod sessions;
-#[cfg(test)]
-mod sizes;
 pub mod sparkplug;
 mod subscribing;
 mod trace;

@@ -50,6 +50,9 @@ pub(super) struct Desk {
     asked: HashMap<u64, Asked, RandomState>,
     /// When an answer is late, in the order of the requests.
     deadlines: VecDeque<(u64, u64)>,
+    /// No request is late before this time: the timeout starts again whenever JetStream answers the
+    /// oldest request. On a slow disk, [`MAX_ASKED`] new consumers take longer than one timeout.
+    patient_until: u64,
     /// Requests that wait for their turn.
     backlog: VecDeque<(u64, Request)>,
     sent: usize,
@@ -65,6 +68,7 @@ impl Desk {
             now: 0,
             asked: HashMap::default(),
             deadlines: VecDeque::new(),
+            patient_until: 0,
             backlog: VecDeque::new(),
             sent: 0,
             last_id: 0,
@@ -117,6 +121,13 @@ impl Desk {
 
     /// Whom an answer is for, if it is awaited.
     pub fn answered(&mut self, id: u64) -> Option<(Option<IdHash>, Purpose)> {
+        if self.deadlines.front().is_some_and(|(_, oldest)| *oldest == id) {
+            self.patient_until = self.now + self.settings.timeout_ms;
+        }
+        self.remove(id)
+    }
+
+    fn remove(&mut self, id: u64) -> Option<(Option<IdHash>, Purpose)> {
         let asked = self.asked.remove(&id)?;
         self.sent -= 1;
         while let Some((_, first)) = self.deadlines.front()
@@ -129,19 +140,19 @@ impl Desk {
     }
 
     pub fn next_deadline(&self) -> Option<u64> {
-        self.deadlines.front().map(|(at, _)| *at)
+        self.deadlines.front().map(|(at, _)| self.patient_until.max(*at))
     }
 
     /// The next request whose answer did not come in time.
     pub fn next_late(&mut self) -> Option<(Option<IdHash>, Purpose, Failure)> {
         while let Some((at, id)) = self.deadlines.front().copied()
-            && at <= self.now
+            && at.max(self.patient_until) <= self.now
         {
             self.deadlines.pop_front();
             let Some(Asked { kind, subject, .. }) = self.asked.get(&id) else { continue };
             let seconds = self.settings.timeout_ms as f64 / 1e3;
             let text = format!("timeout after {seconds}s: request type {kind:?} on {subject:?}");
-            let (session, purpose) = self.answered(id)?;
+            let (session, purpose) = self.remove(id)?;
             return Some((session, purpose, Failure::Other(text)));
         }
         None

@@ -492,6 +492,39 @@ fn late_answers_end_the_wait_and_thousands_wait_their_turn() {
     assert!(text.contains("timeout after 5s: request type \"ML\""), "{text}");
 }
 
+/// With 500 devices at once on a slow disk, subscriptions were refused: their requests timed out in
+/// JetStream's queue, although JetStream was answering the earlier ones.
+#[test]
+fn requests_do_not_time_out_while_earlier_ones_are_answered() {
+    let mut world = World::new();
+    world.connect(0, "first", false);
+    world.present();
+    let mut asked = std::collections::VecDeque::new();
+    for connection in 1..=10 {
+        let client_id = format!("client-{connection}");
+        let session = IdHash::of(&client_id);
+        let connect =
+            Connect { client_id: client_id.into(), start_clean: false, ends: false, expiry: None };
+        world.sessions.order(Order { connection, session, work: Work::Connect(connect) }, world.now);
+    }
+    let mut connected = 0;
+    loop {
+        while let Some(effect) = world.sessions.poll_effect() {
+            match effect {
+                Effect::Ask(id, request) => asked.push_back((id, request)),
+                Effect::Tell(_, Outcome::Connected { .. }) => connected += 1,
+                other => panic!("{other:?}"),
+            }
+        }
+        let Some((id, request)) = asked.pop_front() else { break };
+        world.now += 2_000;
+        world.sessions.tick(world.now);
+        let answer = world.streams.answer(&request);
+        world.sessions.answered(id, &answer, world.now);
+    }
+    assert_eq!(connected, 10);
+}
+
 #[test]
 fn what_a_crash_left_behind_is_removed() {
     let mut world = World::new();
