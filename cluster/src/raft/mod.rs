@@ -27,6 +27,11 @@
 //! for whom. An operator can remove the lost ones ([`Raft::evict`]) or rescue the meta group
 //! ([`Raft::rescue`]).
 //!
+//! `_meta_` has no layer above that names its members, so it relies on the operator in two ways. New
+//! servers that reach only each other, and are as many as their routes say, found a second group:
+//! add servers one at a time. And a group of one whose leader restarts while it adds a second member
+//! may need a rescue, because the newcomer waits for servers that are gone: keep two members at least.
+//!
 //! The simulator (`sim`) takes out the rules one by one and has to find the loss.
 
 mod durable;

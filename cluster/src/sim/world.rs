@@ -1,5 +1,6 @@
 //! One run: members, clients and faults, one event after the other.
 
+mod administration;
 mod succession;
 mod trouble;
 
@@ -231,30 +232,6 @@ impl World {
         all.filter(|_| self.managed).collect()
     }
 
-    /// Whether a server can go without anyone waiting for it: no log names it as a member, and no
-    /// damaged member wants to hear from it. Without a meta layer, an operator would have to say
-    /// that it is gone.
-    fn is_free(&self, at: usize) -> bool {
-        let members = &self.members.1.peers;
-        let waits = |server: &Server| match &server.running {
-            Some(it) => {
-                let damaged = !self.managed && it.raft.damaged();
-                damaged || it.raft.members().peers.contains(&self.servers[at].id)
-            }
-            None => true,
-        };
-        let mut others = self.servers.iter().filter(|server| members.contains(&server.id));
-        !members.contains(&self.servers[at].id) && !others.any(waits)
-    }
-
-    /// Whether a late request for catch-up has made a retired server a member of `_meta_` again. If
-    /// another member is damaged, the group needs that server's vote, and the operator starts it.
-    fn is_added_again(&self, at: usize) -> bool {
-        let members = self.servers.iter().filter(|it| self.members.1.peers.contains(&it.id));
-        let mut running = members.flat_map(|server| &server.running);
-        !self.managed && running.any(|it| it.raft.members().peers.contains(&self.servers[at].id))
-    }
-
     fn members_are_wanted(&self) -> bool {
         let wanted = self.wanted.iter().map(|at| self.servers[*at].id);
         self.members.1.peers.iter().copied().collect::<BTreeSet<_>>() == wanted.collect()
@@ -395,10 +372,6 @@ impl World {
         }
         let seed = self.random.next();
         let assigned = self.assigned();
-        let is_outsider = |(other, server): &(usize, &Server)| {
-            (*other == at || server.was_member) && !self.members.1.peers.contains(&server.id)
-        };
-        let outsiders = self.servers.iter().enumerate().filter(is_outsider).count();
         let server = &mut self.servers[at];
         let mut config = Config::new(server.id, 1, seed);
         config.parameters = parameters();
@@ -411,10 +384,9 @@ impl World {
         config.joining = fresh && !first;
         let mut peers = self.members.1.clone();
         if !self.managed {
-            // A new group expects its members. The routes of a server that comes later name all
-            // servers that exist: two newcomers that each expected only one other server would
-            // found a second group.
-            let expected = peers.cluster_size + if first { 0 } else { outsiders as u32 };
+            // A new group expects its members; a server that comes later knows how many there are.
+            let new = !first && !peers.peers.contains(&server.id);
+            let expected = peers.cluster_size + u32::from(new);
             peers = PeerState::expecting(expected, &[server.id]);
         } else if !peers.peers.contains(&server.id) {
             peers.peers.push(server.id);
@@ -742,48 +714,5 @@ impl World {
         let term = raft.hard_state().term;
         let _refused = raft.propose(term, operations, now, &mut effects);
         self.carry_out(at, effects)
-    }
-
-    /// Makes the members those that are wanted, one at a time, as the meta layer would.
-    fn administrate(&mut self) -> Result<(), String> {
-        self.after(Duration::from_millis(40), Happening::Administration);
-        for at in 0..SERVERS {
-            if !self.servers[at].was_member {
-                if self.wanted.contains(&at) || self.is_added_again(at) {
-                    self.start(at)?;
-                }
-            } else if !self.wanted.contains(&at) && self.is_free(at) {
-                // Removed for good: a later member of this name starts with nothing.
-                self.stop(at, false);
-                let disk = disk(&self.options, self.random.next());
-                let server = &mut self.servers[at];
-                (server.disk, server.was_member) = (disk, false);
-            }
-        }
-        let assigned = self.assigned();
-        for at in 0..SERVERS {
-            if self.servers[at].running.is_some() {
-                let (now, mut effects) = (self.local(at), Effects::default());
-                self.running(at).raft.assign(assigned.clone(), now, &mut effects);
-                self.carry_out(at, effects)?;
-            }
-        }
-        let leads = |at: &usize| self.servers[*at].running.as_ref().is_some_and(|it| it.leading);
-        let Some(leader) = (0..SERVERS).find(leads) else { return Ok(()) };
-        let members = self.running(leader).raft.members();
-        let now = self.local(leader);
-        let mut effects = Effects::default();
-        let id = |at: &usize| self.servers[*at].id;
-        let missing = self.wanted.iter().map(id).find(|id| !members.peers.contains(id));
-        let wanted: Vec<PeerId> = self.wanted.iter().map(id).collect();
-        let superfluous = members.peers.iter().find(|id| !wanted.contains(id));
-        let managed = self.managed;
-        let raft = &mut self.running(leader).raft;
-        match (missing, superfluous) {
-            (Some(id), _) if managed => raft.change(id, true, now, &mut effects),
-            (_, Some(id)) => raft.change(*id, false, now, &mut effects),
-            _ => {}
-        }
-        self.carry_out(leader, effects)
     }
 }
