@@ -18,7 +18,7 @@ use criterion::{
 use nats_server::base::config::options::Options;
 use nats_server::base::config::options::listen::Port;
 use nats_server::base::logging::{ConnectionKind, ConnectionLabel, Logger};
-use nats_server::connections::client::ClientShared;
+use nats_server::core::peers::ClientShared;
 use nats_server::server::Server;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -60,7 +60,7 @@ impl Running {
             let cid = self.server.next_cid();
             let label = ConnectionLabel::new(ConnectionKind::Client, like.peer(), None, cid);
             let egress = like.egress.clone();
-            let server = self.server.clone();
+            let server = self.server.core().clone();
             let client = ClientShared::new(server, cid, like.peer(), egress, 0, label);
             assert!(self.server.client_opened(&Arc::new(client)), "there is room");
         }
