@@ -108,9 +108,6 @@ pub(super) fn of_cluster(server: &ServerCore, options: &Options) -> Option<Clust
         return None;
     }
     let info = server.info();
-    let own = &options.gateway.name;
-    let others = options.gateway.remotes.iter().filter(|remote| remote.name != *own);
-    let known: usize = others.map(|remote| remote.urls.len()).sum::<usize>() + options.routes.len();
     Some(ClusterSettings {
         server_name: info.server_name.clone(),
         server_id: info.server_id.clone(),
@@ -118,13 +115,22 @@ pub(super) fn of_cluster(server: &ServerCore, options: &Options) -> Option<Clust
         cluster: info.cluster.clone(),
         tags: options.server_tags.clone(),
         system_account: server.system_account_name(),
-        expected_servers: u32::try_from(known).unwrap_or(u32::MAX).max(2),
+        expected_servers: expected_servers(options),
         rules: Rules {
             unique_tag: options.jetstream.unique_tag.clone(),
             max_ha_assets: usize::try_from(options.jetstream.limits.max_ha_assets).unwrap_or(0),
         },
         ..ClusterSettings::default()
     })
+}
+
+/// The size of a new meta group: one server for each configured route, and for each URL of another
+/// cluster's gateway. Names are not resolved.
+fn expected_servers(options: &Options) -> u32 {
+    let own = &options.gateway.name;
+    let others = options.gateway.remotes.iter().filter(|remote| remote.name != *own);
+    let known: usize = others.map(|remote| remote.urls.len()).sum::<usize>() + options.routes.len();
+    u32::try_from(known).unwrap_or(u32::MAX).max(2)
 }
 
 fn batches(o: &JetStreamOptions) -> BatchLimits {
@@ -321,6 +327,32 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountFac
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::config::options::gateway::RemoteGatewayOptions;
+    use crate::base::config::url::Url;
+
+    #[test]
+    fn a_new_meta_group_expects_its_routes_and_the_gateways_of_other_clusters() {
+        let three = |host: &str| -> Vec<Url> {
+            let url = |port| Url::parse(&format!("nats://{host}:{port}")).expect("a URL");
+            (6222..6225).map(url).collect()
+        };
+        for (host, clusters, expected) in [
+            ("127.0.0.1", &["own"][..], 3),
+            ("127.0.0.1", &["own", "B"], 6),
+            ("localhost", &["own", "B"], 6),
+            ("localhost", &["own", "B", "C"], 9),
+        ] {
+            let mut options = Options { routes: three("127.0.0.1"), ..Options::default() };
+            options.gateway.name = "own".to_owned();
+            options.gateway.remotes.extend(clusters.iter().map(|name| RemoteGatewayOptions {
+                name: (*name).to_owned(),
+                tls: None,
+                tls_timeout: std::time::Duration::ZERO,
+                urls: three(host),
+            }));
+            assert_eq!(expected_servers(&options), expected, "{host} {clusters:?}");
+        }
+    }
 
     /// The limit that follows from the room on the disk fell with every start, until streams could not be
     /// changed any more.
