@@ -16,7 +16,7 @@ impl World {
         self.after(Duration::from_millis(40), Happening::Administration);
         for at in 0..SERVERS {
             if !self.servers[at].was_member {
-                let may_join = self.wanted.contains(&at) && !self.is_newcomer_joining();
+                let may_join = self.wanted.contains(&at) && !self.must_wait_to_join(at);
                 if may_join || self.is_added_again(at) {
                     self.start(at)?;
                 }
@@ -80,12 +80,15 @@ impl World {
         !self.managed && running.any(|it| it.raft.members().peers.contains(&self.servers[at].id))
     }
 
-    /// Whether a new server must wait, because another one has not joined `_meta_` yet.
-    fn is_newcomer_joining(&self) -> bool {
+    /// Whether a new server must wait, because `_meta_` is still being founded by others, or another
+    /// new server has not joined it yet.
+    fn must_wait_to_join(&self, at: usize) -> bool {
+        let (committed, members) = &self.members;
+        let is_too_early = committed.0 == 0 && !members.peers.contains(&self.servers[at].id);
         let is_joining = |server: &Server| {
             let is_new = server.running.as_ref().map_or(server.harmed, |it| it.raft.damaged());
             server.was_member && is_new && !self.members.1.peers.contains(&server.id)
         };
-        !self.managed && self.servers.iter().any(is_joining)
+        !self.managed && (is_too_early || self.servers.iter().any(is_joining))
     }
 }

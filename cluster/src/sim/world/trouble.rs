@@ -21,6 +21,12 @@ pub(super) enum Story {
     /// Like `WithLeader`, after this member has been cut off. The damaged one has lost its log's
     /// end, and gets some of it again from old messages.
     WithLateEntries(usize),
+    /// A group of two has gained a third member while its follower was cut off. The leader loses its
+    /// disk and the new member is cut off: the follower takes the leader's empty vote for everybody's.
+    WithUnknownMember {
+        leader: usize,
+        newcomer: usize,
+    },
 }
 
 impl World {
@@ -162,6 +168,14 @@ impl World {
             Story::WithFormerLeader(former) => [leader, Some(former)],
             Story::WithLateEntries(behind) => [leader, Some(behind)],
             Story::WithLeader => [leader, None],
+            Story::WithUnknownMember { leader, newcomer } => {
+                if [leader, newcomer].iter().all(|at| members.peers.contains(&self.servers[*at].id))
+                {
+                    self.harm(leader, Harm::Everything);
+                    self.isolate(newcomer, self.now + Duration::from_millis(900));
+                }
+                return;
+            }
             Story::Alone => [None, None],
         };
         let may_be_hit = |at: &usize| {
@@ -221,6 +235,17 @@ impl World {
         let members = &self.members.1.peers;
         let is_member = |at: &usize| members.contains(&self.servers[*at].id);
         let (old, new): (Vec<usize>, Vec<usize>) = (0..SERVERS).partition(is_member);
+        if let ([first, second], [newcomer, ..]) = (old.as_slice(), new.as_slice())
+            && self.managed
+            && !self.options.reference
+            && self.random.below(2) == 0
+        {
+            let delay = Duration::from_millis(250);
+            self.wanted.insert(*newcomer);
+            self.isolate(if *first == leader { *second } else { *first }, self.now + delay);
+            let story = Story::WithUnknownMember { leader, newcomer: *newcomer };
+            return self.after(delay, Happening::Damage(story));
+        }
         self.wanted.extend(new.iter().take(2));
         let end = self.now + Duration::from_millis(900);
         for old in old.into_iter().filter(|old| *old != leader) {

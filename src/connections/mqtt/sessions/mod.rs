@@ -19,6 +19,8 @@ mod older;
 mod retaining;
 mod streams;
 mod sweeping;
+#[cfg(test)]
+mod tests;
 
 pub use desk::MAX_ASKED;
 pub use sweeping::Judge;

@@ -76,7 +76,8 @@ impl Streams {
                     let page: BTreeMap<_, _> =
                         all.iter().skip(offset).take(2).map(|subject| (*subject, 1)).collect();
                     let kept = if self.older.is_empty() { 1 } else { -1 };
-                    let config = json!({"subjects": ["$MQTT.rmsgs.>"], "max_msgs_per_subject": kept});
+                    let config =
+                        json!({"subjects": ["$MQTT.rmsgs.>"], "max_msgs_per_subject": kept});
                     json!({"config": config, "state": {"subjects": page}, "total": all.len()})
                 }
             },
@@ -231,12 +232,8 @@ impl World {
     }
 
     fn connect(&mut self, connection: u64, client_id: &str, clean: bool) {
-        let connect = Connect {
-            client_id: client_id.into(),
-            start_clean: clean,
-            ends: clean,
-            expiry: None,
-        };
+        let connect =
+            Connect { client_id: client_id.into(), start_clean: clean, ends: clean, expiry: None };
         self.order(connection, client_id, Work::Connect(connect));
     }
 
@@ -434,10 +431,7 @@ fn failures_of_jetstream_are_told_and_the_next_client_tries_again() {
     world.streams.refuses = Some("STREAM.CREATE.$MQTT_out");
     world.connect(1, "a", false);
     let Outcome::Failed(text) = world.last() else { panic!() };
-    assert_eq!(
-        text,
-        "create QoS2 outgoing PUBREL stream for account \"$G\": refused (10099)"
-    );
+    assert_eq!(text, "create QoS2 outgoing PUBREL stream for account \"$G\": refused (10099)");
     world.streams.refuses = Some("$MQTT.sess");
     world.connect(2, "a", false);
     assert!(matches!(world.last(), Outcome::Failed(text) if text.contains("unable to persist")));
@@ -505,7 +499,9 @@ fn requests_do_not_time_out_while_earlier_ones_are_answered() {
         let session = IdHash::of(&client_id);
         let connect =
             Connect { client_id: client_id.into(), start_clean: false, ends: false, expiry: None };
-        world.sessions.order(Order { connection, session, work: Work::Connect(connect) }, world.now);
+        world
+            .sessions
+            .order(Order { connection, session, work: Work::Connect(connect) }, world.now);
     }
     let mut connected = 0;
     loop {
