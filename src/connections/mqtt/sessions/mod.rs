@@ -398,7 +398,7 @@ impl Sessions {
 
     /// Whether a client came back too soon after it was thrown out.
     fn is_jailed(&mut self, hash: IdHash, now: u64) -> bool {
-        let recent = self.flappers.get(&hash).is_some_and(|at| now.saturating_sub(*at) <= JAIL_MS);
+        let recent = self.flappers.get(&hash).is_some_and(|at| now.saturating_sub(*at) < JAIL_MS);
         if !recent {
             self.flappers.remove(&hash);
         }
@@ -524,7 +524,7 @@ impl Sessions {
             self.due.remove(&(at, due));
             self.come_due(due);
         }
-        self.flappers.retain(|_, at| now.saturating_sub(*at) <= JAIL_MS);
+        self.flappers.retain(|_, at| now.saturating_sub(*at) < JAIL_MS);
     }
 
     fn come_due(&mut self, due: Due) {

@@ -105,6 +105,7 @@ impl Step {
                 let (sequence, body) = (message.seq, message.payload());
                 let subject = subject_of_older(&body)
                     .map(|subject| format!("{RETAINED_PREFIX}{subject}"))
+                    .filter(|subject| !subject.contains([' ', '\t', '\r', '\n']))
                     .filter(|subject| is_valid_literal_subject(subject.as_bytes()));
                 let taken = subject.map(|subject| Step::Retain(sequence, subject, body));
                 taken.into_iter().chain([Step::Next(sequence + 1)]).collect()
