@@ -20,6 +20,7 @@ class Server:
         self.args = args
         self.port = -1
         self.monitor_port = None
+        self.gateway_port = None
         self.process = None
         self.drain = None
 
@@ -57,6 +58,8 @@ class Server:
                 self.port = int(found[1])
             if found := re.search(r"Starting http monitor on \S*:(\d+)", line):
                 self.monitor_port = int(found[1])
+            if found := re.search(r"Listening for HTTP clients on \S*:(\d+)", line):
+                self.gateway_port = int(found[1])
             if "Server is ready" in line:
                 return
 
