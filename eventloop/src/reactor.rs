@@ -147,6 +147,11 @@ enum Source_<'a> {
 }
 
 impl<'a> Input<'a> {
+    /// Bytes that did not come from the socket: one state machine has translated them for another.
+    pub fn of(bytes: &'a Bytes) -> Input<'a> {
+        Input { bytes, source: Source_::Carried, shared: Some(bytes.clone()) }
+    }
+
     /// The bytes.
     pub fn bytes(&self) -> &'a [u8] {
         self.bytes

@@ -30,6 +30,7 @@ mod overlaps;
 pub mod positions;
 pub mod quote;
 pub mod random;
+pub mod rate_limit;
 pub mod schedules;
 pub mod seqset;
 pub mod server;

@@ -84,9 +84,24 @@ impl Write for Timed {
 /// # Errors
 /// The text of what went wrong.
 pub fn ask(request: &Request<'_>, tls: Option<&Arc<ClientConfig>>) -> Result<Answer, String> {
+    ask_only(request, tls, |_| true)
+}
+
+/// As [`ask`], but only at addresses that `is_allowed` accepts, also after a redirection.
+///
+/// # Errors
+/// The text of what went wrong.
+pub fn ask_only(
+    request: &Request<'_>,
+    tls: Option<&Arc<ClientConfig>>,
+    is_allowed: fn(&str) -> bool,
+) -> Result<Answer, String> {
     let deadline = Instant::now() + request.timeout;
     let mut address = request.url.to_owned();
     for _ in 0..=MAX_REDIRECTIONS {
+        if !is_allowed(&address) {
+            return Err(format!("address {address:?} is not secure"));
+        }
         let answer = send(request, &address, deadline, tls)?;
         let malformed = || "malformed HTTP response".to_owned();
         let (mut answer, compressed, location) = parse(&answer).ok_or_else(malformed)?;

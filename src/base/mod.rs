@@ -15,5 +15,7 @@ pub mod listen;
 pub mod logging;
 pub mod nkey;
 pub mod ocsp;
+pub mod oidc;
 pub mod process;
+pub mod query;
 pub mod tls;

@@ -35,6 +35,9 @@ pub const GATEWAY_LISTENER: ListenerId = ListenerId(4);
 /// The listener for clients of MQTT.
 pub const MQTT_LISTENER: ListenerId = ListenerId(5);
 
+/// The listener of the HTTP gateway.
+pub const HTTP_LISTENER: ListenerId = ListenerId(6);
+
 /// What a reload says to the connections.
 pub struct Reloaded {
     /// The keys of proxies that are trusted no longer.
@@ -56,6 +59,8 @@ pub struct ServerConnections {
     /// TLS for clients and monitoring.
     tls: RwLock<Option<Arc<ServerTls>>>,
     tls_rate: Option<RateLimit>,
+    /// TLS of the HTTP gateway.
+    pub(crate) http_tls: RwLock<Option<Arc<ServerTls>>>,
     /// The port for clients over WebSocket, if there is one.
     websocket: Option<Arc<websocket::Port>>,
     /// Everything about MQTT, if there is a port for it.
@@ -100,6 +105,7 @@ impl ServerConnections {
         let websocket = websocket::Port::new(&options, websocket_tls);
         let mqtt_tls = Some(&options.mqtt).filter(|m| m.port.is_set()).map(|m| &m.tls);
         let mqtt_tls = mqtt_tls.map(make_tls).transpose()?.flatten();
+        let http_tls = RwLock::new(make_tls(&options.http_gateway.tls)?);
         let rate = options.tls.as_ref().map_or(0, |tls| tls.connection_rate_limit);
         let reactors = Arc::new(Reactors::new());
         let _ = core.hooks.notices.set(reactors.clone());
@@ -109,6 +115,7 @@ impl ServerConnections {
             accounts_told: AtomicBool::new(false),
             tls: RwLock::new(None),
             tls_rate: RateLimit::new(rate),
+            http_tls,
             websocket,
             mqtt: mqtt::Hub::new(&options, &core.info().server_name, mqtt_tls, reactors),
             cluster: OnceLock::new(),
@@ -165,6 +172,7 @@ impl ServerConnections {
     pub fn tls_for(&self, kind: ConnectionType) -> Option<Arc<ServerTls>> {
         match kind {
             ConnectionType::Mqtt => self.mqtt.as_ref()?.tls(),
+            ConnectionType::Http => self.http_tls.read().clone(),
             _ => self.tls(),
         }
     }
@@ -173,7 +181,7 @@ impl ServerConnections {
     pub fn all_tls(&self) -> Vec<Arc<ServerTls>> {
         let websocket = self.websocket.as_ref().and_then(|port| port.tls());
         let mqtt = self.mqtt.as_ref().and_then(|hub| hub.tls());
-        self.tls().into_iter().chain(websocket).chain(mqtt).collect()
+        self.tls().into_iter().chain(websocket).chain(mqtt).chain(self.tls_for(ConnectionType::Http)).collect()
     }
 
     /// The limit of TLS handshakes per second, where one is configured.

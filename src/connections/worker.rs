@@ -11,10 +11,11 @@ use crate::connections::links::gateways::DialedGateway;
 use crate::connections::links::leaf::{Leaf, Upgraded};
 use crate::connections::links::leafnodes::DialedLeaf;
 use crate::connections::links::route::Route;
+use crate::connections::http;
 use crate::connections::mqtt::{self, Tools};
 use crate::connections::server::ServerConnections;
 use crate::connections::server::{
-    CLIENT_LISTENER, GATEWAY_LISTENER, LEAF_LISTENER, MQTT_LISTENER, ROUTE_LISTENER, Reloaded,
+    CLIENT_LISTENER, GATEWAY_LISTENER, HTTP_LISTENER, LEAF_LISTENER, MQTT_LISTENER, ROUTE_LISTENER, Reloaded,
     WEBSOCKET_LISTENER,
 };
 use crate::connections::websocket::frames::Frames;
@@ -79,6 +80,8 @@ pub enum Connection {
     Client(Box<Client>),
     /// A client that speaks MQTT.
     Mqtt(Box<mqtt::Connection>),
+    /// A client that speaks HTTP.
+    Http(Box<http::Connection>),
     /// One that is to become a client over WebSocket.
     Opening(Box<Opening>),
     /// A server of the same cluster.
@@ -95,6 +98,7 @@ impl Connection {
         match self {
             Connection::Client(client) => act(client, io),
             Connection::Mqtt(connection) => connection.with_client(io, act),
+            Connection::Http(connection) => connection.with_client(io, act),
             Connection::Opening(_)
             | Connection::Route(_)
             | Connection::Leaf(_)
@@ -107,6 +111,7 @@ impl Connection {
         match self {
             Connection::Client(client) => Some(client),
             Connection::Mqtt(connection) => Some(connection.client()),
+            Connection::Http(connection) => Some(connection.client()),
             Connection::Opening(_)
             | Connection::Route(_)
             | Connection::Leaf(_)
@@ -201,6 +206,12 @@ impl Worker {
                 let made =
                     mqtt::Connection::accepted(server.clone(), hub, shared, &settings, room, io);
                 return Connection::Mqtt(Box::new(made));
+            }
+            if listener == HTTP_LISTENER {
+                let shared = Arc::new(shared.connected_by(ConnectionType::Http));
+                let room = server.client_opened(&shared);
+                let made = http::Connection::accepted(server.clone(), shared, &settings, room, io);
+                return Connection::Http(Box::new(made));
             }
             let shared = Arc::new(shared);
             let room = server.client_opened(&shared);
@@ -315,6 +326,7 @@ impl Worker {
         core.unlisten(CLIENT_LISTENER);
         core.unlisten(WEBSOCKET_LISTENER);
         core.unlisten(MQTT_LISTENER);
+        core.unlisten(HTTP_LISTENER);
     }
 
     /// Runs `act` on that client, if it is still there.
@@ -426,6 +438,7 @@ impl Service for Worker {
             Connection::Leaf(leaf) => leaf.input(&mut self.fanout, io, input),
             Connection::Gateway(gateway) => gateway.input(&mut self.fanout, io, input),
             Connection::Mqtt(connection) => connection.input(&mut self.tools(), io, input),
+            Connection::Http(connection) => connection.input(&mut self.fanout, &mut self.traffic, io, input.bytes()),
             Connection::Opening(opening) => {
                 let (taken, upgrade) = opening.input(io, input.bytes());
                 if let Some(upgrade) = upgrade {
@@ -460,6 +473,7 @@ impl Service for Worker {
             Connection::Mqtt(connection) => {
                 connection.with_client(io, |client, io| client.secured(io, session));
             }
+            Connection::Http(connection) => connection.client().secured(io, session),
             Connection::Opening(opening) => opening.secured(session),
             Connection::Route(route) => route.secured(io, session),
             Connection::Leaf(leaf) => leaf.secured(io, session),
@@ -471,6 +485,7 @@ impl Service for Worker {
         match conn {
             Connection::Client(c) => c.timer(io, kind),
             Connection::Mqtt(connection) => connection.timer(io, kind),
+            Connection::Http(connection) => connection.timer(io, kind),
             Connection::Opening(opening) => opening.timer(io, kind),
             Connection::Route(route) => route.timer(io, kind),
             Connection::Leaf(leaf) => leaf.timer(io, kind),
@@ -482,6 +497,7 @@ impl Service for Worker {
         match conn {
             Connection::Client(c) => c.hung_up(io, left, gone),
             Connection::Mqtt(connection) => connection.hung_up(io, left, gone),
+            Connection::Http(connection) => connection.client().hung_up(io, left, gone),
             // Only logins pause a connection, and this one has not come to its login.
             Connection::Opening(_) => {}
             Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_) => {}
@@ -500,6 +516,7 @@ impl Service for Worker {
             Connection::Mqtt(connection) => {
                 connection.client().write_deadline(bytes, chunks, progress)
             }
+            Connection::Http(connection) => connection.client().write_deadline(bytes, chunks, progress),
             Connection::Opening(_) => DeadlineAction::Close,
             Connection::Route(route) => route.write_deadline(bytes, chunks, progress),
             Connection::Leaf(leaf) => leaf.write_deadline(bytes, chunks, progress),
@@ -523,6 +540,7 @@ impl Service for Worker {
         match conn {
             Connection::Client(c) => c.recovered(recovery),
             Connection::Mqtt(connection) => connection.client().recovered(recovery),
+            Connection::Http(connection) => connection.client().recovered(recovery),
             Connection::Opening(_) => {}
             Connection::Route(route) => route.recovered(recovery),
             Connection::Leaf(leaf) => leaf.recovered(recovery),
@@ -540,6 +558,7 @@ impl Service for Worker {
         match conn {
             Connection::Client(c) => c.closed(io, &cause),
             Connection::Mqtt(connection) => connection.closed(&mut self.tools(), io, &cause),
+            Connection::Http(connection) => connection.closed(io, &cause),
             Connection::Opening(opening) => opening.closed(io, &cause),
             Connection::Route(route) => route.closed(io, &cause),
             Connection::Leaf(leaf) => leaf.closed(io, &cause),
@@ -576,13 +595,13 @@ impl Service for Worker {
                     Connection::Route(route) => route.tell(io),
                     Connection::Leaf(leaf) => leaf.tell(io),
                     Connection::Gateway(gateway) => gateway.tell(io),
-                    Connection::Client(_) | Connection::Mqtt(_) | Connection::Opening(_) => {}
+                    Connection::Client(_) | Connection::Mqtt(_) | Connection::Http(_) | Connection::Opening(_) => {}
                 });
             }
             Message::InfoChanged => core.for_each(self, |_, conn, io| match conn {
                 Connection::Client(c) => c.info_changed(io),
                 Connection::Gateway(gateway) => gateway.info_changed(io),
-                Connection::Mqtt(_)
+                Connection::Mqtt(_) | Connection::Http(_)
                 | Connection::Opening(_)
                 | Connection::Route(_)
                 | Connection::Leaf(_) => {}
@@ -594,7 +613,7 @@ impl Service for Worker {
                     Connection::Route(route) => route.accounts_changed(),
                     Connection::Leaf(leaf) => leaf.accounts_changed(io),
                     Connection::Gateway(gateway) => gateway.accounts_changed(io),
-                    Connection::Client(_) | Connection::Mqtt(_) | Connection::Opening(_) => {}
+                    Connection::Client(_) | Connection::Mqtt(_) | Connection::Http(_) | Connection::Opening(_) => {}
                 });
             }
             Message::Notice(token, Notice::Close(reason)) => {
@@ -632,6 +651,7 @@ impl Service for Worker {
                 core.for_each(self, |_, conn, io| match conn {
                     Connection::Client(c) => c.reloaded(io, &reloaded),
                     Connection::Mqtt(connection) => connection.reloaded(io, &reloaded),
+                    Connection::Http(connection) => connection.with_client(io, |c, io| c.reloaded(io, &reloaded)),
                     Connection::Leaf(leaf) => leaf.reloaded(io),
                     Connection::Opening(_) | Connection::Route(_) | Connection::Gateway(_) => {}
                 });
@@ -670,7 +690,7 @@ impl Service for Worker {
                 self.stop_listening(core);
                 core.for_each(self, |_, conn, io| match conn {
                     Connection::Client(c) => c.lame_duck(io),
-                    Connection::Mqtt(_) => {}
+                    Connection::Mqtt(_) | Connection::Http(_) => {}
                     Connection::Opening(_) => io.close(false),
                     Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_) => {}
                 });

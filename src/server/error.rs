@@ -24,6 +24,8 @@ pub enum StartError {
     Routes(String),
     /// The MQTT port cannot be served; the text is what the reference prints.
     Mqtt(String),
+    /// The port of the HTTP gateway could not be opened.
+    HttpGateway(String),
     /// JetStream cannot run; the text is what the reference prints.
     JetStream(String),
     /// The system refused a thread, a poll or randomness.
@@ -47,6 +49,7 @@ impl std::fmt::Display for StartError {
             StartError::Tls(text)
             | StartError::WebSocket(text)
             | StartError::Routes(text)
+            | StartError::HttpGateway(text)
             | StartError::Mqtt(text) => f.write_str(text),
             StartError::System(e) => e.fmt(f),
         }

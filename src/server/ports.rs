@@ -1,4 +1,4 @@
-//! Opening the ports for WebSocket, MQTT and other servers, and starting the threads of links.
+//! Opening the ports for WebSocket, MQTT, HTTP and other servers, and starting the threads of links.
 
 use super::{Server, StartError};
 use crate::base::config::options::Options;
@@ -46,6 +46,22 @@ impl Server {
         let (level, line) = banner::listening(banner::Listener::Mqtt { tls }, &on);
         self.log.at_level(level, format_args!("{line}"));
         hub.listens(address);
+        Ok(Some(TcpListener::from_std(listener)))
+    }
+
+    /// Opens the port of the HTTP gateway, if there is one.
+    pub(super) fn open_http_gateway(&self, options: &Options) -> Result<Option<TcpListener>, StartError> {
+        let gateway = &options.http_gateway;
+        if !gateway.port.is_set() {
+            return Ok(None);
+        }
+        let host = gateway.host_or(&options.host);
+        let (listener, address) = listen(host, gateway.port).map_err(|e| {
+            StartError::HttpGateway(format!("Unable to listen for HTTP clients: {e}"))
+        })?;
+        let scheme = if gateway.tls.is_some() { "https" } else { "http" };
+        let on = listen::host_port(host, address.port());
+        self.log.noticef(format_args!("Listening for HTTP clients on {scheme}://{on}"));
         Ok(Some(TcpListener::from_std(listener)))
     }
 

@@ -17,6 +17,8 @@ pub struct Replacement {
     pub websocket_tls: Option<Arc<ServerTls>>,
     /// The same for clients of MQTT.
     pub mqtt_tls: Option<Arc<ServerTls>>,
+    /// The same for the HTTP gateway.
+    pub http_tls: Option<Arc<ServerTls>>,
     /// Who may connect.
     pub authenticator: Arc<Authenticator>,
 }
@@ -31,6 +33,8 @@ impl Server {
     pub fn replace(&self, new: Replacement) {
         self.replace_options(new.options.clone(), new.authenticator);
         self.replace_tls(new.tls);
+        *self.http_tls.write() = new.http_tls;
+        self.authenticator().oidc().start(&self.log);
         if let Some(port) = self.websocket() {
             port.reconfigure(&new.options, new.websocket_tls);
         }

@@ -8,7 +8,7 @@ use crate::base::listen::{self, listen};
 use crate::base::process::{banner, limits};
 use crate::base::tls::ServerTls;
 use crate::connections::server::{
-    CLIENT_LISTENER, GATEWAY_LISTENER, LEAF_LISTENER, MQTT_LISTENER, ROUTE_LISTENER,
+    CLIENT_LISTENER, GATEWAY_LISTENER, HTTP_LISTENER, LEAF_LISTENER, MQTT_LISTENER, ROUTE_LISTENER,
     WEBSOCKET_LISTENER,
 };
 use crate::connections::worker::Worker;
@@ -88,8 +88,10 @@ impl Server {
         let options = self.options();
         let websocket = self.open_websocket(&options)?;
         let mqtt = self.open_mqtt(&options)?;
+        let http = self.open_http_gateway(&options)?;
         let clients = self.open_client_port(&options)?;
         self.hash_pool.start()?;
+        self.authenticator().oidc().start(&self.log);
         let server = self.clone();
         self.lifetime.spawn("responses", move || {
             server.account_registry().expiry().run(|| server.accounts());
@@ -104,6 +106,7 @@ impl Server {
             (CLIENT_LISTENER, Some(clients)),
             (WEBSOCKET_LISTENER, websocket),
             (MQTT_LISTENER, mqtt),
+            (HTTP_LISTENER, http),
             (LEAF_LISTENER, self.open_leafnodes(&options)?),
             (GATEWAY_LISTENER, self.open_gateways(&options)?),
             (ROUTE_LISTENER, self.open_cluster(&options)?),

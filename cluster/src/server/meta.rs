@@ -320,6 +320,11 @@ impl Cluster {
 
     /// Makes what this server has like what it should have.
     fn follow(&mut self, change: Change, turn: &mut Turn<'_>) {
+        // Publishers are limited where they are connected, whichever servers have the stream.
+        if let Change::Stream(stream, _) | Change::NoStream(stream, _) = &change {
+            let config = matches!(change, Change::Stream(..)).then_some(&stream.stream.config);
+            turn.out.limit_rate(stream.account(), stream.name(), config);
+        }
         match change {
             Change::Stream(new, old) => self.follow_stream(&new, old.as_deref(), turn),
             Change::NoStream(gone, reply) => {

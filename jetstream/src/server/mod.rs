@@ -541,6 +541,9 @@ impl JetStream {
 
     fn leave_stream(&self, id: u64, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get(&id) else { return };
+        if self.settings.clustered.is_none() {
+            out.limit_rate(&entry.account, &entry.name, None);
+        }
         for consumer in entry.consumers.values() {
             consumers::unsubscribe(*consumer, &entry.account, out);
         }

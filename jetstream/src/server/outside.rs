@@ -1,5 +1,6 @@
 //! What the engine asks of whoever drives it: messages, subscriptions, the log.
 
+use crate::config::StreamConfig;
 use bytes::Bytes;
 
 /// Who an account's messages come from: a stream, or the API.
@@ -133,6 +134,10 @@ pub trait Outside {
     /// watched for it before, and says whether there is some now; `None` watches nothing. Changes
     /// go to [`JetStream::interest_changed`](super::JetStream::interest_changed).
     fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: u64) -> bool;
+
+    /// A stream has this configuration from now on, or is gone: publishers on this server are to keep to
+    /// its [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers ignores it.
+    fn limit_rate(&mut self, _account: &str, _stream: &str, _config: Option<&StreamConfig>) {}
 
     /// Writes a line to the log.
     fn log(&mut self, level: Level, text: &str);

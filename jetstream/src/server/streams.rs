@@ -456,6 +456,10 @@ impl JetStream {
     pub(super) fn update_subscriptions(&mut self, id: u64, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let config = entry.stream.config();
+        // In a cluster, rate limits follow the assignments, which every server has.
+        if self.settings.clustered.is_none() {
+            out.limit_rate(&entry.account, &entry.name, Some(config));
+        }
         // Also of a sealed stream, so that publishers are told.
         let wanted = if entry.stream.leads() { config.subjects.clone() } else { [].into() };
         let changes = SubjectChanges::between(&entry.subjects, &wanted);
@@ -675,6 +679,9 @@ impl JetStream {
         self.held = self.held.saturating_sub(entry.held);
         for target in super::of_stream(id) {
             out.unsubscribe_all(target);
+        }
+        if self.settings.clustered.is_none() {
+            out.limit_rate(&entry.account, &entry.name, None);
         }
         self.reserve(entry.stream.config(), -1);
         if let Some(state) = self.accounts.get_mut(&entry.account) {

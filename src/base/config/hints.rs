@@ -20,7 +20,8 @@ const TOP_LEVEL: &str = "\
     resolver_tls resolver_preload resolver_pinned_accounts no_auth_user no_system_account \
     no_system no_sys_acc no_header_support trusted trusted_keys connect_error_reports \
     reconnect_error_reports server_tags server_metadata feature_flags default_js_domain \
-    no_fast_producer_stall max_closed_clients proxies accounts";
+    no_fast_producer_stall max_closed_clients proxies accounts http_gateway rate_limit \
+    read_permissions";
 
 /// The keys of all blocks.
 const IN_BLOCKS: &str = "\
@@ -61,7 +62,8 @@ const IN_BLOCKS: &str = "\
     subscribe sync sync_interval threshold timeout tls to token token_cookie tpm trace_dest \
     ttl type unique_tag unknown_is_good url urls user user_cookie username users verify \
     verify_and_map verify_cert_and_check_known_urls warn_only websocket_no_masking weight \
-    write_deadline write_timeout ws_no_masking xkey";
+    write_deadline write_timeout ws_no_masking xkey allowed_origins audience bytes jwks_file \
+    jwks_url match msgs oidc rate_limit refresh rules user_claim";
 
 /// About a key that nobody knows where it stands.
 pub(super) fn unknown_field(key: &str) -> Option<String> {

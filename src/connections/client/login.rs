@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 pub(super) const SUBSCRIPTIONS_CLOSE_MS: u64 = 20;
 
 impl Client {
-    pub(super) fn connect(&mut self, io: &mut Io<'_>, json: &[u8]) {
+    pub(crate) fn connect(&mut self, io: &mut Io<'_>, json: &[u8]) {
         let first = !self.login.has_begun();
         let server = self.shared.server.clone();
         let settings = server.settings();
@@ -43,7 +43,7 @@ impl Client {
         if !first {
             self.drop_subscriptions();
             // Requests that it received as somebody else are not its to answer.
-            self.shared.set_permissions(None);
+            self.shared.set_permissions(None, false);
             // As at accept, a full account is no error here.
             let _ = self.enter_account(server.global_account().clone());
         }
@@ -150,6 +150,7 @@ impl Client {
             return self.expel(io, reason, TOO_MANY_CONNECTIONS);
         }
         self.set_permissions(user.and_then(|user| user.permissions.as_ref()));
+        self.set_rate_limit(user);
         self.limits.auth_pending = false;
         self.update_details();
         self.tell_connected();

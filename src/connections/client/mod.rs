@@ -6,7 +6,9 @@ pub(crate) mod changes;
 mod hosted;
 mod login;
 mod opening;
+mod read_permissions;
 mod reload;
+mod throttle;
 mod traced;
 
 pub(crate) use hosted::Standing;
@@ -42,13 +44,15 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+use throttle::Throttle;
 
 /// Timer kinds.
 pub(crate) const TIMER_PING: u8 = 1;
-const TIMER_AUTH: u8 = 2;
+pub(crate) const TIMER_AUTH: u8 = 2;
 const TIMER_OPENING: u8 = 3;
 const TIMER_SUBSCRIPTIONS: u8 = 4;
 const TIMER_EXPIRY: u8 = 5;
+const TIMER_THROTTLE: u8 = 6;
 
 /// First PING after CONNECT: at most this long after it (spec 01 §9.1).
 const FIRST_PING_MS: u64 = 2_000;
@@ -78,6 +82,8 @@ enum Refused {
 struct PublishCheck {
     permissions: Arc<Permissions>,
     verdicts: Verdicts,
+    /// Requests to JetStream need the right to subscribe to what they read.
+    checks_reads: bool,
 }
 
 /// Verdicts on subjects published to that are kept (spec 03 §12.2).
@@ -102,6 +108,10 @@ pub struct Client {
     memo: Option<Box<Memo>>,
     /// `None` if the user may do everything.
     permissions: Option<Box<PublishCheck>>,
+    /// `None` if no rate limit applies.
+    throttle: Option<Box<Throttle>>,
+    /// The generation of the account's rate limits that `throttle` was made from.
+    rate_generation: u64,
     /// Tick at which the user's time is over.
     expires_at: Option<u64>,
     /// The account's subject mappings, looked up for every read.
@@ -116,8 +126,8 @@ pub struct Client {
 }
 
 impl PublishCheck {
-    fn new(permissions: Arc<Permissions>) -> PublishCheck {
-        PublishCheck { permissions, verdicts: Verdicts::new(PUBLISH_CACHED) }
+    fn new(permissions: Arc<Permissions>, checks_reads: bool) -> PublishCheck {
+        PublishCheck { permissions, verdicts: Verdicts::new(PUBLISH_CACHED), checks_reads }
     }
 
     /// Whether the user may publish to that subject, by the lists or as an answer.
@@ -169,6 +179,8 @@ impl Client {
             accepted: Instant::now(),
             memo: None,
             permissions: None,
+            throttle: None,
+            rate_generation: 0,
             expires_at: None,
             mappings: None,
             slow_consumer: false,
@@ -287,9 +299,19 @@ impl Client {
             let secure = io.is_starting_tls();
             return Taken { used: pos, wanted, more: false, secure };
         }
+        self.prepare_throttle();
         loop {
+            let before = self.throttle.is_some().then(|| (self.parser.clone(), pos));
             match self.parser.next(bytes, &mut pos, &self.limits) {
                 Ok(Some(Op::Pub(publication))) => {
+                    if let Some(before) = before
+                        && !self.within_rate(io, publication.subject, publication.payload.len())
+                    {
+                        // The message is parsed again when its time has come.
+                        (self.parser, pos) = before;
+                        more = true;
+                        break;
+                    }
                     match self.mappings.clone() {
                         None => self.publish(fanout, &mut own, io, input, &publication, trace),
                         Some(m) => {
@@ -486,6 +508,7 @@ impl Client {
             TIMER_PING => self.ping_timer(io, &settings),
             TIMER_SUBSCRIPTIONS => self.close(io, ClosedState::MaxSubscriptionsExceeded),
             TIMER_EXPIRY => self.expiry_timer(io),
+            TIMER_THROTTLE => self.throttle_timer(io),
             _ => {}
         }
     }
@@ -502,6 +525,9 @@ impl Client {
         }
         self.shared.debug(format_args!("Client Ping Timer"));
         let interval_ms = settings.ping_interval_of(self.shared.kind);
+        if self.take_was_throttled() {
+            return self.arm_ping(io, interval_ms);
+        }
         let idle = io.now - self.last_inbound;
         let measured = self.shared.since_ping().is_some_and(|ago| ago <= RTT_REFRESH);
         if idle < interval_ms && self.shared.traits().knows_rtt() && measured {
@@ -771,6 +797,10 @@ impl Client {
             self.publish_violation(io, p.subject);
             return Err(Refused::Subject);
         }
+        if self.permissions.is_some() && let Err(refusal) = self.check_request(p.subject, p.header(), p.body()) {
+            self.refuse_request(io, p.subject, p.reply, &refusal);
+            return Err(Refused::Subject);
+        }
         if matches!(p.reply.first(), Some(b'_' | b'$')) && is_reserved_reply(p.reply) {
             let reply = quote(p.reply);
             self.send_error(
@@ -873,15 +903,17 @@ impl Client {
     /// Tells the publisher that its request reached nobody (spec 01 §5.4).
     #[cold]
     fn no_responders(&self, io: &mut Io<'_>, p: &Pub<'_>) {
-        let mut matches = ::sublist::Matches::new();
-        self.account.sublist().match_into(p.reply, &mut matches);
-        let own = matches
-            .plain()
-            .iter()
-            .find(|s| matches!(&s.to, Destination::Client(c) if c.cid == self.shared.cid));
-        if let Some(sub) = own {
+        if let Some(sub) = self.own_subscription(p.reply) {
             encode::no_responders(io.reply(), p.reply, sub.sid(), p.subject);
         }
+    }
+
+    /// A subscription of this connection that matches a reply subject.
+    fn own_subscription(&self, reply: &[u8]) -> Option<Arc<Subscription>> {
+        let mut matches = ::sublist::Matches::new();
+        self.account.sublist().match_into(reply, &mut matches);
+        let mut plain = matches.plain().iter();
+        plain.find(|s| matches!(&s.to, Destination::Client(c) if c.cid == self.shared.cid)).cloned()
     }
 
     // ---- the end ----

@@ -96,7 +96,7 @@ impl Client {
     /// INFO as it is before CONNECT. Behind a proxy the client's address is not known before the
     /// header.
     fn send_first_info(&self, io: &mut Io<'_>, tls_first: bool, without_address: bool) {
-        if !self.shared.speaks_nats() {
+        if !self.shared.speaks_nats() || self.shared.kind == ConnectionType::Http {
             return;
         }
         let authenticator = self.shared.server.authenticator();
@@ -133,7 +133,7 @@ impl Client {
         }
         match &opening.tls {
             None => self.opened(settings, io),
-            Some(_) if settings.allow_non_tls && !opening.tls_first => {
+            Some(_) if settings.allow_non_tls && !opening.tls_first && self.shared.kind != ConnectionType::Http => {
                 self.enter(io, Stage::Sniff, settings.tls_timeout_of(self.shared.kind));
             }
             Some(tls) => {

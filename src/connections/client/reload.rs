@@ -46,6 +46,11 @@ impl Client {
             let reason = ClosedState::ProxyNotTrusted;
             return self.auth_violation(io, &Denial::of(reason));
         }
+        if self.login.user().is_some_and(|user| user.is_oidc) {
+            // Its token is judged again, by the new rules.
+            let step = self.login.renew(&self.shared);
+            return self.go_on(io, step);
+        }
         if let Some(user) = self.login.user().cloned().filter(|_| self.login.options.jwt.is_empty())
         {
             // An authorization service has let it in, and goes on vouching for it. What the
@@ -88,6 +93,7 @@ impl Client {
             return self.close(io, ClosedState::ClientClosed);
         }
         self.set_permissions(user.and_then(|user| user.permissions.as_ref()));
+        self.set_rate_limit(user);
         self.limits.auth_pending = false;
         self.mappings = self.account.mappings();
         self.memo = None;

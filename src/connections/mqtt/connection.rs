@@ -185,7 +185,7 @@ impl Connection {
         self.client.shared()
     }
 
-    fn version(&self) -> Version {
+    pub(super) fn version(&self) -> Version {
         self.peer.as_ref().map_or(Version::V311, |peer| peer.version)
     }
 
@@ -277,6 +277,7 @@ impl Connection {
         tools.fanout.trace = self.trace;
         self.last_input = io.now;
         self.target.look_again(&self.client);
+        let is_limited = self.client.prepare_throttle();
         let mut own = TrafficBatch::default();
         let mut wanted = 1;
         let mut more = false;
@@ -296,6 +297,10 @@ impl Connection {
                     if self.subscribing.is_some() && Subscribing::has_to_wait(packet.first) {
                         // One after the other.
                         self.wait_for_retained(io);
+                        break;
+                    }
+                    if is_limited && self.stage == Stage::Open && !self.within_rate(io, packet) {
+                        more = true;
                         break;
                     }
                     pos += packet.len;
@@ -604,6 +609,10 @@ impl Connection {
             (Some(peer), Stage::Open) => peer.keep_alive_ms,
             _ => return,
         };
+        if self.client.take_was_throttled() {
+            // Its packets are there, and wait for a rate limit.
+            self.last_input = io.now;
+        }
         let idle = io.now.saturating_sub(self.last_input);
         if limit == 0 {
             return;

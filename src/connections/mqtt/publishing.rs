@@ -27,7 +27,7 @@ use eventloop::Io;
 use parser::encode::Decimal;
 use parser::mqtt::topic::{from_subject, to_subject};
 use parser::mqtt::{
-    Ack, Connect, PacketError, PacketId, Property, Publish, QoS, Reason, Version, encode,
+    Ack, Connect, Frame, Packet, decode, PacketError, PacketId, Property, Publish, QoS, Reason, Version, encode,
     packet_type,
 };
 use smallvec::SmallVec;
@@ -299,6 +299,17 @@ impl Connection {
         }
     }
 
+    /// Whether a packet may be handled now; see [`Client::within_rate`]. One that is malformed may, so
+    /// that it gets its error.
+    pub(super) fn within_rate(&mut self, io: &mut Io<'_>, frame: Frame<'_>) -> bool {
+        let Ok(Packet::Publish(packet)) = decode(frame, self.version(), false) else { return true };
+        let Ok(topic) = self.topic_of(&packet) else { return true };
+        let Ok(subject) = to_subject(&topic) else { return true };
+        // Properties become headers, and count like them.
+        let bytes = frame.body.len().saturating_sub(packet.topic.len());
+        self.client.within_rate(io, subject.as_bytes(), bytes)
+    }
+
     /// PUBLISH.
     pub(super) fn publish(
         &mut self,
@@ -371,7 +382,9 @@ impl Connection {
             self.too_large(io, size);
             return true;
         }
-        if !self.client.may_publish(&self.target.subject) {
+        let subject = &self.target.subject;
+        let header = message.get(..header_len).unwrap_or_default();
+        if !self.client.may_publish(subject) || self.client.check_request(subject, header, payload).is_err() {
             return false;
         }
         let (account, shared) = (self.client.account(), self.client.shared());

@@ -8,6 +8,7 @@ pub(crate) mod imports;
 pub mod interest;
 pub mod linking;
 mod mappings;
+pub mod rate_limits;
 mod registry;
 pub mod responses;
 pub mod shares;
@@ -30,7 +31,9 @@ use ::sublist::subject::is_subset_match;
 use awaited::Awaited;
 use expiry::Expiry;
 use imports::Shadowed;
+use jetstream::rate_limit::RateLimit;
 use mappings::DomainMappings;
+use rate_limits::RateLimits;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -162,6 +165,8 @@ pub struct Account {
     pub far: FarReplies,
     limits: Mutex<AccountLimits>,
     updated: Mutex<SystemTime>,
+    /// Limits of what its clients publish in a second.
+    pub rate_limits: RateLimits,
     /// Counters.
     pub traffic: Traffic,
     /// Counters of what it exchanges with other servers.
@@ -221,6 +226,7 @@ impl Account {
             far: FarReplies::default(),
             limits: Mutex::new(limits),
             updated: Mutex::new(SystemTime::now()),
+            rate_limits: RateLimits::default(),
             traffic: Traffic::default(),
             link_traffic: LinkTraffic::default(),
             slow_consumers: AtomicI64::new(0),
@@ -280,6 +286,7 @@ impl Account {
 
     /// Replaces what its claims say of its users.
     pub fn set_trust(&self, trust: Trust) {
+        self.rate_limits.set_account_limit(RateLimit::of_tags(&trust.tags).0);
         *self.trust.write() = Some(Arc::new(trust));
     }
 

@@ -136,12 +136,16 @@ impl Accounts {
         for account in &o.accounts {
             mappings.push(Mappings::new(&account.mappings, &o.cluster.name)?);
         }
+        self.global.rate_limits.set_account_limit(o.rate_limit);
         let mut changes = Changes::default();
         let names: BTreeSet<&str> = o.accounts.iter().map(|a| a.name.as_str()).collect();
         let exists = |name: &str| names.contains(name) || name == GLOBAL_ACCOUNT;
         for (account, mappings) in o.accounts.iter().zip(mappings) {
             let made = self.get_or_make(&account.name);
             made.set_limits(limits(account.limits));
+            if account.name != GLOBAL_ACCOUNT {
+                made.rate_limits.set_account_limit(account.rate_limit);
+            }
             made.set_trace_destination(AccountDestination {
                 subject: account.trace_destination.clone(),
                 sampling: account.trace_sampling,

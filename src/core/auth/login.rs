@@ -15,6 +15,7 @@ use crate::core::auth::callout::Presented;
 use crate::core::auth::callout::{Ask, Outcome, Subjected};
 use crate::core::auth::token_user::Fetched;
 use crate::core::peers::ClientShared;
+use crate::core::server::Notice;
 use jiff::Timestamp;
 use std::sync::Arc;
 
@@ -37,7 +38,7 @@ enum Phase {
     Awaited,
     /// Its password is being compared with a hash.
     Hashing(Box<Hashing>),
-    /// The account of its user is being fetched.
+    /// The account of its user, or the keys of its token's issuer, are being fetched.
     Fetching(Occasion),
     /// An authorization service is being asked. The server itself would have let it into that account.
     CallingOut(Occasion, Option<Arc<Account>>),
@@ -219,6 +220,16 @@ impl Login {
                     return Step::Waits;
                 }
                 self.decide(client, occasion, Some(Err("account missing".to_owned())))
+            }
+            Decision::FetchKeys(keys) => {
+                // Not the client itself: those who hang up must not be kept until the fetch ends.
+                let (owner, reactor, token) = (server.clone(), client.reactor, client.token());
+                let done = move || owner.notify(reactor, token, Notice::AccountFetched(Ok(())));
+                if keys.refresh(&server.log, Box::new(done)) {
+                    self.phase = Phase::Fetching(occasion);
+                    return Step::Waits;
+                }
+                self.decide(client, occasion, Some(Ok(())))
             }
             Decision::Pending(user, hashed) => {
                 if let Some(compared) = &self.compared

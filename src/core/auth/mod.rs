@@ -9,11 +9,14 @@
 
 pub mod callout;
 mod connect;
+pub mod key_cache;
 pub mod login;
+pub mod oidc;
 pub mod operators;
 pub mod password;
 pub mod permissions;
 pub mod pool;
+pub mod read_permissions;
 pub mod screen;
 pub mod token_user;
 pub mod verdicts;
@@ -37,7 +40,9 @@ use crate::core::auth::callout::{Policy, Subjected};
 use crate::core::auth::operators::Operators;
 use crate::core::auth::token_user::{Fetched, TokenUser};
 use data_encoding::{BASE64, BASE64URL_NOPAD};
+use jetstream::rate_limit::RateLimit;
 use jiff::Timestamp;
+use key_cache::KeyCache;
 use nkeys::KeyPair;
 use password::{Check, Hashed};
 use permissions::Permissions;
@@ -56,6 +61,10 @@ pub struct User {
     pub permissions: Option<Arc<Permissions>>,
     connection_types: ConnectionTypes,
     proxy_required: bool,
+    /// What its connections may publish in a second, unless tags of its token say it.
+    pub rate_limit: RateLimit,
+    /// An OpenID Connect provider vouches for it.
+    pub is_oidc: bool,
     /// What the token says, if it came with one.
     pub token: Option<Box<TokenUser>>,
 }
@@ -77,7 +86,9 @@ impl User {
             permissions,
             connection_types,
             proxy_required,
-            token: Some(Box::new(token)),
+rate_limit: RateLimit::default(),
+ is_oidc: false,
+ token: Some(Box::new(token)),
         }
     }
 }
@@ -164,7 +175,7 @@ pub struct Attempt<'a> {
     pub find: &'a dyn Fn(&str) -> Option<Arc<Account>>,
     /// Set to who else has a say about it.
     pub subjected: Option<Subjected>,
-    /// What came of the [`Decision::Fetch`] for the same attempt before.
+    /// What came of the [`Decision::Fetch`] or [`Decision::FetchKeys`] for the same attempt before.
     pub fetched: Option<Fetched>,
 }
 
@@ -187,6 +198,8 @@ pub enum Decision {
     Pending(Option<Arc<User>>, Hashed),
     /// That depends on an account that has to be fetched first.
     Fetch(String),
+    /// That depends on keys of an OpenID Connect provider that have to be fetched first.
+    FetchKeys(Arc<KeyCache>),
 }
 
 /// Why an attempt was refused. The peer always gets the same text.
@@ -239,6 +252,9 @@ pub struct Authenticator {
     websocket: Door,
     /// The port for clients of MQTT.
     mqtt: Door,
+    /// The port of the HTTP gateway.
+    http: Door,
+    oidc: oidc::Providers,
     /// The user without credentials was made up by the server and is not announced.
     no_auth_user_is_internal: bool,
     proxy_required: bool,
@@ -270,6 +286,8 @@ impl Authenticator {
                 permissions,
                 connection_types: user.allowed_connection_types,
                 proxy_required: user.proxy_required,
+ rate_limit: user.rate_limit,
+ is_oidc: false,
                 token: None,
             });
             users.insert(user.username.clone(), entry);
@@ -284,6 +302,8 @@ impl Authenticator {
                 permissions,
                 connection_types: user.allowed_connection_types,
                 proxy_required: user.proxy_required,
+ rate_limit: user.rate_limit,
+ is_oidc: false,
                 token: None,
             });
             nkeys.insert(user.nkey.clone(), entry);
@@ -299,8 +319,10 @@ impl Authenticator {
                 account: account(None),
                 permissions: None,
                 connection_types: ConnectionTypes::default(),
-                proxy_required: false,
-                token: None,
+proxy_required: false,
+ rate_limit: RateLimit::default(),
+ is_oidc: false,
+ token: None,
             };
             users.insert(name.to_owned(), Arc::new(entry));
         }
@@ -330,12 +352,15 @@ impl Authenticator {
         let websocket = Door::own(&standard, w.port, &w.tls, single, &w.no_auth_user);
         let single = Single::new(&m.token, &m.username, &m.password);
         let mqtt = Door::own(&standard, m.port, &m.tls, single, &m.no_auth_user);
+        let http = Door::own(&standard, o.http_gateway.port, &o.http_gateway.tls, Single::None, "");
         Authenticator {
             users,
             nkeys,
             standard,
             websocket,
             mqtt,
+            http,
+            oidc: oidc::Providers::new(o),
             no_auth_user_is_internal: internal_user.is_some(),
             proxy_required: o.proxy_required,
             trusted_proxies: trusted.iter().filter_map(|key| nkey::verifier(key)).collect(),
@@ -343,6 +368,18 @@ impl Authenticator {
             callout: o.auth_callout.clone().map(Arc::new),
             errors,
         }
+    }
+
+    /// Keeps what outlasts a reload of the one before: cached keys and counters.
+    #[must_use]
+    pub fn following(mut self, before: &Authenticator) -> Authenticator {
+        self.oidc.inherit(&before.oidc);
+        self
+    }
+
+    /// The OpenID Connect providers.
+    pub fn oidc(&self) -> &oidc::Providers {
+        &self.oidc
     }
 
     /// The account in which a configured service decides about connections.
@@ -358,6 +395,7 @@ impl Authenticator {
     /// Whether a connection must authenticate.
     pub fn required(&self) -> bool {
         self.operators.is_some()
+            || !self.oidc.is_empty()
             || !self.users.is_empty()
             || !self.nkeys.is_empty()
             || !matches!(self.standard.single, Single::None)
@@ -372,6 +410,7 @@ impl Authenticator {
         match kind {
             ConnectionType::Websocket => &self.websocket,
             ConnectionType::Mqtt | ConnectionType::MqttWs => &self.mqtt,
+            ConnectionType::Http => &self.http,
             _ => &self.standard,
         }
     }
@@ -422,7 +461,7 @@ impl Authenticator {
     }
 
     /// Decides about an attempt. The first rule that applies is the only one: a signature of a
-    /// proxy, nkeys, users, then the single token or user.
+    /// proxy, OIDC tokens, nkeys, users, then the single token or user.
     pub fn decide(&self, attempt: &mut Attempt<'_>) -> Decision {
         let trusted_proxy = match self.proxy(attempt) {
             Ok(trusted) => trusted,
@@ -442,6 +481,9 @@ impl Authenticator {
         }
         if let Some(operators) = &self.operators {
             return token_user::decide(operators, attempt, trusted_proxy);
+        }
+        if let Some(decision) = self.oidc.decide(attempt, self.proxy_required && !trusted_proxy) {
+            return decision;
         }
         let anonymous = attempt.options.user.is_empty()
             && attempt.options.pass.is_empty()
@@ -480,6 +522,7 @@ impl Authenticator {
             ConnectionType::Websocket,
             ConnectionType::Mqtt,
             ConnectionType::MqttWs,
+            ConnectionType::Http,
         ];
         let mapped = kinds.into_iter().any(|kind| {
             let door = self.door(kind);

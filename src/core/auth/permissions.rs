@@ -18,7 +18,7 @@ use crate::base::config::options::auth::{
 };
 use crate::base::config::text::quote;
 use ::sublist::subject::{
-    is_subset_match, is_valid_subject, subject_has_wildcard, subjects_collide,
+    is_subset_match, is_valid_subject, subject_has_wildcard, subjects_collide, subjects_overlap,
 };
 use ::sublist::{Matches, Sublist};
 use std::sync::Arc;
@@ -222,6 +222,19 @@ impl Permissions {
     pub fn may_subscribe(&self, subject: &[u8], queue: &[u8]) -> bool {
         self.subscribe_allow.as_ref().is_none_or(|allow| allow.allow(subject, queue))
             && !self.denies(subject, queue)
+    }
+
+    /// Whether a client may get every stored message that a filter matches. Unlike a subscription, a
+    /// filter must not reach into what is denied: nothing screens the answers to a direct get.
+    pub fn may_read(&self, filter: &[u8]) -> bool {
+        is_valid_subject(filter)
+            && self.may_subscribe(filter, b"")
+            && !self.denied_subjects.iter().any(|denied| subjects_overlap(denied, filter))
+    }
+
+    /// Whether subscribing is restricted at all.
+    pub fn restrict_subscribe(&self) -> bool {
+        self.subscribe_allow.is_some() || self.subscribe_deny.is_some()
     }
 
     /// Whether the list of denied subjects matches a subject and queue group (empty for none): asked

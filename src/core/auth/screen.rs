@@ -32,6 +32,9 @@ pub struct Screen {
     permissions: Arc<Permissions>,
     /// Set once a subscription can match denied messages.
     denied: Option<Verdicts>,
+    /// With `read_permissions`: a subject must also be allowed. Consumers deliver messages to a
+    /// subscription under other subjects than its own.
+    checks_allowed: bool,
     replies: HashMap<Box<[u8]>, Reply>,
     deliveries_since_prune: u32,
     last_prune: Option<Instant>,
@@ -48,6 +51,7 @@ impl Screen {
         Screen {
             permissions,
             denied: None,
+            checks_allowed: false,
             replies: HashMap::new(),
             deliveries_since_prune: 0,
             last_prune: None,
@@ -71,11 +75,19 @@ impl Screen {
         self.denied.get_or_insert_with(|| Verdicts::new(DENIED_CACHED));
     }
 
+    /// From now on, only messages pass whose subjects may be subscribed to.
+    pub fn hold_unreadable(&mut self) {
+        self.checks_allowed = true;
+        self.denied = Some(Verdicts::new(DENIED_CACHED));
+    }
+
     /// Whether a message may go to a subscription of that queue group (empty for none).
     pub fn passes(&mut self, subject: &[u8], queue: &[u8]) -> bool {
         let Some(denied) = &mut self.denied else { return true };
         let permissions = &self.permissions;
-        !denied.get(subject, queue, || permissions.denies(subject, queue))
+        let is_allowed = || [b"", queue].iter().any(|queue| permissions.may_subscribe(subject, queue));
+        let is_held = || permissions.denies(subject, queue) || (self.checks_allowed && !is_allowed());
+        !denied.get(subject, queue, is_held)
     }
 
     /// A message with a reply subject was delivered: the connection may answer it.

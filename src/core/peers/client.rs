@@ -16,6 +16,7 @@ use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::{Egress, Token};
 use hashbrown::HashTable;
+use jetstream::rate_limit::RateLimit;
 use parking_lot::Mutex;
 use parser::encode;
 use std::collections::{HashMap, HashSet};
@@ -52,6 +53,12 @@ pub struct Details {
     pub expires: Option<SystemTime>,
     /// Its client id in MQTT.
     pub mqtt_client: String,
+    /// The rate limit of its user.
+    pub user_rate_limit: Option<RateLimit>,
+    /// The rate limit of its account.
+    pub account_rate_limit: Option<RateLimit>,
+    /// How often it has waited for a rate limit.
+    pub rate_limit_delays: u64,
 }
 
 const TAKES_HEADERS: u8 = 1;
@@ -253,6 +260,7 @@ impl ClientShared {
         match self.kind {
             ConnectionType::Mqtt | ConnectionType::MqttWs => "mqtt",
             ConnectionType::Websocket => "websocket",
+            ConnectionType::Http => "http",
             ConnectionType::Leafnode | ConnectionType::LeafnodeWs => "",
             _ => "nats",
         }
@@ -330,14 +338,18 @@ impl ClientShared {
 
     /// Replaces the permissions that deliveries are checked against. Requests that were received
     /// before can still be answered, if the permissions allow answers at all.
-    pub fn set_permissions(&self, permissions: Option<&Arc<Permissions>>) {
+    /// With `checks_reads`, only messages reach it whose subjects it may subscribe to.
+    pub fn set_permissions(&self, permissions: Option<&Arc<Permissions>>, checks_reads: bool) {
         let tracks = permissions.is_some_and(|p| p.responses().is_some());
         {
             let mut screen = self.screen.lock();
             let before = screen.take();
             *screen = permissions.map(|p| Box::new(Screen::after(before, p.clone())));
+            if let Some(screen) = screen.as_mut().filter(|_| checks_reads) {
+                screen.hold_unreadable();
+            }
         }
-        self.set_trait(HOLDS_DENIED, false);
+        self.set_trait(HOLDS_DENIED, checks_reads);
         self.set_trait(TRACKS_REPLIES, tracks);
     }
 

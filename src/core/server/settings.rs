@@ -52,6 +52,10 @@ pub struct Settings {
     pub tls_timeout_ms: u64,
     /// The same with MQTT.
     mqtt_tls_timeout_ms: u64,
+    /// The same at the HTTP gateway.
+    http_tls_timeout_ms: u64,
+    /// Reading from streams needs the right to subscribe.
+    pub read_permissions: bool,
 }
 
 fn millis(d: Duration) -> u64 {
@@ -84,6 +88,8 @@ impl Settings {
             proxy_protocol: o.proxy_protocol,
             allow_non_tls: o.allow_non_tls,
             tls_timeout_ms: millis(o.tls_timeout).max(1),
+            http_tls_timeout_ms: or(o.http_gateway.tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout), o.tls_timeout).max(1),
+            read_permissions: o.read_permissions,
             mqtt_tls_timeout_ms: millis(o.mqtt.tls_timeout).max(1),
         }
     }
@@ -101,6 +107,7 @@ impl Settings {
     pub fn tls_timeout_of(&self, kind: ConnectionType) -> u64 {
         match kind {
             ConnectionType::Mqtt => self.mqtt_tls_timeout_ms,
+            ConnectionType::Http => self.http_tls_timeout_ms,
             _ => self.tls_timeout_ms,
         }
     }

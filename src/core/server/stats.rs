@@ -48,4 +48,10 @@ pub struct Stats {
     pub stalled: AtomicI64,
     /// Logins that failed because the issuing account is not one of the pinned ones.
     pub pinned_account_fails: AtomicU64,
+    /// Requests to JetStream that were refused for what they would read or make the server publish.
+    pub read_violations: AtomicU64,
+    /// Times a message waited for a rate limit.
+    pub rate_limit_delays: AtomicU64,
+    /// Requests to the HTTP gateway.
+    pub http_gateway_requests: AtomicU64,
 }

@@ -1,7 +1,7 @@
 //! New certificates are in use as soon as their files have changed: whoever renews them need not ask
 //! for a reload, as the reference wants it.
 
-use super::{made_mqtt_tls, made_websocket_tls, make_tls, restart_ocsp};
+use super::{made_http_tls, made_mqtt_tls, made_websocket_tls, make_tls, restart_ocsp};
 use crate::base::config::environment::ProcessEnvironment;
 use crate::base::config::options::Options;
 use crate::base::config::options::tls::TlsOptions;
@@ -40,7 +40,7 @@ impl CertificateFiles {
 
 /// The blocks whose certificates are for clients.
 fn blocks(options: &Options) -> impl Iterator<Item = &TlsOptions> {
-    [&options.tls, &options.websocket.tls, &options.mqtt.tls].into_iter().flatten()
+    [&options.tls, &options.websocket.tls, &options.mqtt.tls, &options.http_gateway.tls].into_iter().flatten()
 }
 
 fn files(tls: &TlsOptions) -> impl Iterator<Item = &str> {
@@ -58,7 +58,7 @@ fn renew(server: &Arc<Server>) -> Result<bool, String> {
     let _one_at_a_time = server.begin_reload();
     let old = server.options();
     let mut new = Options::clone(&old);
-    for tls in [&mut new.tls, &mut new.websocket.tls, &mut new.mqtt.tls].into_iter().flatten() {
+    for tls in [&mut new.tls, &mut new.websocket.tls, &mut new.mqtt.tls, &mut new.http_gateway.tls].into_iter().flatten() {
         tls.read_files(&ProcessEnvironment)?;
     }
     if blocks(&old).eq(blocks(&new)) {
@@ -71,12 +71,14 @@ fn renew(server: &Arc<Server>) -> Result<bool, String> {
     };
     let websocket_tls = made_websocket_tls(server, &old, &new)?;
     let mqtt_tls = made_mqtt_tls(server, &old, &new)?;
+    let http_tls = made_http_tls(server, &old, &new)?;
     let before = server.all_tls();
     server.replace(Replacement {
         options: Arc::new(new),
         tls,
         websocket_tls,
         mqtt_tls,
+        http_tls,
         authenticator: server.authenticator(),
     });
     restart_ocsp(server, &before);

@@ -57,6 +57,10 @@ pub enum Change {
     Ocsp,
     Proxies { removed: Vec<String>, added: Vec<String> },
     OcspCache,
+    ReadPermissions,
+    RateLimit,
+    Oidc,
+    HttpGateway,
 }
 
 impl Change {
@@ -168,6 +172,10 @@ impl Change {
             Change::ReconnectErrorReports => {
                 setting("reconnect_error_reports", &o.reconnect_error_reports)
             }
+            Change::ReadPermissions => setting("read_permissions", &o.read_permissions),
+            Change::RateLimit => "Reloaded: rate_limit".to_owned(),
+            Change::Oidc => "Reloaded: authorization oidc".to_owned(),
+            Change::HttpGateway => "Reloaded: http_gateway".to_owned(),
             Change::Tags => "Reloaded: tags".to_owned(),
             Change::Metadata => "Reloaded: metadata".to_owned(),
             Change::Ocsp => "Reloaded: OCSP".to_owned(),

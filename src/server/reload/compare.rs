@@ -126,7 +126,24 @@ pub fn compare(old: &Options, new: &Options, running: Running) -> Result<Vec<Cha
     process(old, new, &mut changes)?;
     tls(old, new, &mut changes)?;
     rest(old, new, &mut changes)?;
+    extensions(old, new, &mut changes)?;
     Ok(changes)
+}
+
+/// Options that the reference does not have.
+fn extensions(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), String> {
+    let (was, is) = (&old.http_gateway, &new.http_gateway);
+    fixed_fields!("HTTPGateway", was, is, "Host" host, "Port" port,);
+    // Connections that are being accepted have decided already whether they wait for a handshake.
+    fixed("HTTPGatewayTLS", &was.tls.is_some(), &is.tls.is_some())?;
+    let all = [
+        (old.read_permissions != new.read_permissions, Change::ReadPermissions),
+        (old.rate_limit != new.rate_limit, Change::RateLimit),
+        (old.oidc != new.oidc, Change::Oidc),
+        (was != is, Change::HttpGateway),
+    ];
+    changes.extend(all.into_iter().filter_map(|(differs, change)| differs.then_some(change)));
+    Ok(())
 }
 
 fn listening(

@@ -20,6 +20,7 @@ pub mod compare;
 use crate::base::config::cli;
 use crate::base::config::environment::ProcessEnvironment;
 use crate::base::config::options::Options;
+use crate::base::config::options::auth::ConnectionType;
 use crate::base::config::options::ocsp::OcspMode;
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::validate::validate;
@@ -76,6 +77,7 @@ pub fn reload(server: &Arc<Server>) -> Result<(), String> {
         _ => None,
     };
     let mqtt_tls = made_mqtt_tls(server, &old, &new)?;
+    let http_tls = made_http_tls(server, &old, &new)?;
     let gateway_tls = server.gateways().map(|_| GatewayTls::new(server, &new)).transpose()?;
     let leaf_tls = server.leafnodes().map(|_| LeafTls::new(server, &new)).transpose()?;
     let resolver = if old.account_resolver != new.account_resolver
@@ -89,7 +91,7 @@ pub fn reload(server: &Arc<Server>) -> Result<(), String> {
     let new = Arc::new(new);
     let authenticator = {
         let account = |name: Option<&str>| server.account_or_global(name);
-        Authenticator::new(&new, account, server.internal_user())
+        Authenticator::new(&new, account, server.internal_user()).following(&server.authenticator())
     };
     // From here on nothing fails.
     let before = server.all_tls();
@@ -98,6 +100,7 @@ pub fn reload(server: &Arc<Server>) -> Result<(), String> {
         tls,
         websocket_tls,
         mqtt_tls,
+        http_tls,
         authenticator: Arc::new(authenticator),
     });
     restart_ocsp(server, &before);
@@ -242,6 +245,15 @@ fn made_mqtt_tls(
         return Ok(hub.tls());
     }
     make_tls(server, new.mqtt.tls.as_ref(), new)
+}
+
+/// The same for the HTTP gateway.
+fn made_http_tls(server: &Server, old: &Options, new: &Options) -> Result<Option<Arc<ServerTls>>, String> {
+    let tls = server.tls_for(ConnectionType::Http);
+    if old.http_gateway.tls == new.http_gateway.tls && !is_stapled(tls.clone(), old, new) {
+        return Ok(tls);
+    }
+    make_tls(server, new.http_gateway.tls.as_ref(), new)
 }
 
 /// Whether the status of the certificate is handed out, or was.

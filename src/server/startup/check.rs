@@ -65,6 +65,7 @@ fn addresses(options: &Options) -> Vec<Finding> {
         ("prof_port", "profiles", &options.host, options.prof_port),
         (WEBSOCKET, "WebSocket", &options.websocket.host, options.websocket.port),
         ("mqtt.port|mqtt.listen|mqtt", "MQTT", &options.mqtt.host, options.mqtt.port),
+        ("http_gateway", "HTTP", options.http_gateway.host_or(&options.host), options.http_gateway.port),
     ];
     let mut found = Vec::new();
     let is_any = |host: &str| matches!(host, "" | "0.0.0.0" | "::" | "[::]");
@@ -115,6 +116,7 @@ fn parts(options: &Options) -> Vec<Finding> {
         ("tls", &options.tls),
         ("websocket.tls|ws.tls", &options.websocket.tls),
         ("mqtt.tls", &options.mqtt.tls),
+        ("http_gateway.tls", &options.http_gateway.tls),
     ] {
         if let Some(tls) = tls
             && let Err(error) = ServerTls::new(tls, &alone, &ocsp)

@@ -90,6 +90,7 @@ fn tls(server: &ServerCore, client: &ClientShared) -> Option<TlsInformation> {
     let block = match client.kind {
         ConnectionType::Websocket | ConnectionType::MqttWs => &options.websocket.tls,
         ConnectionType::Mqtt => &options.mqtt.tls,
+        ConnectionType::Http => &options.http_gateway.tls,
         _ => &options.tls,
     };
     let verified = block.as_ref().is_some_and(|tls| tls.verify);

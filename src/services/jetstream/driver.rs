@@ -9,6 +9,8 @@ use crate::core::internal::{
 use crate::core::server::ServerCore;
 use ahash::RandomState;
 use jetstream::api::subjects::is_direct;
+use jetstream::config::StreamConfig;
+use jetstream::rate_limit::RateLimit;
 use jetstream::server::{ClientId, Delivery, Level, Outgoing, Outside, Target};
 use smallvec::SmallVec;
 use std::collections::HashMap;
@@ -301,6 +303,14 @@ impl Outside for Driver<'_> {
         let has_interest = watch.has_interest();
         subscriptions.watches.insert(consumer, (account.clone(), watch));
         has_interest
+    }
+
+    fn limit_rate(&mut self, account: &str, stream: &str, config: Option<&StreamConfig>) {
+        let Some(account) = self.publisher.server().account(account) else { return };
+        let (subjects, limit) = config
+            .map(|config| (config.subjects.clone(), RateLimit::of_stream(config).0))
+            .unwrap_or_default();
+        account.rate_limits.set_stream_limit(stream, &subjects, limit);
     }
 
     fn log(&mut self, level: Level, text: &str) {

@@ -3,7 +3,7 @@
 //! A snapshot collects the connections (a pointer each), sorts them by one number, and builds
 //! entries for the page asked for only. Ties are in the order of connection ids.
 
-use super::request::Query;
+use crate::base::query::Query;
 use super::subsz::SubDetail;
 use super::{parameters, parameters::Subscriptions};
 use crate::base::config::text::SignedDuration;
@@ -16,6 +16,7 @@ use crate::core::peers::{ClientShared, ClosedClient, Details, ShownSubscription}
 use crate::services::server::ServerServices;
 use ::sublist::Subscription as _;
 use ::sublist::subject::subjects_collide;
+use jetstream::rate_limit::RateLimit;
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -223,6 +224,18 @@ pub struct ConnInfo {
     mqtt_client: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     proxy: Option<ProxyInfo>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rate_limit: Option<Box<RateLimitInfo>>,
+}
+
+/// The rate limits of a connection, and how often it has waited for them or for that of a stream.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+struct RateLimitInfo {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user: Option<RateLimit>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    account: Option<RateLimit>,
+    delays: u64,
 }
 
 /// The proxy that vouched for a connection.
@@ -635,6 +648,13 @@ fn describe(
         subscriptions_list_detail: Vec::new(),
         token: ShownToken::default(),
         mqtt_client: details.mqtt_client,
+        rate_limit: Some(RateLimitInfo {
+            user: details.user_rate_limit,
+            account: details.account_rate_limit,
+            delays: details.rate_limit_delays,
+        })
+        .filter(|info| *info != RateLimitInfo::default())
+        .map(Box::new),
         proxy: c.proxy_key().map(|key| ProxyInfo { key: key.to_owned() }),
     };
     // Closed connections are kept with these.

@@ -3,7 +3,8 @@
 use super::connz::{ConnzOptions, connz};
 use super::healthz::{HealthzOptions, healthz};
 use super::jsz::{Asked, JszOptions, jsz};
-use super::request::{Query, Request, Resolution, normalize_base_path};
+use super::request::{Request, Resolution, normalize_base_path};
+use crate::base::query::Query;
 use super::response::{Response, Status};
 use super::subsz::{SubszOptions, subsz};
 use super::{

@@ -14,7 +14,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::request::{Method, Query, Request};
+use super::request::{Method, Request};
+use crate::base::query::Query;
 use super::response::rejection;
 
 /// Largest head: the reference's 1 MiB and the slack its reader allows.

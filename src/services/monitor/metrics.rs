@@ -22,7 +22,7 @@ use super::healthz::{HealthzOptions, healthz};
 use super::links::{GatewayzOptions, gatewayz, routez};
 use super::parameters;
 use super::parameters::Subscriptions;
-use super::request::Query;
+use crate::base::query::Query;
 use super::response::Status;
 use super::statusz::certificate_days;
 use super::subsz::{SubszOptions, subsz};

@@ -231,7 +231,7 @@ mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
-    use crate::services::monitor::request::Query;
+    use crate::base::query::Query;
 
     const DATE: &str = "Date: Thu, 29 Feb 2024 23:59:58 GMT\r\n";
 

@@ -2,7 +2,7 @@
 
 use super::connz::DEFAULT_LIMIT;
 use super::parameters;
-use super::request::Query;
+use crate::base::query::Query;
 use crate::base::format::{Time, is_default};
 use crate::core::peers::ShownSubscription;
 use crate::core::subscription::{Destination, Subscription};

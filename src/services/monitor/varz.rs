@@ -20,7 +20,9 @@ use crate::core::delivery::Kind;
 use crate::core::events::feature_flags;
 use crate::core::server::KindCounters;
 use crate::services::server::ServerServices;
+use crate::core::auth::oidc::OidcStats;
 use serde::Serialize;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -163,6 +165,30 @@ document! {
         #[serde(skip_serializing_if = "Option::is_none")]
         tls_cert_not_after: Option<Time> =
             server.tls().and_then(|tls| tls.not_after).map(Time::utc),
+        #[serde(flatten)]
+        extensions: Extensions = Extensions::of(server, &o),
+    }
+}
+
+document! {
+    /// What the reference does not have (docs/extensions.md). Each is shown only where it is in use.
+    struct Extensions(server: &ServerServices, o: &Options) with {
+        let stats = &server.stats;
+        let [violations, delays, requests] =
+            [&stats.read_violations, &stats.rate_limit_delays, &stats.http_gateway_requests]
+                .map(|counter| counter.load(Ordering::Relaxed));
+        let port = o.http_gateway.port;
+    } {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        read_permissions: Option<Value> =
+            o.read_permissions.then(|| json!({"violations": violations})),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        rate_limits: Option<Value> = (delays > 0).then(|| json!({"delays": delays})),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        oidc: Option<OidcStats> = server.authenticator().oidc().stats(),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        http_gateway: Option<Value> =
+            port.is_set().then(|| json!({"port": port.configured(), "requests": requests})),
     }
 }
 

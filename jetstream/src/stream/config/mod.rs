@@ -178,6 +178,9 @@ fn check_texts(config: &StreamConfig) -> Checked {
             "stream metadata exceeds maximum size of {MAX_METADATA_LEN} bytes"
         )));
     }
+    if let (_, Some(key)) = crate::rate_limit::RateLimit::of_stream(config) {
+        return Err(invalid(format_args!("metadata {key} must be a positive number")));
+    }
     Ok(())
 }
 

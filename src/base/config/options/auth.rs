@@ -1,6 +1,7 @@
 //! Users, permissions and the authorization callout (spec 02 §5.7, spec 03 §2 and §12).
 
 use crate::base::config::secret::Secret;
+use jetstream::rate_limit::RateLimit;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +21,8 @@ pub struct User {
     pub allowed_connection_types: ConnectionTypes,
     /// `proxy_required`.
     pub proxy_required: bool,
+    /// `rate_limit`, which the reference does not have.
+    pub rate_limit: RateLimit,
 }
 
 /// A user known by the public part of an nkey.
@@ -35,6 +38,8 @@ pub struct NkeyUser {
     pub allowed_connection_types: ConnectionTypes,
     /// `proxy_required`.
     pub proxy_required: bool,
+    /// `rate_limit`, which the reference does not have.
+    pub rate_limit: RateLimit,
 }
 
 /// What a user may publish and subscribe to.
@@ -89,11 +94,13 @@ pub enum ConnectionType {
     MqttWs,
     /// Connection inside the process.
     InProcess,
+    /// Connection to the HTTP gateway, which the reference does not have.
+    Http,
 }
 
 impl ConnectionType {
     /// All of them.
-    pub const ALL: [ConnectionType; 7] = [
+    pub const ALL: [ConnectionType; 8] = [
         ConnectionType::Standard,
         ConnectionType::Websocket,
         ConnectionType::Leafnode,
@@ -101,6 +108,7 @@ impl ConnectionType {
         ConnectionType::Mqtt,
         ConnectionType::MqttWs,
         ConnectionType::InProcess,
+        ConnectionType::Http,
     ];
 
     /// The name in configurations and user JWTs.
@@ -114,6 +122,7 @@ impl ConnectionType {
             ConnectionType::Mqtt => "MQTT",
             ConnectionType::MqttWs => "MQTT_WS",
             ConnectionType::InProcess => "IN_PROCESS",
+            ConnectionType::Http => "HTTP",
         }
     }
 

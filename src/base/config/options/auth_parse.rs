@@ -5,6 +5,7 @@ use super::auth::{
     AuthCallout, ConnectionType, ConnectionTypes, NkeyUser, Permissions, ResponsePermission,
     SubjectPermission, User,
 };
+use super::oidc::OidcOptions;
 use crate::base::config::lang::{Kind, Value};
 use crate::base::config::load::{Loader, array, boolean, free_text, integer, string, table};
 use crate::base::config::permissions;
@@ -26,6 +27,7 @@ pub(super) struct Authorization {
     pub users: Option<UserList>,
     pub default_permissions: Option<Arc<Permissions>>,
     pub callout: Option<AuthCallout>,
+    pub oidc: Vec<OidcOptions>,
     pub proxy_required: bool,
 }
 
@@ -81,6 +83,7 @@ impl Loader<'_> {
                     let callout = self.auth_callout(value);
                     auth.callout = self.ok(callout);
                 }
+                "oidc" => auth.oidc = self.oidc(value),
                 "proxy_required" => auth.proxy_required = boolean(value)?,
                 _ => self.unknown(key, value),
             }
@@ -157,6 +160,7 @@ impl Loader<'_> {
                 "allowed_connection_types" | "connection_types" | "clients" => {
                     user.allowed_connection_types = self.connection_types(value);
                 }
+                "rate_limit" => user.rate_limit = self.rate_limit(value)?,
                 "proxy_required" => user.proxy_required = boolean(value)?,
                 _ => self.unknown(key, value),
             }
@@ -181,6 +185,7 @@ impl Loader<'_> {
             account: None,
             allowed_connection_types: user.allowed_connection_types,
             proxy_required: user.proxy_required,
+            rate_limit: user.rate_limit,
         });
         Ok(())
     }

@@ -11,11 +11,13 @@ pub mod auth;
 pub mod cluster;
 pub mod compression;
 pub mod gateway;
+pub mod http_gateway;
 pub mod jetstream;
 pub mod leafnode;
 pub mod listen;
 pub mod mqtt;
 pub mod ocsp;
+pub mod oidc;
 pub mod operator;
 pub mod proxies;
 pub mod tls;
@@ -23,22 +25,27 @@ pub mod websocket;
 
 mod auth_parse;
 mod baseline;
+mod rate_limit;
 mod top;
 
 use super::secret::Secret;
 use super::url::Url;
+use ::jetstream::rate_limit::RateLimit;
 use account::AccountOptions;
-use auth::{AuthCallout, NkeyUser, User};
+use auth::{AuthCallout, NkeyUser, Permissions, User};
 use cluster::ClusterOptions;
 use gateway::GatewayOptions;
+use http_gateway::HttpGatewayOptions;
 use jetstream::JetStreamOptions;
 use leafnode::LeafNodeOptions;
 use listen::{Port, WriteTimeout};
 use mqtt::MqttOptions;
 use ocsp::{OcspCacheOptions, OcspOptions};
+use oidc::OidcOptions;
 use operator::{AccountResolver, Operator};
 use proxies::ProxiesOptions;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tls::TlsOptions;
 use websocket::WebsocketOptions;
@@ -164,6 +171,14 @@ pub struct Options {
     pub auth_timeout: Duration,
     /// `authorization { auth_callout {} }`.
     pub auth_callout: Option<AuthCallout>,
+    /// `authorization { oidc {} }`, which the reference does not have.
+    pub oidc: Vec<OidcOptions>,
+    /// `authorization { default_permissions }`; its `users` have them already.
+    pub default_permissions: Option<Arc<Permissions>>,
+    /// `read_permissions`, which the reference does not have.
+    pub read_permissions: bool,
+    /// `rate_limit {}` of the global account, which the reference does not have.
+    pub rate_limit: RateLimit,
     /// `authorization { proxy_required }`.
     pub proxy_required: bool,
     /// Whether a top-level `authorization {}` block was present (spec 02 §6.3).
@@ -212,6 +227,8 @@ pub struct Options {
     pub websocket: WebsocketOptions,
     /// `mqtt {}`.
     pub mqtt: MqttOptions,
+    /// `http_gateway {}`, which the reference does not have.
+    pub http_gateway: HttpGatewayOptions,
     /// `jetstream {}`.
     pub jetstream: JetStreamOptions,
     /// `store_dir` of the top level or of `jetstream {}`.

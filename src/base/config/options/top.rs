@@ -78,6 +78,7 @@ impl Options {
         for (_, value) in table.iter().filter(|(key, _)| is_accounts(key)) {
             loader.accounts(self, value);
         }
+        loader.check_oidc(self);
         if let Some(callout) = &self.auth_callout {
             for name in &callout.allowed_accounts {
                 if !self.accounts.iter().any(|account| account.name == *name) {
@@ -157,6 +158,9 @@ impl Loader<'_> {
             "leaf" | "leafnodes" => self.leafnodes(options, value),
             "websocket" | "ws" => self.websocket(&mut options.websocket, value),
             "mqtt" => self.mqtt(&mut options.mqtt, value),
+            "http_gateway" => options.http_gateway = self.http_gateway(value)?,
+            "read_permissions" => options.read_permissions = boolean(value)?,
+            "rate_limit" => options.rate_limit = self.rate_limit(value)?,
             "store_dir" | "storedir" => {
                 // JetStream's block can set it as well.
                 if !options.store_dir.is_empty() {
@@ -284,7 +288,8 @@ impl Loader<'_> {
             users,
             callout,
             proxy_required,
-            ..
+            oidc,
+            default_permissions,
         } = self.authorization(block)?;
         let has_password = !username.is_empty() || !password.is_empty();
         options.authorization_defined = true;
@@ -293,6 +298,8 @@ impl Loader<'_> {
         options.authorization = token;
         options.auth_timeout = timeout;
         options.auth_callout = callout;
+        options.oidc = oidc;
+        options.default_permissions = default_permissions;
         options.proxy_required = proxy_required;
         if has_password && !options.authorization.is_empty() {
             return fail("Cannot have a user/pass and token".to_owned());

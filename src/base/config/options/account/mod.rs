@@ -8,6 +8,7 @@ mod shares;
 pub(crate) mod subject_index;
 
 use super::auth::Permissions;
+use jetstream::rate_limit::RateLimit;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,8 @@ pub struct AccountOptions {
     pub nkey: String,
     /// `limits`.
     pub limits: AccountLimits,
+    /// `rate_limit`, which the reference does not have.
+    pub rate_limit: RateLimit,
     /// `jetstream`; `None` if the account may not use it.
     pub jetstream: Option<JetStreamAccountLimits>,
     /// `jetstream { cluster_traffic: owner }`: replication traffic belongs to this account.

@@ -154,6 +154,7 @@ impl Loader<'_> {
                     account.default_permissions = self.permissions(value).map(Arc::new);
                 }
                 "mappings" | "maps" => self.account_mappings(account, value),
+                "rate_limit" => account.rate_limit = self.rate_limit(value)?,
                 "limits" => {
                     let result = self.account_limits(&mut account.limits, value);
                     self.ok(result);

@@ -1,0 +1,58 @@
+//! Any bytes are a request to the HTTP gateway or an error. What is taken from a request cannot begin
+//! another NATS command, and a body is the same however it is cut.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+use nats_server::connections::http::request::{Action, Body, Head};
+use nats_server::connections::http::responder::{Awaited, Responder};
+
+const MAX_BODY: u64 = 64;
+
+/// The body and the length of the input behind it, when the input arrives in pieces of this length.
+fn body(mut state: Body, input: &[u8], piece: usize) -> Option<(Vec<u8>, usize)> {
+    let (mut body, mut used, mut arrived) = (Vec::new(), 0, 0);
+    loop {
+        arrived = input.len().min(arrived + piece);
+        let mut rest = &input[used..arrived];
+        let is_complete = state.read(&mut rest, &mut body, MAX_BODY).ok()?;
+        used = arrived - rest.len();
+        assert!(body.len() as u64 <= MAX_BODY);
+        if is_complete || arrived == input.len() {
+            return is_complete.then_some((body, input.len() - used));
+        }
+    }
+}
+
+/// A publisher chooses header and payload of a message: they make one response, or one event.
+fn check_responses(header: &[u8], payload: &[u8]) {
+    let line = format!("HMSG a 1 {} {}\r\n", header.len(), header.len() + payload.len());
+    for awaited in [Awaited::Reply, Awaited::MessageGet, Awaited::Events(true)] {
+        let mut responder = Responder::default();
+        responder.expect(awaited, 1);
+        [line.as_bytes(), header, payload, b"\r\n"].iter().for_each(|part| responder.feed(part));
+        let output = responder.take_output();
+        if awaited == Awaited::Events(true) {
+            assert_eq!(output.iter().filter(|byte| matches!(byte, b'\r' | b'\n')).count(), 2);
+            continue;
+        }
+        let end = output.windows(4).position(|four| four == b"\r\n\r\n").expect("a head");
+        let head = String::from_utf8_lossy(&output[..end]);
+        let lengths: Vec<_> = head.lines().filter_map(|l| l.strip_prefix("Content-Length: ")).collect();
+        assert_eq!(lengths, [(output.len() - end - 4).to_string()]);
+    }
+}
+
+fuzz_target!(|data: &[u8]| {
+    let (header, payload) = data.split_at(data.len() / 2);
+    check_responses(&[b"NATS/1.0\r\n", header].concat(), payload);
+    let Ok(Some((head, len))) = Head::parse(data) else { return };
+    let mut words = vec![&head.inbox_prefix];
+    match &head.action {
+        Action::Publish(subject) | Action::Request(subject) => words.push(subject),
+        Action::ReadKey { bucket, key } => words.extend([bucket, key]),
+        Action::Subscribe { subject, queue } => words.extend(queue.iter().chain([subject])),
+        Action::Preflight(names) => assert!(!names.contains(['\r', '\n'])),
+    }
+    assert!(words.iter().all(|word| !word.is_empty() && word.bytes().all(|byte| byte > b' ')));
+    assert_eq!(body(head.body, &data[len..], 1), body(head.body, &data[len..], data.len()));
+});

@@ -1,0 +1,59 @@
+//! A limit of messages and bytes a second, as metadata of streams and tags of JWTs state it
+//! (docs/extensions.md). The server enforces it where publishers are connected.
+
+use crate::config::StreamConfig;
+use serde::Serialize;
+use std::num::NonZeroU64;
+
+/// Metadata key and tag: messages a second.
+pub const MESSAGES_KEY: &str = "rate_limit_msgs";
+/// Metadata key and tag: bytes of headers and payloads a second.
+pub const BYTES_KEY: &str = "rate_limit_bytes";
+
+/// What may be published in a second; `None` for any amount.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]
+pub struct RateLimit {
+    /// Messages.
+    #[serde(rename = "msgs", skip_serializing_if = "Option::is_none")]
+    pub messages: Option<NonZeroU64>,
+    /// Bytes of headers and payloads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<NonZeroU64>,
+}
+
+impl RateLimit {
+    /// Whether it limits nothing.
+    pub fn is_unlimited(&self) -> bool {
+        *self == RateLimit::default()
+    }
+
+    /// The limit that these keys and values state, and the first key whose value is not a positive
+    /// number. Of several values for a key the lowest counts.
+    pub fn parse<'a>(
+        pairs: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> (RateLimit, Option<&'a str>) {
+        let (mut limit, mut invalid) = (RateLimit::default(), None);
+        for (key, value) in pairs {
+            let field = match key {
+                MESSAGES_KEY => &mut limit.messages,
+                BYTES_KEY => &mut limit.bytes,
+                _ => continue,
+            };
+            match value.trim().parse::<NonZeroU64>() {
+                Ok(rate) => *field = Some(field.map_or(rate, |known| known.min(rate))),
+                Err(_) => invalid = invalid.or(Some(key)),
+            }
+        }
+        (limit, invalid)
+    }
+
+    /// As [`RateLimit::parse`], for tags of the form `key:value`.
+    pub fn of_tags(tags: &[String]) -> (RateLimit, Option<&str>) {
+        RateLimit::parse(tags.iter().filter_map(|tag| tag.split_once(':')))
+    }
+
+    /// As [`RateLimit::parse`], for the metadata of a stream.
+    pub fn of_stream(config: &StreamConfig) -> (RateLimit, Option<&str>) {
+        RateLimit::parse(config.metadata.iter())
+    }
+}

@@ -1,0 +1,191 @@
+//! `authorization { oidc {} }`, which the reference does not have (docs/extensions.md).
+
+use super::Options;
+use super::account::{DEFAULT_SYSTEM_ACCOUNT, GLOBAL_ACCOUNT};
+use super::auth::Permissions;
+use super::tls::TlsOptions;
+use super::tls::parse::TlsUse;
+use crate::base::config::lang::Value;
+use crate::base::config::load::{Loader, array, free_text, string, table};
+use crate::base::config::report::Diagnostic;
+use crate::base::config::text::quote;
+use crate::base::config::url::Url;
+use crate::base::oidc::keys::KeySet;
+use crate::base::oidc::template::is_well_formed;
+use jetstream::rate_limit::RateLimit;
+use std::net::IpAddr;
+use std::time::Duration;
+
+const DEFAULT_REFRESH: Duration = Duration::from_secs(600);
+const MIN_REFRESH: Duration = Duration::from_secs(1);
+
+/// One provider whose tokens let clients in.
+#[derive(Clone, Debug, PartialEq)]
+pub struct OidcOptions {
+    /// `issuer`, exactly as tokens name it.
+    pub issuer: String,
+    /// `audience`: a token must name one of them.
+    pub audiences: Vec<String>,
+    /// Where its keys come from.
+    pub keys: KeySource,
+    /// `user_claim`: the claim that names the user.
+    pub user_claim: String,
+    /// `rules`; the first that matches counts.
+    pub rules: Vec<OidcRule>,
+}
+
+/// Where and how often the keys of a provider are fetched.
+#[derive(Clone, Debug, PartialEq)]
+pub struct KeySource {
+    /// The place.
+    pub location: KeyLocation,
+    /// `tls`: whom to trust there, if not the system's authorities.
+    pub tls: Option<TlsOptions>,
+    /// `refresh`.
+    pub refresh: Duration,
+}
+
+/// The place of a key set.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyLocation {
+    /// Where the discovery document of this issuer says.
+    Discovery(String),
+    /// `jwks_url`.
+    Url(String),
+    /// `jwks_file`, and what it held when the configuration was read.
+    File(String, KeySet),
+}
+
+/// What users with certain claims become.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct OidcRule {
+    /// `match`: each claim must have one of its values.
+    pub conditions: Vec<(String, Vec<String>)>,
+    /// `account`, perhaps with placeholders.
+    pub account: String,
+    /// `permissions`, perhaps with placeholders; else the account's default permissions.
+    pub permissions: Option<Permissions>,
+    /// `rate_limit` of each user.
+    pub rate_limit: RateLimit,
+}
+
+/// Whether keys may be fetched from there: whoever can change them on the way can log in as anybody.
+pub fn is_secure_url(text: &str) -> bool {
+    Url::parse(text).is_ok_and(|url| {
+        let host = url.hostname();
+        let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        !host.is_empty() && (url.scheme == "https" || (url.scheme == "http" && is_local))
+    })
+}
+
+impl Loader<'_> {
+    /// One block, or a list of them.
+    pub(super) fn oidc(&mut self, value: &Value) -> Vec<OidcOptions> {
+        let mut providers: Vec<OidcOptions> = Vec::new();
+        for block in value.as_array().unwrap_or(std::slice::from_ref(value)) {
+            let provider = self.oidc_provider(block);
+            let Some(provider) = self.ok(provider) else { continue };
+            if providers.iter().any(|known| known.issuer == provider.issuer) {
+                self.error(block, format!("Duplicate oidc issuer {}", quote(&provider.issuer)));
+            }
+            providers.push(provider);
+        }
+        providers
+    }
+
+    fn oidc_provider(&mut self, block: &Value) -> Result<OidcOptions, Diagnostic> {
+        let (mut issuer, mut audiences, mut rules) = (String::new(), Vec::new(), Vec::new());
+        let (mut locations, mut tls, mut refresh) = (Vec::new(), None, DEFAULT_REFRESH);
+        let mut user_claim = "sub".to_owned();
+        for (key, value) in table(block)?.iter() {
+            match key.to_lowercase().as_str() {
+                "issuer" => issuer = string(value)?,
+                "audience" => audiences = texts(value)?,
+                "jwks_url" => locations.push(KeyLocation::Url(string(value)?)),
+                "jwks_file" => {
+                    let path = string(value)?;
+                    let json = self.environment.read_file(&path).map_err(|e| e.to_string());
+                    let keys = json.and_then(|json| KeySet::parse(&json)).map_err(|error| {
+                        Diagnostic::at(value, format!("oidc jwks_file {}: {error}", quote(&path)))
+                    })?;
+                    locations.push(KeyLocation::File(path, keys));
+                }
+                "tls" => tls = Some(TlsOptions::load(self, value, TlsUse::Plain)?),
+                "refresh" => refresh = self.duration("refresh", value)?.max(MIN_REFRESH),
+                "user_claim" => user_claim = string(value)?,
+                "rules" => {
+                    for rule in array(value)? {
+                        rules.push(self.oidc_rule(rule)?);
+                    }
+                }
+                _ => self.unknown(key, value),
+            }
+        }
+        let fail = |text: &str| Err(Diagnostic::at(block, format!("oidc {text}")));
+        if issuer.is_empty() || audiences.is_empty() || audiences.iter().any(String::is_empty) {
+            return fail("requires an issuer and an audience");
+        }
+        if rules.is_empty() {
+            return fail("requires rules that say who may connect");
+        }
+        let location = locations.pop().unwrap_or_else(|| KeyLocation::Discovery(issuer.clone()));
+        if !locations.is_empty() {
+            return fail("takes jwks_url or jwks_file, not both");
+        }
+        if let KeyLocation::Discovery(url) | KeyLocation::Url(url) = &location
+            && !is_secure_url(url)
+        {
+            return fail("fetches keys over https only, or over http from this machine");
+        }
+        let keys = KeySource { location, tls, refresh };
+        Ok(OidcOptions { issuer, audiences, keys, user_claim, rules })
+    }
+
+    fn oidc_rule(&mut self, block: &Value) -> Result<OidcRule, Diagnostic> {
+        let mut rule = OidcRule { account: GLOBAL_ACCOUNT.to_owned(), ..OidcRule::default() };
+        for (key, value) in table(block)?.iter() {
+            match key.to_lowercase().as_str() {
+                "match" => {
+                    for (claim, values) in table(value)?.iter() {
+                        rule.conditions.push((claim.to_owned(), texts(values)?));
+                    }
+                }
+                "account" => rule.account = free_text(value)?,
+                "permissions" => rule.permissions = self.permissions(value),
+                "rate_limit" => rule.rate_limit = self.rate_limit(value)?,
+                _ => self.unknown(key, value),
+            }
+        }
+        let lists = rule.permissions.iter().flat_map(|all| [&all.publish, &all.subscribe]).flatten();
+        let subjects = lists.flat_map(|list| list.allow.iter().flatten().chain(&list.deny));
+        // A blank would separate a queue group.
+        let is_broken = |text: &&String| !text.split_whitespace().all(is_well_formed);
+        if let Some(text) = subjects.chain([&rule.account]).find(is_broken) {
+            let text = format!("oidc placeholder in {} is not of the form {{{{claim}}}}", quote(text));
+            return Err(Diagnostic::at(block, text));
+        }
+        Ok(rule)
+    }
+
+    /// Checks what depends on other blocks, once all are read.
+    pub(super) fn check_oidc(&mut self, options: &Options) {
+        let mut fail = |text: String| self.report.errors.push(Diagnostic::general(text));
+        if !(options.oidc.is_empty() || options.operators.is_empty() && options.trusted_keys.is_empty()) {
+            return fail("oidc cannot be used in operator mode".to_owned());
+        }
+        for OidcRule { account, .. } in options.oidc.iter().flat_map(|provider| &provider.rules) {
+            let has_default_system = options.system_account.is_empty() && !options.no_system_account;
+            let is_known = account == GLOBAL_ACCOUNT
+                || (account == DEFAULT_SYSTEM_ACCOUNT && has_default_system)
+                || options.accounts.iter().any(|known| known.name == *account);
+            if !is_known && !account.contains("{{") {
+                fail(format!("oidc account {} not found in configured accounts", quote(account)));
+            }
+        }
+    }
+}
+
+/// One text or a list of them; numbers and switches count as they are written.
+fn texts(value: &Value) -> Result<Vec<String>, Diagnostic> {
+    value.as_array().unwrap_or(std::slice::from_ref(value)).iter().map(free_text).collect()
+}

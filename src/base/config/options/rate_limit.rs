@@ -1,0 +1,28 @@
+//! `rate_limit {}` of users and accounts, which the reference does not have (docs/extensions.md).
+
+use crate::base::config::lang::Value;
+use crate::base::config::load::{Loader, integer, table};
+use crate::base::config::report::Diagnostic;
+use jetstream::rate_limit::RateLimit;
+use std::num::NonZeroU64;
+
+impl Loader<'_> {
+    pub(super) fn rate_limit(&mut self, block: &Value) -> Result<RateLimit, Diagnostic> {
+        let mut limit = RateLimit::default();
+        for (key, value) in table(block)?.iter() {
+            let field = match key.to_lowercase().as_str() {
+                "msgs" | "messages" => &mut limit.messages,
+                "bytes" => &mut limit.bytes,
+                _ => {
+                    self.unknown(key, value);
+                    continue;
+                }
+            };
+            *field = u64::try_from(integer(value)?).ok().and_then(NonZeroU64::new);
+            if field.is_none() {
+                self.error(value, format!("rate_limit {key} must be a positive number"));
+            }
+        }
+        Ok(limit)
+    }
+}

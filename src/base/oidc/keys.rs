@@ -1,0 +1,152 @@
+//! A JSON Web Key Set, and signatures by its keys.
+//!
+//! Only asymmetric algorithms exist here, and the key's type decides which of them a token may name.
+//! So neither `none` nor a public key that is used as an HMAC secret can pass.
+
+use aws_lc_rs::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
+use data_encoding::BASE64URL_NOPAD;
+use serde::Deserialize;
+
+/// Keys that are tried for one token: bounds what a token without `kid` costs.
+const MAX_TRIED: usize = 4;
+/// The first byte of an uncompressed point (SEC 1).
+const UNCOMPRESSED: u8 = 4;
+
+/// The signing keys of a provider.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeySet(Vec<Key>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Key {
+    id: Option<String>,
+    /// The only algorithm that it is for, if the provider says so.
+    algorithm: Option<String>,
+    public: PublicKey,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum PublicKey {
+    Rsa { modulus: Vec<u8>, exponent: Vec<u8> },
+    P256(Vec<u8>),
+    P384(Vec<u8>),
+    Ed25519(Vec<u8>),
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct Jwk {
+    kty: String,
+    kid: Option<String>,
+    alg: Option<String>,
+    r#use: Option<String>,
+    crv: String,
+    n: String,
+    e: String,
+    x: String,
+    y: String,
+}
+
+/// Why a signature was not accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SignatureError {
+    /// The set has no key of that id; a newer set may have it.
+    UnknownKey,
+    /// The signature is wrong, or its algorithm is not one of the key.
+    Invalid,
+}
+
+impl KeySet {
+    /// Reads a key set. Keys for encryption and keys of unknown types are passed over.
+    ///
+    /// # Errors
+    /// It is not JSON with `keys`, or has no usable key.
+    pub fn parse(json: &[u8]) -> Result<KeySet, String> {
+        #[derive(Deserialize)]
+        struct Document {
+            keys: Vec<serde_json::Value>,
+        }
+        let document: Document =
+            serde_json::from_slice(json).map_err(|error| format!("not a key set: {error}"))?;
+        let keys = document.keys.into_iter().filter_map(|key| serde_json::from_value(key).ok());
+        let keys: Vec<Key> = keys.filter_map(Key::of).collect();
+        if keys.is_empty() {
+            return Err("the key set has no RSA, P-256, P-384 or Ed25519 signing key".to_owned());
+        }
+        Ok(KeySet(keys))
+    }
+
+    /// How many keys there are.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Checks a signature by the key of that id; without an id, by one of the first keys.
+    ///
+    /// # Errors
+    /// See [`SignatureError`].
+    pub fn verify(
+        &self,
+        id: Option<&str>,
+        algorithm: &str,
+        message: &[u8],
+        signature: &[u8],
+    ) -> Result<(), SignatureError> {
+        let named = self.0.iter().filter(|key| id.is_none() || key.id.as_deref() == id);
+        if named.clone().take(MAX_TRIED).any(|key| key.verifies(algorithm, message, signature)) {
+            Ok(())
+        } else if id.is_none() || named.count() == 0 {
+            Err(SignatureError::UnknownKey)
+        } else {
+            Err(SignatureError::Invalid)
+        }
+    }
+}
+
+impl Key {
+    fn of(jwk: Jwk) -> Option<Key> {
+        if jwk.r#use.is_some_and(|purpose| purpose != "sig") {
+            return None;
+        }
+        let bytes = |text: &str| {
+            let decoded = BASE64URL_NOPAD.decode(text.trim_end_matches('=').as_bytes());
+            decoded.ok().filter(|bytes| !bytes.is_empty())
+        };
+        // Some providers write numbers with a leading zero.
+        let number = |text: &str| Some(bytes(text)?.into_iter().skip_while(|b| *b == 0).collect());
+        let point = || Some([vec![UNCOMPRESSED], bytes(&jwk.x)?, bytes(&jwk.y)?].concat());
+        let public = match (jwk.kty.as_str(), jwk.crv.as_str()) {
+            ("RSA", _) => PublicKey::Rsa { modulus: number(&jwk.n)?, exponent: number(&jwk.e)? },
+            ("EC", "P-256") => PublicKey::P256(point()?),
+            ("EC", "P-384") => PublicKey::P384(point()?),
+            ("OKP", "Ed25519") => PublicKey::Ed25519(bytes(&jwk.x)?),
+            _ => return None,
+        };
+        Some(Key { id: jwk.kid, algorithm: jwk.alg, public })
+    }
+
+    fn verifies(&self, algorithm: &str, message: &[u8], signature: &[u8]) -> bool {
+        if self.algorithm.as_ref().is_some_and(|own| own != algorithm) {
+            return false;
+        }
+        let (scheme, key): (&dyn signature::VerificationAlgorithm, _) = match (&self.public, algorithm) {
+            (PublicKey::P256(key), "ES256") => (&signature::ECDSA_P256_SHA256_FIXED, key),
+            (PublicKey::P384(key), "ES384") => (&signature::ECDSA_P384_SHA384_FIXED, key),
+            (PublicKey::Ed25519(key), "EdDSA" | "Ed25519") => (&signature::ED25519, key),
+            (PublicKey::Rsa { modulus, exponent }, _) => {
+                let scheme = match algorithm {
+                    "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
+                    "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
+                    "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
+                    "PS256" => &signature::RSA_PSS_2048_8192_SHA256,
+                    "PS384" => &signature::RSA_PSS_2048_8192_SHA384,
+                    "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
+                    _ => return false,
+                };
+                let key = RsaPublicKeyComponents { n: modulus, e: exponent };
+                return key.verify(scheme, message, signature).is_ok();
+            }
+            _ => return false,
+        };
+        UnparsedPublicKey::new(scheme, key).verify(message, signature).is_ok()
+    }
+}

@@ -1,0 +1,103 @@
+//! Permissions with placeholders for claims, such as `orders.{{tenant}}.>`.
+//!
+//! Users often choose the values of their claims, so a value may only ever be (part of) one token of a
+//! subject. Where a value is missing or unfit, the result is less access, never more.
+
+use super::token::Claims;
+use crate::base::config::options::auth::{Permissions, SubjectPermission};
+
+/// The most subjects that one list may become.
+const MAX_SUBJECTS: usize = 1024;
+
+/// A text with its placeholders filled in.
+pub struct Expansion {
+    /// One text for each combination of fit values.
+    pub texts: Vec<String>,
+    /// No claim was missing, and no value unfit.
+    pub is_complete: bool,
+}
+
+/// Whether every `{{` of a text begins a placeholder with a name.
+pub fn is_well_formed(text: &str) -> bool {
+    let is_placeholder = |rest: &str| {
+        rest.split_once("}}").is_some_and(|(name, after)| !name.is_empty() && !after.contains("}}"))
+    };
+    let mut parts = text.split("{{");
+    parts.next().is_some_and(|first| !first.contains("}}")) && parts.all(is_placeholder)
+}
+
+/// Fills in the placeholders of a text.
+///
+/// # Errors
+/// There would be too many results.
+pub fn expand(template: &str, claims: &Claims) -> Result<Expansion, String> {
+    let mut expansion = Expansion { texts: vec![String::new()], is_complete: true };
+    let mut rest = template;
+    while let Some((before, after)) = rest.split_once("{{")
+        && let Some((name, after)) = after.split_once("}}")
+    {
+        let is_first = before.is_empty() && rest.len() == template.len();
+        let mut values = claims.values(name);
+        let count = values.len();
+        values.retain(|value| is_fit(value, is_first));
+        expansion.is_complete &= count > 0 && values.len() == count;
+        if expansion.texts.len().saturating_mul(values.len()) > MAX_SUBJECTS {
+            return Err(too_many());
+        }
+        let filled = expansion.texts.iter().flat_map(|text| {
+            values.iter().map(move |value| format!("{text}{before}{value}"))
+        });
+        expansion.texts = filled.collect();
+        rest = after;
+    }
+    expansion.texts.iter_mut().for_each(|text| text.push_str(rest));
+    Ok(expansion)
+}
+
+/// At the start of a subject, `$` and `_` would lead to the server's subjects and to inboxes.
+fn is_fit(value: &str, is_first: bool) -> bool {
+    let splits = |c: char| matches!(c, '.' | '*' | '>') || c.is_whitespace() || c.is_control();
+    !(value.is_empty() || value.contains(splits) || (is_first && value.starts_with(['$', '_'])))
+}
+
+fn too_many() -> String {
+    format!("its claims make more than {MAX_SUBJECTS} subjects")
+}
+
+/// The permissions of the user with these claims.
+///
+/// # Errors
+/// A denial cannot be filled in, or there would be too many subjects.
+pub fn permissions(template: &Permissions, claims: &Claims) -> Result<Permissions, String> {
+    let of = |lists: &Option<SubjectPermission>| lists.as_ref().map(|l| lists_of(l, claims));
+    Ok(Permissions {
+        publish: of(&template.publish).transpose()?,
+        subscribe: of(&template.subscribe).transpose()?.map(|mut lists| {
+            // An empty list of subjects to subscribe to would allow all.
+            if lists.allow.as_ref().is_some_and(Vec::is_empty) {
+                lists.deny.push(">".to_owned());
+            }
+            lists
+        }),
+        responses: template.responses,
+    })
+}
+
+fn lists_of(template: &SubjectPermission, claims: &Claims) -> Result<SubjectPermission, String> {
+    let list = |templates: &[String], is_denial: bool| {
+        let mut subjects = Vec::new();
+        for template in templates {
+            let Expansion { texts, is_complete } = expand(template, claims)?;
+            if is_denial && !is_complete {
+                return Err(format!("its claims do not fill in the denial {template}"));
+            }
+            subjects.extend(texts);
+            if subjects.len() > MAX_SUBJECTS.max(templates.len()) {
+                return Err(too_many());
+            }
+        }
+        Ok(subjects)
+    };
+    let allow = template.allow.as_deref().map(|allow| list(allow, false)).transpose()?;
+    Ok(SubjectPermission { allow, deny: list(&template.deny, true)? })
+}

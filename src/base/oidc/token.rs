@@ -1,0 +1,134 @@
+//! A signed JSON Web Token, and its claims once the signature has been checked.
+
+use super::keys::{KeySet, SignatureError};
+use data_encoding::BASE64URL_NOPAD;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Map, Value};
+use std::time::Duration;
+
+/// Longer tokens are not read: strangers send them, and a reactor reads them.
+const MAX_TOKEN_BYTES: usize = 32 * 1024;
+/// How far the provider's clock may be ahead of ours.
+const CLOCK_SKEW_SECONDS: f64 = 60.0;
+
+/// A token that nobody vouches for yet.
+pub struct UnverifiedToken<'a> {
+    header: Header,
+    claims: Map<String, Value>,
+    signed: &'a str,
+    signature: Vec<u8>,
+}
+
+#[derive(Deserialize)]
+struct Header {
+    alg: String,
+    kid: Option<String>,
+    /// Extensions that the reader must know; we know none.
+    crit: Option<IgnoredAny>,
+}
+
+/// The claims of a token that is signed by its issuer, meant for us, and valid now.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Claims {
+    claims: Map<String, Value>,
+    /// Time until it expires.
+    pub valid_for: Duration,
+}
+
+/// Why a token is not accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TokenError {
+    /// A newer key set may have its key.
+    UnknownKey,
+    /// Anything else, with the text for the log.
+    Invalid(&'static str),
+}
+
+impl<'a> UnverifiedToken<'a> {
+    /// `None` for a text that is no signed token in compact form.
+    pub fn parse(text: &'a str) -> Option<UnverifiedToken<'a>> {
+        if text.len() > MAX_TOKEN_BYTES {
+            return None;
+        }
+        let (signed, signature) = text.rsplit_once('.')?;
+        let (header, claims) = signed.split_once('.')?;
+        let decode = |part: &str| BASE64URL_NOPAD.decode(part.as_bytes()).ok();
+        Some(UnverifiedToken {
+            header: serde_json::from_slice(&decode(header)?).ok()?,
+            claims: serde_json::from_slice(&decode(claims)?).ok()?,
+            signed,
+            signature: decode(signature)?,
+        })
+    }
+
+    /// Who the token says has issued it.
+    pub fn issuer(&self) -> Option<&str> {
+        self.claims.get("iss")?.as_str()
+    }
+
+    /// Checks audience, times (`now` is in seconds since the epoch) and signature. `keys` must be those
+    /// of [`UnverifiedToken::issuer`].
+    ///
+    /// # Errors
+    /// See [`TokenError`].
+    pub fn verify(self, keys: &KeySet, audiences: &[String], now: i64) -> Result<Claims, TokenError> {
+        let invalid = |text| Err(TokenError::Invalid(text));
+        if self.header.crit.is_some() {
+            return invalid("it has critical headers");
+        }
+        if !texts(self.claims.get("aud")).iter().any(|audience| audiences.contains(audience)) {
+            return invalid("it is meant for another audience");
+        }
+        let seconds_until = |claim: &Value| Some(claim.as_f64()? - now as f64);
+        let Some(left) = self.claims.get("exp").and_then(seconds_until) else {
+            return invalid("it has no expiry time");
+        };
+        if left <= 0.0 {
+            return invalid("it has expired");
+        }
+        let begins_in = self.claims.get("nbf").map_or(Some(0.0), seconds_until);
+        if begins_in.is_none_or(|seconds| seconds > CLOCK_SKEW_SECONDS) {
+            return invalid("it is not valid yet");
+        }
+        let Header { alg, kid, .. } = &self.header;
+        match keys.verify(kid.as_deref(), alg, self.signed.as_bytes(), &self.signature) {
+            Ok(()) => {
+                let valid_for = Duration::from_secs_f64(left.min(f64::from(u32::MAX)));
+                Ok(Claims { claims: self.claims, valid_for })
+            }
+            Err(SignatureError::UnknownKey) => Err(TokenError::UnknownKey),
+            Err(SignatureError::Invalid) => invalid("its signature is wrong"),
+        }
+    }
+}
+
+impl Claims {
+    /// The values of a claim as texts: one, those of an array, or the words of `scope` and `scp`. A
+    /// name that no claim has is taken for a path into objects, such as `realm_access.roles`.
+    pub fn values(&self, name: &str) -> Vec<String> {
+        let nested = || {
+            let mut path = name.split('.');
+            let first = self.claims.get(path.next()?)?;
+            path.try_fold(first, |value, key| value.get(key))
+        };
+        match self.claims.get(name).or_else(nested) {
+            Some(Value::String(words)) if matches!(name, "scope" | "scp") => {
+                words.split_whitespace().map(str::to_owned).collect()
+            }
+            value => texts(value),
+        }
+    }
+}
+
+fn texts(value: Option<&Value>) -> Vec<String> {
+    let text = |value: &Value| match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
+        _ => None,
+    };
+    match value {
+        Some(Value::Array(values)) => values.iter().filter_map(text).collect(),
+        value => value.and_then(text).into_iter().collect(),
+    }
+}

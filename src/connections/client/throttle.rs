@@ -1,0 +1,157 @@
+//! Rate limits on a connection: a message that exceeds one stays in the input, and the connection is
+//! not read until the message's time has come (docs/extensions.md).
+//!
+//! A message asks the limiters of user, account and stream one after the other, and the next one only
+//! after it has waited for the previous one. A user who waits for its own limit thus takes nothing from
+//! the budget of others.
+
+use super::{Client, TIMER_THROTTLE};
+use crate::core::account::Mapped;
+use crate::core::account::rate_limits::Limiter;
+use crate::core::auth::User;
+use eventloop::Io;
+use jetstream::rate_limit::RateLimit;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// Shorter pauses would cost more wake-ups; the budget that accrues meanwhile is not lost.
+const MIN_PAUSE_MS: u64 = 5;
+/// A paused connection looks this often whether the limits have changed.
+const MAX_PAUSE_MS: u64 = 1_000;
+
+/// The limits that apply to a connection. Connections without any have none.
+pub(super) struct Throttle {
+    user: Option<Arc<Limiter>>,
+    account: Option<Arc<Limiter>>,
+    /// With limits on streams: the subject published to last, and the limiter of its stream.
+    stream: Option<(Vec<u8>, Option<Arc<Limiter>>)>,
+    /// The time of the read that is being processed.
+    now: Instant,
+    /// The message at the front of the input, if it waits.
+    waiting: Option<Waiting>,
+    /// The connection was paused since the last PING was due.
+    was_paused: bool,
+}
+
+struct Waiting {
+    /// The limiter that it waits for, and how many it has asked.
+    limiter: Arc<Limiter>,
+    asked: usize,
+    until: Instant,
+}
+
+impl Client {
+    /// Takes over the limit of the user that the connection was let in as.
+    pub(super) fn set_rate_limit(&mut self, user: Option<&User>) {
+        let own = user.and_then(|user| {
+            let tags = user.token.as_ref().map_or(&[][..], |token| &token.tags);
+            let (tagged, invalid) = RateLimit::of_tags(tags);
+            if let Some(key) = invalid {
+                self.shared.warn(format_args!("Ignoring tag {key}: not a positive number"));
+            }
+            let limit = if tagged.is_unlimited() { user.rate_limit } else { tagged };
+            // An authorization service makes up a new key for each connection, but names the user.
+            let token = user.token.as_ref().filter(|_| self.login.options.jwt.is_empty());
+            let name = token.map(|token| &token.name).filter(|name| !name.is_empty());
+            self.account.rate_limits.of_user(name.unwrap_or(&user.name), limit)
+        });
+        self.renew_throttle(own);
+    }
+
+    fn renew_throttle(&mut self, user: Option<Arc<Limiter>>) {
+        let limits = &self.account.rate_limits;
+        self.rate_generation = limits.generation();
+        let account = limits.of_account();
+        let stream = limits.limits_streams().then(Default::default);
+        let before = self.throttle.take();
+        if before.is_some() || user.is_some() || account.is_some() {
+            let [user, account] = [&user, &account].map(|own| own.as_ref().map(|l| l.limit()));
+            self.shared.update_details(|d| (d.user_rate_limit, d.account_rate_limit) = (user, account));
+        }
+        if user.is_some() || account.is_some() || stream.is_some() {
+            let was_paused = before.as_ref().is_some_and(|before| before.was_paused);
+            let (now, waiting) = (Instant::now(), before.and_then(|before| before.waiting));
+            self.throttle =
+                Some(Box::new(Throttle { user, account, stream, now, waiting, was_paused }));
+        }
+    }
+
+    /// Follows changes of the limits. To be called once for each read; returns whether any apply.
+    #[inline]
+    pub(crate) fn prepare_throttle(&mut self) -> bool {
+        if self.rate_generation != self.account.rate_limits.generation() {
+            let user = self.throttle.as_ref().and_then(|throttle| throttle.user.clone());
+            self.renew_throttle(user);
+        }
+        self.throttle.as_mut().map(|throttle| throttle.now = Instant::now()).is_some()
+    }
+
+    /// Whether a message may be published now. If not, the connection is paused, and the caller must
+    /// leave the message in the input and ask again when the input comes again.
+    pub(crate) fn within_rate(&mut self, io: &mut Io<'_>, subject: &[u8], bytes: usize) -> bool {
+        let Some(throttle) = self.throttle.as_deref_mut() else { return true };
+        if let Some((last, limiter)) = &mut throttle.stream
+            && last != subject
+        {
+            // Of the destinations of a weighted mapping, the first one counts.
+            let mut mapped = Vec::new();
+            let stored = match self.account.mappings().map(|m| m.map_into(subject, || 0, &mut mapped)) {
+                None | Some(Mapped::Unchanged) => subject,
+                Some(Mapped::Changed | Mapped::Dropped) => &mapped,
+            };
+            *limiter = self.account.rate_limits.of_subject(stored);
+            subject.clone_into(last);
+        }
+        let stream = throttle.stream.as_ref().and_then(|(_, limiter)| limiter.as_ref());
+        let limiters = [throttle.user.as_ref(), throttle.account.as_ref(), stream];
+        let now = throttle.now;
+        let mut asked = 0;
+        if let Some(waiting) = throttle.waiting.take() {
+            // A limit that was changed or removed is not waited for any longer.
+            let holds = limiters.iter().flatten().any(|own| Arc::ptr_eq(own, &waiting.limiter));
+            if holds && waiting.until > now {
+                pause(io, waiting.until - now);
+                (throttle.waiting, throttle.was_paused) = (Some(waiting), true);
+                return false;
+            }
+            asked = waiting.asked - usize::from(!holds);
+        }
+        for (at, limiter) in limiters.into_iter().enumerate().skip(asked) {
+            let Some(limiter) = limiter else { continue };
+            let wait = limiter.reserve(bytes, now);
+            if !wait.is_zero() {
+                pause(io, wait);
+                let until = now.checked_add(wait).unwrap_or(now);
+                throttle.waiting = Some(Waiting { limiter: limiter.clone(), asked: at + 1, until });
+                throttle.was_paused = true;
+                self.shared.update_details(|details| details.rate_limit_delays += 1);
+                self.shared.server.stats.rate_limit_delays.fetch_add(1, Ordering::Relaxed);
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Whether the connection was paused for a rate limit since this was last asked. Its PONGs wait behind
+    /// its messages then, so their absence proves nothing.
+    pub(crate) fn take_was_throttled(&mut self) -> bool {
+        self.throttle.as_mut().is_some_and(|throttle| {
+            std::mem::replace(&mut throttle.was_paused, false) || throttle.waiting.is_some()
+        })
+    }
+
+    /// The pause is over: the input comes again.
+    pub(super) fn throttle_timer(&mut self, io: &mut Io<'_>) {
+        // After a reload, a login may have paused the connection, too. It resumes it then.
+        if !self.login.waits() {
+            io.resume();
+        }
+    }
+}
+
+fn pause(io: &mut Io<'_>, wait: Duration) {
+    let millis = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX).saturating_add(1);
+    io.pause();
+    io.arm(TIMER_THROTTLE, millis.clamp(MIN_PAUSE_MS, MAX_PAUSE_MS));
+}

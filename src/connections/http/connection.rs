@@ -1,0 +1,424 @@
+//! A connection to the HTTP gateway. It serves one request at a time: head, login, body, commands,
+//! response.
+//!
+//! The client may pause the connection, for a login or a rate limit. The reactor only comes back to a
+//! paused connection that has input left, so the last byte of a request stays in the input meanwhile.
+
+use super::request::{Action, Credentials, Failure, Head};
+use super::responder::{Awaited, Encoder, Responder};
+use crate::base::closed::ClosedState;
+use crate::connections::client::{Client, Standing, TIMER_AUTH, TIMER_PING};
+use crate::core::account::TrafficBatch;
+use crate::core::delivery::Fanout;
+use crate::core::subscription::{Destination, Subscription};
+use crate::core::peers::ClientShared;
+use crate::core::server::Settings;
+use crate::connections::server::ServerConnections;
+use crate::base::jwt::decode_user;
+use bytes::{Buf, Bytes};
+use eventloop::{Cause, Input, Io, Taken};
+use parking_lot::Mutex;
+use parser::encode::PING;
+use serde_json::json;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Timer kinds, beside those of [`Client`].
+const TIMER_DEADLINE: u8 = 20;
+const TIMER_POLL: u8 = 21;
+
+/// Time for the first head, and for one on a connection that is kept alive.
+const FIRST_HEAD_MS: u64 = 10_000;
+const IDLE_MS: u64 = 60_000;
+/// Time for login and body.
+const BODY_MS: u64 = 60_000;
+/// Time between comments on a stream of events.
+const HEARTBEAT_MS: u64 = 15_000;
+/// Time in which a client that is still sending can read an error, before the socket is closed and reset.
+const LINGER_MS: u64 = 2_000;
+/// The layer cannot wake the connection. Where something follows a response at once (a pipelined request, the
+/// end of the connection), the connection polls, at intervals that double up to this.
+const MAX_POLL_MS: u64 = 500;
+
+enum Stage {
+    /// The head is awaited; this many bytes of it have been searched for its end.
+    Head(usize),
+    /// The client logs in, and the body is read.
+    Body(Box<Head>, Vec<u8>),
+    /// The client has not taken all commands yet; then a reply may take this many milliseconds.
+    Commands(Bytes, u64),
+    /// The response is awaited.
+    Response,
+    /// The response goes on until the connection ends.
+    Events,
+    /// An error was sent, and input is dropped.
+    Lingering,
+}
+
+/// See the module.
+pub struct Connection {
+    client: Client,
+    responder: Arc<Mutex<Responder>>,
+    has_layer: bool,
+    stage: Stage,
+    /// Tick at which the stage ends.
+    deadline: u64,
+    poll_ms: u64,
+    /// What the client has logged in with.
+    credentials: Option<Credentials>,
+    subscription: Option<Arc<Subscription>>,
+    /// Counts requests; it is also the id of their subscriptions.
+    requests: u64,
+    keep_alive: bool,
+    wants_events: bool,
+    /// The first byte of the input is used already.
+    holds_byte: bool,
+}
+
+impl Connection {
+    /// A connection that was just accepted; see [`Client::accepted`].
+    pub fn accepted(
+        server: Arc<ServerConnections>,
+        shared: Arc<ClientShared>,
+        settings: &Settings,
+        room: bool,
+        io: &mut Io<'_>,
+    ) -> Connection {
+        let responder = Arc::<Mutex<Responder>>::default();
+        // With TLS the layer has to wait for the handshake.
+        let has_layer = server.tls_for(shared.kind).is_none();
+        if has_layer {
+            io.add_layer(Box::new(Encoder(responder.clone())));
+        }
+        if !room {
+            responder.lock().begin(false, None);
+        }
+        io.arm(TIMER_DEADLINE, FIRST_HEAD_MS);
+        Connection {
+            client: Client::accepted(server, shared, settings, room, None, io),
+            responder,
+            has_layer,
+            stage: Stage::Head(0),
+            deadline: io.now + FIRST_HEAD_MS,
+            poll_ms: 0,
+            credentials: None,
+            subscription: None,
+            requests: 0,
+            keep_alive: true,
+            wants_events: false,
+            holds_byte: false,
+        }
+    }
+
+    /// What it has in common with other clients.
+    pub fn client(&mut self) -> &mut Client {
+        &mut self.client
+    }
+
+    /// Does something with the client, and ends a stream of events whose permission that took away.
+    pub fn with_client(&mut self, io: &mut Io<'_>, act: impl FnOnce(&mut Client, &mut Io<'_>)) {
+        act(&mut self.client, io);
+        if self.wants_events && self.subscription.as_ref().is_some_and(|sub| sub.is_closed()) {
+            self.client.close(io, ClosedState::ClientClosed);
+        }
+    }
+
+    /// Bytes arrived, or the connection goes on after a pause.
+    pub fn input(
+        &mut self,
+        fanout: &mut Fanout,
+        traffic: &mut TrafficBatch,
+        io: &mut Io<'_>,
+        bytes: &[u8],
+    ) -> Taken {
+        let mut pos = usize::from(std::mem::take(&mut self.holds_byte));
+        if !self.client.is_opened(io, bytes, &mut pos) {
+            return Taken { used: pos, wanted: 0, more: false, secure: io.is_starting_tls() };
+        }
+        if !std::mem::replace(&mut self.has_layer, true) {
+            io.add_layer(Box::new(Encoder(self.responder.clone())));
+        }
+        let mut rest = bytes.get(pos..).unwrap_or_default();
+        while self.client.standing() == Standing::In {
+            match self.step(fanout, traffic, io, &mut rest) {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(failure) => self.refuse(io, &failure),
+            }
+        }
+        let used = bytes.len() - rest.len();
+        let is_logging_in = self.client.standing() == Standing::Waits;
+        if is_logging_in {
+            io.pause();
+        }
+        let has_commands = matches!(self.stage, Stage::Commands(..));
+        self.holds_byte = used > 0 && (has_commands || is_logging_in);
+        let used = used - usize::from(self.holds_byte);
+        // Commands are also left when the connection's turn is over, and then nothing resumes it.
+        Taken { used, wanted: 0, more: has_commands, secure: false }
+    }
+
+    /// Goes on as far as the stage allows; returns whether the next stage may go on at once.
+    fn step(
+        &mut self,
+        fanout: &mut Fanout,
+        traffic: &mut TrafficBatch,
+        io: &mut Io<'_>,
+        rest: &mut &[u8],
+    ) -> Result<bool, Failure> {
+        match &mut self.stage {
+            Stage::Head(searched) => {
+                // A head that comes byte by byte is not parsed again for each of them.
+                let new = rest.get(*searched..).unwrap_or_default();
+                *searched = rest.len();
+                if !new.contains(&b'\n') && rest.len() < super::request::MAX_HEAD_BYTES {
+                    return Ok(false);
+                }
+                let Some((head, len)) = Head::parse(rest)? else { return Ok(false) };
+                *rest = rest.get(len..).unwrap_or_default();
+                self.begin(io, head)?;
+            }
+            Stage::Body(head, body) => {
+                let max = u64::try_from(self.client.max_payload()).unwrap_or(u64::MAX);
+                if !head.body.read(rest, body, max.saturating_sub(head.header.len() as u64))? {
+                    if std::mem::take(&mut head.expects_continue) {
+                        self.responder.lock().invite_body();
+                        flush(io);
+                    }
+                    return Ok(false);
+                }
+                if let Stage::Body(head, body) = std::mem::replace(&mut self.stage, Stage::Response) {
+                    self.serve(io, &head, &body)?;
+                }
+            }
+            Stage::Commands(commands, timeout_ms) => {
+                let taken = self.client.input(fanout, traffic, io, &mut Input::of(commands));
+                commands.advance(taken.used.min(commands.len()));
+                if !commands.is_empty() {
+                    return Ok(false);
+                }
+                let timeout_ms = *timeout_ms;
+                match self.wants_events {
+                    true => self.enter(io, Stage::Events, HEARTBEAT_MS),
+                    false => self.await_response(io, timeout_ms),
+                }
+            }
+            Stage::Response if rest.is_empty() => return Ok(false),
+            Stage::Response if self.keep_alive && self.responder.lock().is_idle() => {
+                self.await_head(io);
+            }
+            Stage::Response if self.keep_alive => {
+                io.pause();
+                self.poll(io);
+                return Ok(false);
+            }
+            Stage::Response | Stage::Events | Stage::Lingering => {
+                *rest = &[];
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn begin(&mut self, io: &mut Io<'_>, head: Head) -> Result<(), Failure> {
+        let server = self.client.shared().server.clone();
+        self.requests += 1;
+        server.stats.http_gateway_requests.fetch_add(1, Ordering::Relaxed);
+        // Without this, any web page could publish through the browser of somebody who reaches the port.
+        if let Some(origin) = &head.origin
+            && !server.options().http_gateway.allowed_origins.contains(&origin.to_lowercase())
+        {
+            return Err(Failure::new(403, "origin not allowed"));
+        }
+        self.keep_alive = head.keep_alive;
+        self.responder.lock().begin(head.keep_alive, head.origin.clone());
+        // Browsers send no credentials with a preflight request.
+        let is_preflight = matches!(head.action, Action::Preflight(_));
+        if !is_preflight && self.credentials.as_ref() != Some(&head.credentials) {
+            // A proxy may send the requests of many users over one connection.
+            let Credentials { user, password, token } = self.credentials.insert(head.credentials.clone());
+            let jwt = if decode_user(token).is_ok() { token.as_str() } else { "" };
+            let connect = json!({
+                "user": user, "pass": password, "auth_token": token, "jwt": jwt, "nkey": "",
+                "verbose": false, "pedantic": false, "headers": true, "no_responders": true,
+            });
+            self.client.connect(io, connect.to_string().as_bytes());
+        }
+        self.enter(io, Stage::Body(Box::new(head), Vec::new()), BODY_MS);
+        Ok(())
+    }
+
+    /// The request is complete: subscribes for it, and prepares its commands.
+    fn serve(&mut self, io: &mut Io<'_>, head: &Head, body: &[u8]) -> Result<(), Failure> {
+        let mut commands = Vec::new();
+        let awaited = match &head.action {
+            Action::Preflight(headers) => {
+                self.responder.lock().allow(headers);
+                flush(io);
+                self.await_response(io, 0);
+                return Ok(());
+            }
+            Action::Publish(subject) => {
+                publish(&mut commands, subject, "", &head.header, body);
+                Awaited::Published
+            }
+            Action::Request(subject) => {
+                publish(&mut commands, subject, &self.inbox(head)?, &head.header, body);
+                Awaited::Reply
+            }
+            Action::ReadKey { bucket, key } => {
+                let (inbox, subject) = (self.inbox(head)?, format!("$KV.{bucket}.{key}"));
+                // Every bucket answers a message get, but many users may only ask directly.
+                let get = format!("$JS.API.STREAM.MSG.GET.KV_{bucket}");
+                if self.client.shared().permissions().is_none_or(|p| p.may_publish(get.as_bytes())) {
+                    let request = json!({"last_by_subj": subject}).to_string();
+                    publish(&mut commands, &get, &inbox, b"", request.as_bytes());
+                    Awaited::MessageGet
+                } else {
+                    let get = format!("$JS.API.DIRECT.GET.KV_{bucket}.{subject}");
+                    publish(&mut commands, &get, &inbox, b"", b"");
+                    Awaited::DirectGet
+                }
+            }
+            Action::Subscribe { subject, queue } => {
+                self.subscribe(subject, queue.as_deref())?;
+                self.wants_events = true;
+                Awaited::Events(false)
+            }
+        };
+        commands.extend_from_slice(PING);
+        self.responder.lock().expect(awaited, self.requests);
+        let timeout_ms = u64::try_from(head.timeout.as_millis()).unwrap_or(0);
+        self.stage = Stage::Commands(commands.into(), timeout_ms);
+        Ok(())
+    }
+
+    /// Subscribes to a new reply subject for one message.
+    fn inbox(&mut self, head: &Head) -> Result<String, Failure> {
+        let inbox = format!("{}.{}", head.inbox_prefix, self.client.shared().server.random_text(22));
+        self.subscribe(&inbox, None)?.set_max(1);
+        Ok(inbox)
+    }
+
+    fn subscribe(&mut self, subject: &str, queue: Option<&str>) -> Result<&Subscription, Failure> {
+        let (sid, shared) = (self.requests.to_string(), self.client.shared().clone());
+        let (queue, to) = (queue.map(str::as_bytes), Destination::Client(shared.clone()));
+        match self.client.add_subscription(subject.as_bytes(), queue, sid.as_bytes(), to, true) {
+            Ok(subscription) => Ok(self.subscription.insert(subscription)),
+            Err((is_forbidden, text)) => {
+                shared.error(format_args!("{text}"));
+                Err(Failure::new(if is_forbidden { 403 } else { 503 }, text))
+            }
+        }
+    }
+
+    fn unsubscribe(&mut self) {
+        if let Some(subscription) = self.subscription.take().filter(|sub| !sub.is_closed()) {
+            self.client.end_subscription(&subscription);
+        }
+    }
+
+    fn enter(&mut self, io: &mut Io<'_>, stage: Stage, for_ms: u64) {
+        (self.stage, self.deadline) = (stage, io.now + for_ms);
+        io.arm(TIMER_DEADLINE, for_ms);
+    }
+
+    fn await_head(&mut self, io: &mut Io<'_>) {
+        self.unsubscribe();
+        self.enter(io, Stage::Head(0), IDLE_MS);
+        io.resume();
+    }
+
+    fn await_response(&mut self, io: &mut Io<'_>, timeout_ms: u64) {
+        self.enter(io, Stage::Response, timeout_ms);
+        self.poll_ms = 0;
+        if !self.keep_alive {
+            self.poll(io);
+        }
+    }
+
+    fn poll(&mut self, io: &mut Io<'_>) {
+        self.poll_ms = (self.poll_ms * 2).clamp(1, MAX_POLL_MS);
+        io.arm(TIMER_POLL, self.poll_ms);
+    }
+
+    /// Answers with an error after which the rest of the input has no meaning.
+    fn refuse(&mut self, io: &mut Io<'_>, failure: &Failure) {
+        let mut responder = self.responder.lock();
+        if matches!(self.stage, Stage::Head(_)) {
+            responder.begin(false, None);
+        }
+        responder.fail(failure, true);
+        drop(responder);
+        flush(io);
+        self.enter(io, Stage::Lingering, LINGER_MS);
+    }
+
+    /// The connection goes down.
+    pub fn closed(self, io: &mut Io<'_>, cause: &Cause) {
+        self.client.closed(io, cause);
+    }
+
+    /// A timer came due.
+    pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
+        match kind {
+            TIMER_DEADLINE if io.now < self.deadline => io.arm(kind, self.deadline - io.now),
+            TIMER_DEADLINE => self.deadline_passed(io),
+            TIMER_POLL if matches!(self.stage, Stage::Response) => self.poll_response(io),
+            // HTTP has no PONG, and the deadlines of the stages bound the login.
+            TIMER_POLL | TIMER_PING | TIMER_AUTH => {}
+            _ => self.with_client(io, |client, io| client.timer(io, kind)),
+        }
+    }
+
+    fn poll_response(&mut self, io: &mut Io<'_>) {
+        if !self.responder.lock().is_idle() {
+            self.poll(io);
+        } else if self.keep_alive {
+            self.await_head(io);
+        } else {
+            self.client.close(io, ClosedState::ClientClosed);
+        }
+    }
+
+    fn deadline_passed(&mut self, io: &mut Io<'_>) {
+        match self.stage {
+            Stage::Head(_) | Stage::Lingering => self.client.close(io, ClosedState::ClientClosed),
+            Stage::Body(..) => self.refuse(io, &Failure::new(408, "request not complete in time")),
+            // The wait for a reply begins when the rate limits have let the request pass.
+            Stage::Commands(..) => {}
+            Stage::Response => {
+                self.unsubscribe();
+                let mut responder = self.responder.lock();
+                if !responder.is_idle() {
+                    responder.time_out();
+                    flush(io);
+                }
+                drop(responder);
+                self.poll_ms = 0;
+                self.poll_response(io);
+            }
+            Stage::Events => {
+                flush(io);
+                self.enter(io, Stage::Events, HEARTBEAT_MS);
+            }
+        }
+    }
+}
+
+/// Makes the reactor ask the layer for output. The responder takes the PING for a heartbeat, or drops it.
+fn flush(io: &mut Io<'_>) {
+    io.reply().extend_from_slice(PING);
+}
+
+fn publish(out: &mut Vec<u8>, subject: &str, reply: &str, header: &[u8], body: &[u8]) {
+    let size = header.len() + body.len();
+    let line = match header.len() {
+        0 => format!("PUB {subject} {reply} {size}\r\n"),
+        header_len => format!("HPUB {subject} {reply} {header_len} {size}\r\n"),
+    };
+    out.reserve(line.len() + size + 2 + PING.len());
+    for part in [line.as_bytes(), header, body, b"\r\n"] {
+        out.extend_from_slice(part);
+    }
+}

@@ -1,0 +1,16 @@
+//! The HTTP gateway: publish, request, read a key and follow a subject without a client library
+//! (docs/extensions.md).
+//!
+//! A [`Connection`] owns an ordinary [`Client`](crate::connections::client::Client) and translates for
+//! it. So users, permissions, limits, mappings and monitoring are those of the client port, and the
+//! delivery path knows nothing of HTTP.
+//!
+//! * [`request`]: from the bytes of an HTTP request to what it asks for;
+//! * [`connection`]: hands that to the client as CONNECT, SUB and PUB;
+//! * [`responder`]: a layer that turns what the client is sent into the HTTP response.
+
+pub mod connection;
+pub mod request;
+pub mod responder;
+
+pub use connection::Connection;

@@ -1,0 +1,314 @@
+//! Requests to the HTTP gateway (RFC 9112): the head, what it asks for, and the body.
+//!
+//! Whatever is taken from a request is checked here, because it is written into the NATS protocol:
+//! no subject, queue group or header can hold a blank or a line end that would begin another command.
+
+use crate::base::config::text::parse_duration;
+use crate::base::query::{Query, percent_decode};
+use ::sublist::subject::{is_valid_publish_subject, is_valid_subject};
+use data_encoding::BASE64;
+use std::time::Duration;
+
+/// The longest head; it has room for a large token.
+pub const MAX_HEAD_BYTES: usize = 48 * 1024;
+const MAX_HEADERS: usize = 100;
+/// The longest line that announces a chunk or is a trailer field.
+const MAX_CHUNK_LINE_BYTES: usize = 1024;
+/// Two of them fit into a control line of the default length.
+const MAX_SUBJECT_BYTES: usize = 1024;
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_TIMEOUT: Duration = Duration::from_secs(300);
+/// Headers of messages that do not begin with `Nats-` have this before their names in HTTP.
+pub const HEADER_PREFIX: &str = "Nats-Header-";
+
+/// An answer that is an error.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// The HTTP status.
+    pub status: u16,
+    /// What is wrong.
+    pub text: String,
+}
+
+impl Failure {
+    /// An error with that status.
+    pub fn new(status: u16, text: impl Into<String>) -> Failure {
+        Failure { status, text: text.into() }
+    }
+}
+
+fn bad<T>(text: &str) -> Result<T, Failure> {
+    Err(Failure::new(400, text))
+}
+
+/// What a request asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// `POST /pub/SUBJECT`.
+    Publish(String),
+    /// `POST /req/SUBJECT`.
+    Request(String),
+    /// `GET /kv/BUCKET/KEY`.
+    ReadKey {
+        /// The bucket.
+        bucket: String,
+        /// The key.
+        key: String,
+    },
+    /// `GET /sub/SUBJECT`.
+    Subscribe {
+        /// The subject, which may have wildcards.
+        subject: String,
+        /// The queue group.
+        queue: Option<String>,
+    },
+    /// `OPTIONS`: a browser asks what its page may send; these are the headers that it names.
+    Preflight(String),
+}
+
+/// Who the client says that it is; all empty for nobody.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Credentials {
+    /// The name of `Basic`.
+    pub user: String,
+    /// The password of `Basic`.
+    pub password: String,
+    /// The token of `Bearer`, or the parameter `access_token`.
+    pub token: String,
+}
+
+/// The head of a request.
+pub struct Head {
+    /// What it asks for.
+    pub action: Action,
+    /// Who asks.
+    pub credentials: Credentials,
+    /// The web page that sent it.
+    pub origin: Option<String>,
+    /// The header block of the message; empty for none.
+    pub header: Vec<u8>,
+    /// How long to wait for a reply.
+    pub timeout: Duration,
+    /// What the reply subject begins with.
+    pub inbox_prefix: String,
+    /// The connection serves another request afterwards.
+    pub keep_alive: bool,
+    /// The client waits for `100 Continue` before it sends the body.
+    pub expects_continue: bool,
+    /// How to read the body.
+    pub body: Body,
+}
+
+impl Head {
+    /// The head at the front of `bytes` and its length; `None` while it is incomplete.
+    ///
+    /// # Errors
+    /// The answer; the connection cannot go on after it.
+    pub fn parse(bytes: &[u8]) -> Result<Option<(Head, usize)>, Failure> {
+        let too_large = || Failure::new(431, "request head too large");
+        let mut fields = [httparse::EMPTY_HEADER; MAX_HEADERS];
+        let mut request = httparse::Request::new(&mut fields);
+        match request.parse(bytes.get(..MAX_HEAD_BYTES).unwrap_or(bytes)) {
+            Ok(httparse::Status::Complete(len)) => Ok(Some((Head::of(&request)?, len))),
+            Ok(httparse::Status::Partial) if bytes.len() < MAX_HEAD_BYTES => Ok(None),
+            Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => Err(too_large()),
+            Err(error) => bad(&format!("malformed request: {error}")),
+        }
+    }
+
+    fn of(request: &httparse::Request<'_, '_>) -> Result<Head, Failure> {
+        let field = |name: &str| {
+            let mut named = request.headers.iter().filter(|f| f.name.eq_ignore_ascii_case(name));
+            match (named.next().map(|field| std::str::from_utf8(field.value)), named.next()) {
+                (None, _) => Ok(None),
+                (Some(Ok(value)), None) => Ok(Some(value.trim())),
+                _ => bad(&format!("invalid or repeated header {name}")),
+            }
+        };
+        let target = request.path.unwrap_or_default();
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let query = Query::parse(query);
+        let action = match request.method.unwrap_or_default() {
+            "OPTIONS" => {
+                Action::Preflight(field("Access-Control-Request-Headers")?.unwrap_or("").into())
+            }
+            method => action(method, path, &query)?,
+        };
+        let timeout = match query.get("timeout") {
+            "" => DEFAULT_TIMEOUT,
+            text => parse_duration(text).map(|time| time.clamp_to_zero()).unwrap_or_default(),
+        };
+        if timeout.is_zero() || timeout > MAX_TIMEOUT {
+            return bad("timeout must be a duration such as 2s, at most 5m");
+        }
+        let inbox_prefix = match query.get("inbox_prefix") {
+            "" => "_INBOX".to_owned(),
+            prefix => subject(prefix, is_valid_publish_subject)?,
+        };
+        let is_http11 = request.version == Some(1);
+        let is_close = |option: &str| option.trim().eq_ignore_ascii_case("close");
+        let closes = field("Connection")?.is_some_and(|options| options.split(',').any(is_close));
+        let expects_continue = field("Expect")?.is_some_and(|e| e.eq_ignore_ascii_case("100-continue"));
+        Ok(Head {
+            action,
+            credentials: credentials(field("Authorization")?, query.get("access_token"))?,
+            origin: field("Origin")?.map(str::to_owned),
+            header: message_header(request.headers),
+            timeout,
+            inbox_prefix,
+            keep_alive: is_http11 && !closes,
+            expects_continue: is_http11 && expects_continue,
+            body: Body::of(field("Content-Length")?, field("Transfer-Encoding")?)?,
+        })
+    }
+}
+
+fn action(method: &str, path: &str, query: &Query) -> Result<Action, Failure> {
+    let endpoints = "use POST /pub/SUBJECT, POST /req/SUBJECT, GET /kv/BUCKET/KEY or GET /sub/SUBJECT";
+    let (endpoint, rest) = path.strip_prefix('/').and_then(|p| p.split_once('/')).unwrap_or_default();
+    let Some(rest) = percent_decode(rest, false) else { return bad("malformed escape in the path") };
+    Ok(match (method, endpoint) {
+        ("POST", "pub") => Action::Publish(subject(&rest, is_valid_publish_subject)?),
+        ("POST", "req") => Action::Request(subject(&rest, is_valid_publish_subject)?),
+        ("GET", "sub") => {
+            let queue = Some(query.get("queue")).filter(|queue| !queue.is_empty());
+            let queue = queue.map(|queue| subject(queue, is_valid_publish_subject)).transpose()?;
+            Action::Subscribe { subject: subject(&rest, is_valid_subject)?, queue }
+        }
+        ("GET", "kv") => {
+            let (bucket, key) = rest.split_once('/').unwrap_or_default();
+            let is_of_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+            if !(1..=255).contains(&bucket.len()) || !bucket.bytes().all(is_of_name) {
+                return bad("invalid bucket");
+            }
+            Action::ReadKey { bucket: bucket.into(), key: subject(key, is_valid_publish_subject)? }
+        }
+        (_, "pub" | "req" | "sub" | "kv") => return Err(Failure::new(405, endpoints)),
+        _ => return Err(Failure::new(404, endpoints)),
+    })
+}
+
+fn subject(text: &str, is_valid: fn(&[u8]) -> bool) -> Result<String, Failure> {
+    let is_unfit = |c: char| c.is_whitespace() || c.is_control() || c == char::REPLACEMENT_CHARACTER;
+    if text.len() > MAX_SUBJECT_BYTES || text.contains(is_unfit) || !is_valid(text.as_bytes()) {
+        return bad("invalid subject");
+    }
+    Ok(text.to_owned())
+}
+
+fn credentials(authorization: Option<&str>, access_token: &str) -> Result<Credentials, Failure> {
+    let token = |token: &str| Credentials { token: token.to_owned(), ..Credentials::default() };
+    let Some(authorization) = authorization else { return Ok(token(access_token)) };
+    let (scheme, value) = authorization.split_once(' ').unwrap_or_default();
+    if scheme.eq_ignore_ascii_case("Bearer") {
+        return Ok(token(value.trim()));
+    }
+    let decoded = BASE64.decode(value.trim().as_bytes()).ok().and_then(|b| String::from_utf8(b).ok());
+    match decoded.as_ref().and_then(|both| both.split_once(':')) {
+        Some((user, password)) if scheme.eq_ignore_ascii_case("Basic") => {
+            Ok(Credentials { user: user.into(), password: password.into(), token: String::new() })
+        }
+        _ => Err(Failure::new(401, "Authorization must be Basic or Bearer")),
+    }
+}
+
+/// The fields that begin with `Nats-`. HTTP does not keep the case of names, while NATS compares it: so
+/// names that came in lower case are written as NATS does, `Nats-Msg-Id`.
+fn message_header(fields: &[httparse::Header<'_>]) -> Vec<u8> {
+    let mut block = Vec::new();
+    for field in fields.iter().filter(|field| strip_prefix(field.name, "Nats-").is_some()) {
+        let own = strip_prefix(field.name, HEADER_PREFIX).filter(|name| !name.is_empty());
+        let name = own.map_or_else(|| canonical(field.name), str::to_owned);
+        jetstream::headers::append(&mut block, &name, &String::from_utf8_lossy(field.value));
+    }
+    block
+}
+
+/// What follows a prefix that may be written in any case.
+pub(super) fn strip_prefix<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
+    let (start, rest) = name.split_at_checked(prefix.len())?;
+    start.eq_ignore_ascii_case(prefix).then_some(rest)
+}
+
+fn canonical(name: &str) -> String {
+    let word = |word: &str| match word.split_at_checked(1) {
+        _ if word.eq_ignore_ascii_case("ttl") => "TTL".to_owned(),
+        Some((first, rest)) => first.to_ascii_uppercase() + &rest.to_ascii_lowercase(),
+        None => String::new(),
+    };
+    name.split('-').map(word).collect::<Vec<_>>().join("-")
+}
+
+/// What is still to come of a body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Body {
+    /// This many bytes.
+    Length(u64),
+    /// The line that announces a chunk.
+    ChunkSize,
+    /// This many bytes of a chunk, then its line end.
+    Chunk(u64),
+    /// Trailer fields, which are dropped, up to an empty line; so many may still come.
+    Trailer(u8),
+}
+
+impl Body {
+    fn of(length: Option<&str>, encoding: Option<&str>) -> Result<Body, Failure> {
+        match (length, encoding) {
+            (None, None) => Ok(Body::Length(0)),
+            (Some(digits), None) if digits.bytes().all(|byte| byte.is_ascii_digit()) => {
+                digits.parse().map(Body::Length).or_else(|_| bad("invalid Content-Length"))
+            }
+            (None, Some(name)) if name.eq_ignore_ascii_case("chunked") => Ok(Body::ChunkSize),
+            // A proxy in front may have read such a request differently.
+            _ => bad("invalid Content-Length or Transfer-Encoding"),
+        }
+    }
+
+    /// Moves what there is of the body from the front of `input` to `body`; returns whether it is
+    /// complete.
+    ///
+    /// # Errors
+    /// It is malformed, or announced to be longer than `max_bytes`.
+    pub fn read(
+        &mut self,
+        input: &mut &[u8],
+        body: &mut Vec<u8>,
+        max_bytes: u64,
+    ) -> Result<bool, Failure> {
+        loop {
+            if let Body::Length(left) | Body::Chunk(left) = self {
+                if left.saturating_add(body.len() as u64) > max_bytes {
+                    return Err(Failure::new(413, "Maximum Payload Violation"));
+                }
+                let count = usize::try_from(*left).unwrap_or(usize::MAX).min(input.len());
+                body.extend_from_slice(input.split_off(..count).unwrap_or_default());
+                *left -= count as u64;
+                if *left > 0 {
+                    return Ok(false);
+                }
+            }
+            if *self == Body::Length(0) {
+                return Ok(true);
+            }
+            let start = input.get(..MAX_CHUNK_LINE_BYTES).unwrap_or(input);
+            let Some(end) = memchr::memchr(b'\n', start) else {
+                return if start.len() < MAX_CHUNK_LINE_BYTES { Ok(false) } else { bad("malformed chunk") };
+            };
+            let line = input.split_off(..=end).unwrap_or_default();
+            *self = match (*self, line) {
+                (Body::Chunk(_), b"\r\n") => Body::ChunkSize,
+                (Body::Trailer(_), b"\r\n") => Body::Length(0),
+                (Body::Trailer(left @ 1..), [.., b'\r', b'\n']) => Body::Trailer(left - 1),
+                (Body::ChunkSize, [first, ..]) if first.is_ascii_hexdigit() => {
+                    match httparse::parse_chunk_size(line) {
+                        Ok(httparse::Status::Complete((_, 0))) => Body::Trailer(16),
+                        Ok(httparse::Status::Complete((_, size))) => Body::Chunk(size),
+                        _ => return bad("malformed chunk"),
+                    }
+                }
+                _ => return bad("malformed chunk"),
+            };
+        }
+    }
+}

@@ -1,0 +1,346 @@
+//! From what the server sends to a client to HTTP responses.
+//!
+//! The [`Responder`] is an engine: its connection tells it which request is being served, and its
+//! [`Encoder`] layer gives it the connection's output in the NATS protocol. The connection ends each
+//! request's commands with a PING. The PONG says that the server has raised all errors about them.
+
+use super::request::{Failure, HEADER_PREFIX, strip_prefix};
+use data_encoding::BASE64;
+use eventloop::{Chunk, Decoded, Farewell, Layer, Staged};
+use parking_lot::Mutex;
+use parser::headers;
+use serde_json::{Map, Value, json};
+use std::io::Write;
+use std::sync::Arc;
+
+/// What a request waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Awaited {
+    /// Nothing is published yet: only an error can come.
+    Commands,
+    /// The PONG.
+    Published,
+    /// A reply.
+    Reply,
+    /// The reply to a direct get.
+    DirectGet,
+    /// The reply to a message get.
+    MessageGet,
+    /// Messages without end; `true` once the response's head is written.
+    Events(bool),
+}
+
+/// See the module.
+#[derive(Default)]
+pub struct Responder {
+    /// `None` once the request is answered.
+    awaited: Option<Awaited>,
+    awaits_pong: bool,
+    /// The subscription of this request; others may still get late messages.
+    sid: u64,
+    keep_alive: bool,
+    /// The web page that may read the response.
+    origin: Option<String>,
+    /// Output of the server that is not a whole operation yet.
+    input: Vec<u8>,
+    /// HTTP that the layer has not taken yet.
+    output: Vec<u8>,
+}
+
+impl Responder {
+    /// A request has come.
+    pub fn begin(&mut self, keep_alive: bool, origin: Option<String>) {
+        (self.awaited, self.keep_alive, self.origin) = (Some(Awaited::Commands), keep_alive, origin);
+    }
+
+    /// Its commands are being handed to the client.
+    pub fn expect(&mut self, awaited: Awaited, sid: u64) {
+        (self.awaited, self.awaits_pong, self.sid) = (Some(awaited), true, sid);
+    }
+
+    /// Whether the response is on its way, and nothing more of the request is.
+    pub fn is_idle(&self) -> bool {
+        self.awaited.is_none() && !self.awaits_pong && self.output.is_empty()
+    }
+
+    /// Tells the client to send its body.
+    pub fn invite_body(&mut self) {
+        self.output.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
+    }
+
+    /// Answers a browser's question what its page may send.
+    pub fn allow(&mut self, headers: &str) {
+        let fields = format!(
+            "Access-Control-Allow-Methods: GET, POST\r\nAccess-Control-Allow-Headers: {headers}\r\n\
+             Access-Control-Max-Age: 600\r\n"
+        );
+        self.respond(204, fields.as_bytes(), b"");
+    }
+
+    /// Answers with an error, unless the request is answered. With `closes` the connection ends after it.
+    pub fn fail(&mut self, failure: &Failure, closes: bool) {
+        self.keep_alive &= !closes;
+        let json = json!({"error": {"code": failure.status, "description": failure.text}});
+        let extra = match failure.status {
+            401 => "WWW-Authenticate: Basic realm=\"nats\", Bearer\r\n",
+            405 => "Allow: GET, POST\r\n",
+            _ => "",
+        };
+        match self.awaited {
+            None => {}
+            Some(Awaited::Events(true)) => {
+                self.output.extend_from_slice(format!("event: error\ndata: {json}\n\n").as_bytes());
+                self.awaited = None;
+            }
+            Some(_) => {
+                let fields = format!("Content-Type: application/json\r\n{extra}");
+                self.respond(failure.status, fields.as_bytes(), format!("{json}\n").as_bytes());
+            }
+        }
+    }
+
+    /// Answers a request whose reply has not come. A publish is confirmed by its PONG, however late.
+    pub fn time_out(&mut self) {
+        if matches!(self.awaited, Some(Awaited::Reply | Awaited::DirectGet | Awaited::MessageGet)) {
+            self.fail(&Failure::new(504, "no reply in time"), false);
+        }
+    }
+
+    /// Takes output of the server.
+    pub fn feed(&mut self, bytes: &[u8]) {
+        let mut input = std::mem::take(&mut self.input);
+        input.extend_from_slice(bytes);
+        let mut rest = &input[..];
+        while let Some(after) = self.operation(rest) {
+            rest = after;
+        }
+        if !rest.is_empty() {
+            input.drain(..input.len() - rest.len());
+            self.input = input;
+        }
+    }
+
+    /// The HTTP that is to be sent.
+    pub fn take_output(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.output)
+    }
+
+    /// Handles the operation at the front of `bytes`; returns the rest, or `None` if it is incomplete.
+    fn operation<'a>(&mut self, bytes: &'a [u8]) -> Option<&'a [u8]> {
+        let (line, mut rest) = bytes.split_at_checked(memchr::memchr(b'\n', bytes)? + 1)?;
+        let line = line.strip_suffix(b"\r\n").unwrap_or(line);
+        let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+        let number = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse::<usize>().ok();
+        let (subject, sid, reply, header_len, size) = match words[..] {
+            [b"MSG", subject, sid, ref reply @ .., size] => (subject, sid, reply, None, size),
+            [b"HMSG", subject, sid, ref reply @ .., header, size] => {
+                (subject, sid, reply, number(header), size)
+            }
+            _ => {
+                self.control(line);
+                return Some(rest);
+            }
+        };
+        let size = number(size).unwrap_or(0);
+        let payload = rest.split_off(..size.saturating_add(2))?.get(..size)?;
+        let (header, body) = payload.split_at_checked(header_len.unwrap_or(0)).unwrap_or_default();
+        if number(sid).is_some_and(|sid| sid as u64 == self.sid) {
+            self.message(subject, reply.first().copied().unwrap_or_default(), header, body);
+        }
+        Some(rest)
+    }
+
+    fn control(&mut self, line: &[u8]) {
+        match (line, self.awaited) {
+            (b"PONG", awaited) => {
+                self.awaits_pong = false;
+                match awaited {
+                    Some(Awaited::Published) => self.respond(204, b"", b""),
+                    Some(Awaited::Events(false)) => self.begin_events(),
+                    _ => {}
+                }
+            }
+            // A comment, which keeps proxies from closing an idle stream.
+            (b"PING", Some(Awaited::Events(true))) => self.output.extend_from_slice(b":\n\n"),
+            _ => {
+                let Some(text) = line.strip_prefix(b"-ERR ") else { return };
+                let text = String::from_utf8_lossy(text);
+                let text = text.trim_matches('\'');
+                let (status, closes) = match text {
+                    _ if text.starts_with("Permissions Violation") => (403, false),
+                    _ if text.contains("Authorization") || text.contains("Authentication") => (401, true),
+                    _ if text.contains("Payload") => (413, true),
+                    _ if text.contains("control line") => (414, true),
+                    _ => (503, true),
+                };
+                self.fail(&Failure::new(status, text), closes);
+            }
+        }
+    }
+
+    fn message(&mut self, subject: &[u8], reply: &[u8], header: &[u8], body: &[u8]) {
+        let status = headers::status(header).filter(|status| status.code >= 400 && body.is_empty());
+        let failure = status.map(|status| match status.code {
+            503 => Failure::new(503, "no responders"),
+            code => {
+                let text = String::from_utf8_lossy(status.description);
+                Failure::new(if code == 404 { 404 } else { 502 }, format!("{code} {text}"))
+            }
+        });
+        match (self.awaited, failure) {
+            (Some(Awaited::Events(_)), _) => self.event(subject, reply, header, body),
+            (None | Some(Awaited::Commands | Awaited::Published), _) => {}
+            (Some(_), Some(failure)) => self.fail(&failure, false),
+            (Some(Awaited::Reply), None) => self.reply(header, body),
+            (Some(Awaited::DirectGet), None) => self.value(header, body),
+            (Some(Awaited::MessageGet), None) => match stored_message(body) {
+                Ok((header, body)) => self.value(&header, &body),
+                Err(failure) => self.fail(&failure, false),
+            },
+        }
+    }
+
+    /// Answers with the last message of a key, unless that says that the key is gone.
+    fn value(&mut self, header: &[u8], body: &[u8]) {
+        let markers = [jetstream::headers::KV_OPERATION, jetstream::headers::MARKER_REASON];
+        let is_marker = |name: &&str| headers::get(header, name.as_bytes()).is_some_and(|v| v != b"PUT");
+        if markers.iter().any(is_marker) {
+            return self.fail(&Failure::new(404, "key was deleted"), false);
+        }
+        self.reply(header, body);
+    }
+
+    /// Publishers choose header and body. So their fields get a prefix that no browser or proxy acts on,
+    /// and the body is never a web page.
+    fn reply(&mut self, header: &[u8], body: &[u8]) {
+        let mut fields = b"Content-Type: application/octet-stream\r\n".to_vec();
+        let is_of_name = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
+        for (name, value) in headers::fields(header) {
+            if name.iter().all(is_of_name) && !value.iter().any(u8::is_ascii_control) {
+                if strip_prefix(&String::from_utf8_lossy(name), "Nats-").is_none() {
+                    fields.extend_from_slice(HEADER_PREFIX.as_bytes());
+                }
+                fields.extend_from_slice(&[name, b": ", value, b"\r\n"].concat());
+            }
+        }
+        self.respond(200, &fields, body);
+    }
+
+    fn begin_events(&mut self) {
+        // The stream has no length: it ends with the connection.
+        self.keep_alive = false;
+        self.head(200, b"Content-Type: text/event-stream\r\nX-Accel-Buffering: no\r\n");
+        self.output.extend_from_slice(b"\r\n");
+        self.awaited = Some(Awaited::Events(true));
+    }
+
+    /// One line of JSON, so that no payload can end the event or forge another one.
+    fn event(&mut self, subject: &[u8], reply: &[u8], header: &[u8], body: &[u8]) {
+        if self.awaited == Some(Awaited::Events(false)) {
+            self.begin_events();
+        }
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let mut event = json!({"subject": text(subject)});
+        if !reply.is_empty() {
+            event["reply"] = text(reply).into();
+        }
+        let mut fields = Map::new();
+        for (name, value) in headers::fields(header) {
+            if let Value::Array(values) = fields.entry(text(name)).or_insert_with(|| json!([])) {
+                values.push(text(value).into());
+            }
+        }
+        if !fields.is_empty() {
+            event["headers"] = fields.into();
+        }
+        match std::str::from_utf8(body) {
+            Ok(data) => event["data"] = data.into(),
+            Err(_) => event["data_base64"] = BASE64.encode(body).into(),
+        }
+        // Writing to memory does not fail.
+        let _ = write!(self.output, "data: {event}\n\n");
+    }
+
+    fn respond(&mut self, status: u16, fields: &[u8], body: &[u8]) {
+        self.head(status, fields);
+        if status != 204 {
+            self.output.extend_from_slice(format!("Content-Length: {}\r\n", body.len()).as_bytes());
+        }
+        self.output.extend_from_slice(b"\r\n");
+        self.output.extend_from_slice(body);
+        self.awaited = None;
+    }
+
+    fn head(&mut self, status: u16, fields: &[u8]) {
+        let reason = match status {
+            200 => "OK",
+            204 => "No Content",
+            400 => "Bad Request",
+            401 => "Unauthorized",
+            403 => "Forbidden",
+            404 => "Not Found",
+            405 => "Method Not Allowed",
+            408 => "Request Timeout",
+            413 => "Content Too Large",
+            414 => "URI Too Long",
+            431 => "Request Header Fields Too Large",
+            502 => "Bad Gateway",
+            504 => "Gateway Timeout",
+            _ => "Service Unavailable",
+        };
+        let mut head = format!(
+            "HTTP/1.1 {status} {reason}\r\nCache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n"
+        );
+        if !self.keep_alive {
+            head.push_str("Connection: close\r\n");
+        }
+        if let Some(origin) = &self.origin {
+            head.push_str(&format!(
+                "Access-Control-Allow-Origin: {origin}\r\nAccess-Control-Expose-Headers: *\r\n"
+            ));
+        }
+        self.output.extend_from_slice(head.as_bytes());
+        self.output.extend_from_slice(fields);
+    }
+}
+
+/// Header and payload in the answer to a message get, with the fields that a direct get would add.
+fn stored_message(json: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Failure> {
+    let answer: Value = serde_json::from_slice(json).unwrap_or_default();
+    let (error, message) = (&answer["error"], &answer["message"]);
+    if !message.is_object() {
+        let text = error["description"].as_str().unwrap_or("not an answer of JetStream");
+        return Err(Failure::new(if error["code"] == 404 { 404 } else { 502 }, text));
+    }
+    let text = |name: &str| message[name].as_str().unwrap_or_default();
+    let decoded = |name| BASE64.decode(text(name).as_bytes()).unwrap_or_default();
+    let mut header = decoded("hdrs");
+    jetstream::headers::set(&mut header, jetstream::headers::SEQUENCE, &message["seq"].to_string());
+    jetstream::headers::set(&mut header, jetstream::headers::TIME_STAMP, text("time"));
+    Ok((header, decoded("data")))
+}
+
+/// The layer that puts a [`Responder`] between a connection's output and its socket. Only the
+/// connection's reactor takes the lock.
+pub(super) struct Encoder(pub Arc<Mutex<Responder>>);
+
+impl Layer for Encoder {
+    fn decode(&mut self, _: &mut [u8], received: usize) -> Result<Decoded, String> {
+        Ok(Decoded { filled: received, ..Decoded::default() })
+    }
+
+    fn encode(&mut self, chunks: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>)) {
+        let mut responder = self.0.lock();
+        for chunk in chunks.drain(..) {
+            responder.feed(chunk.bytes());
+            chunk.recycle(recycle);
+        }
+        let output = responder.take_output();
+        chunks.extend((!output.is_empty()).then(|| Chunk::Shared(output.into())));
+    }
+
+    fn close(&mut self, farewell: &Farewell, chunks: &mut Staged) {
+        self.0.lock().fail(&Failure::new(503, farewell.reason), true);
+        self.encode(chunks, &mut drop);
+    }
+}

@@ -1,0 +1,215 @@
+//! The rate limits of an account, its users and its streams on this server (docs/extensions.md).
+//!
+//! A [`Limiter`] is shared by all connections that it limits. It is the generic cell rate algorithm:
+//! one atomic time for messages and one for bytes tell until when the budget is spent. A publisher
+//! reserves its share and learns how long to wait, so those who wait are served in order.
+
+use ::sublist::gsl::GenericSublist;
+use jetstream::rate_limit::RateLimit;
+use parking_lot::{Mutex, RwLock};
+use std::collections::HashMap;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
+/// Unused budget of this long may be spent at once.
+const BURST_NANOS: u64 = NANOS_PER_SECOND;
+
+/// The budget of one account, user or stream.
+pub struct Limiter {
+    limit: RateLimit,
+    created: Instant,
+    /// Nanoseconds after `created` until which the budget is spent.
+    messages_spent_until: AtomicU64,
+    bytes_spent_until: AtomicU64,
+}
+
+impl Limiter {
+    /// `None` where nothing is limited.
+    fn new(limit: RateLimit) -> Option<Arc<Limiter>> {
+        (!limit.is_unlimited()).then(|| {
+            let (messages_spent_until, bytes_spent_until) = Default::default();
+            let created = Instant::now();
+            Arc::new(Limiter { limit, created, messages_spent_until, bytes_spent_until })
+        })
+    }
+
+    /// What it allows.
+    pub fn limit(&self) -> RateLimit {
+        self.limit
+    }
+
+    /// Reserves the budget for one message; returns how long the message has to wait.
+    pub fn reserve(&self, bytes: usize, now: Instant) -> Duration {
+        let now = self.nanos(now);
+        let spend = |until: &AtomicU64, amount: u64, rate: Option<NonZeroU64>| {
+            let Some(rate) = rate else { return 0 };
+            let cost = amount.saturating_mul(NANOS_PER_SECOND).div_ceil(rate.get());
+            let next = |until: u64| until.max(now).saturating_add(cost);
+            let (Ok(before) | Err(before)) =
+                until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |until| Some(next(until)));
+            next(before).saturating_sub(now.saturating_add(BURST_NANOS))
+        };
+        let for_message = spend(&self.messages_spent_until, 1, self.limit.messages);
+        let for_bytes = spend(&self.bytes_spent_until, bytes as u64, self.limit.bytes);
+        Duration::from_nanos(for_message.max(for_bytes))
+    }
+
+    /// Whether it has its whole budget, and so is as good as a new one.
+    fn is_rested(&self, now: Instant) -> bool {
+        let times = [&self.messages_spent_until, &self.bytes_spent_until];
+        times.iter().all(|until| until.load(Ordering::Relaxed) <= self.nanos(now))
+    }
+
+    fn nanos(&self, now: Instant) -> u64 {
+        u64::try_from(now.saturating_duration_since(self.created).as_nanos()).unwrap_or(u64::MAX)
+    }
+}
+
+/// All limiters of an account.
+#[derive(Default)]
+pub struct RateLimits {
+    /// Changes whenever the limit of the account or of a stream does; 0 as long as there never was one.
+    generation: AtomicU64,
+    account: Mutex<Option<Arc<Limiter>>>,
+    users: Mutex<Users>,
+    streams: RwLock<Option<Box<Streams>>>,
+}
+
+/// A user's limiter outlives its connections until it has rested: reconnecting gains nothing.
+#[derive(Default)]
+struct Users {
+    limiters: HashMap<(String, RateLimit), Arc<Limiter>>,
+    /// Unused limiters are dropped when there are this many.
+    prune_at: usize,
+}
+
+struct Streams {
+    by_name: HashMap<Arc<str>, (Arc<Limiter>, Arc<[String]>)>,
+    by_subject: GenericSublist<Arc<str>>,
+}
+
+impl RateLimits {
+    /// Connections compare this once a read to notice changes.
+    #[inline]
+    pub fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
+    }
+
+    /// The limiter of the account as a whole.
+    pub fn of_account(&self) -> Option<Arc<Limiter>> {
+        self.account.lock().clone()
+    }
+
+    /// Sets the limit of the account as a whole. An unchanged limit keeps what is spent.
+    pub fn set_account_limit(&self, limit: RateLimit) {
+        let mut limiter = self.account.lock();
+        if limiter.as_ref().map(|limiter| limiter.limit).unwrap_or_default() != limit {
+            *limiter = Limiter::new(limit);
+            self.generation.fetch_add(1, Ordering::Release);
+        }
+    }
+
+    /// The limiter that all connections of a user share.
+    pub fn of_user(&self, name: &str, limit: RateLimit) -> Option<Arc<Limiter>> {
+        let new = Limiter::new(limit)?;
+        let mut users = self.users.lock();
+        if users.limiters.len() >= users.prune_at {
+            let now = Instant::now();
+            users.limiters.retain(|_, kept| Arc::strong_count(kept) > 1 || !kept.is_rested(now));
+            users.prune_at = 2 * users.limiters.len() + 16;
+        }
+        Some(users.limiters.entry((name.to_owned(), limit)).or_insert(new).clone())
+    }
+
+    /// Whether any stream has a limit.
+    pub fn limits_streams(&self) -> bool {
+        self.streams.read().is_some()
+    }
+
+    /// The limiter of the stream that stores this subject.
+    pub fn of_subject(&self, subject: &[u8]) -> Option<Arc<Limiter>> {
+        let streams = self.streams.read();
+        let streams = streams.as_ref()?;
+        let mut found = None;
+        streams.by_subject.match_subject(subject, |name| found = streams.by_name.get(name));
+        found.map(|(limiter, _)| limiter.clone())
+    }
+
+    /// Sets or removes the limit of a stream with these subjects.
+    pub fn set_stream_limit(&self, name: &str, subjects: &Arc<[String]>, limit: RateLimit) {
+        let mut all = self.streams.write();
+        let known = all.as_ref().and_then(|streams| streams.by_name.get(name)).cloned();
+        let limiter = match &known {
+            Some((limiter, same)) if limiter.limit == limit && same == subjects => return,
+            None if limit.is_unlimited() => return,
+            _ => Limiter::new(limit),
+        };
+        let empty = || Streams { by_name: HashMap::new(), by_subject: GenericSublist::new() };
+        let streams = all.get_or_insert_with(|| Box::new(empty()));
+        let name: Arc<str> = name.into();
+        // The subjects of streams are valid, so neither removing nor inserting fails.
+        for subject in known.iter().flat_map(|(_, subjects)| subjects.iter()) {
+            let _ = streams.by_subject.remove(subject.as_bytes(), &name);
+        }
+        streams.by_name.remove(&name);
+        if let Some(limiter) = limiter {
+            for subject in subjects.iter() {
+                let _ = streams.by_subject.insert(subject.as_bytes(), name.clone());
+            }
+            streams.by_name.insert(name, (limiter, subjects.clone()));
+        }
+        if streams.by_name.is_empty() {
+            *all = None;
+        }
+        self.generation.fetch_add(1, Ordering::Release);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit(messages: u64, bytes: u64) -> RateLimit {
+        RateLimit { messages: NonZeroU64::new(messages), bytes: NonZeroU64::new(bytes) }
+    }
+
+    #[test]
+    fn a_second_of_budget_passes_at_once_and_the_rest_at_the_rate() {
+        let limiter = Limiter::new(limit(10, 1000)).expect("a limit");
+        let wait = |bytes, at_millis| {
+            limiter.reserve(bytes, limiter.created + Duration::from_millis(at_millis)).as_millis()
+        };
+        assert_eq!([(); 12].map(|()| wait(1, 0)), [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 100, 200]);
+        assert_eq!(wait(1, 300), 0);
+        // A long rest saves no more than a second, and a large message waits for its own bytes.
+        assert_eq!(wait(3000, 60_000), 2000);
+        assert!(wait(usize::MAX, 60_000) > 2000);
+    }
+
+    #[test]
+    fn a_user_keeps_its_spent_budget_while_rested_ones_are_forgotten() {
+        let limits = RateLimits::default();
+        let of = |name: &str| limits.of_user(name, limit(0, 1)).expect("a limit");
+        of("greedy").reserve(3600, Instant::now());
+        (0..1000).for_each(|n| drop(of(&n.to_string())));
+        assert!(limits.users.lock().limiters.len() < 32);
+        assert!(!of("greedy").reserve(1, Instant::now()).is_zero());
+    }
+
+    #[test]
+    fn limits_follow_the_subjects_of_streams() {
+        let limits = RateLimits::default();
+        let set = |subject: &str, limit| {
+            limits.set_stream_limit("S", &[subject.to_owned()].into(), limit);
+            [b"a.1", b"b.1"].map(|subject| limits.of_subject(subject).is_some())
+        };
+        assert_eq!((set("a.*", limit(0, 0)), limits.generation()), ([false, false], 0));
+        assert_eq!(set("a.*", limit(1, 0)), [true, false]);
+        assert_eq!(set("b.*", limit(1, 0)), [false, true]);
+        assert_eq!((set("b.*", limit(1, 0)), limits.generation()), ([false, true], 2));
+        assert_eq!((set("b.*", limit(0, 0)), limits.limits_streams()), ([false, false], false));
+    }
+}

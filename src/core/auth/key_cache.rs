@@ -1,0 +1,165 @@
+//! The keys of an OpenID Connect provider, and the thread that fetches them.
+//!
+//! Logins only read the cache. The thread renews it at the configured interval, and when a login names
+//! an unknown key. It ends when the cache is dropped. Keys stay in use while the provider is unreachable.
+
+use crate::base::config::options::oidc::{KeyLocation, KeySource, is_secure_url};
+use crate::base::http_client::{self, Request};
+use crate::base::logging::Logger;
+use crate::base::oidc::keys::KeySet;
+use crate::base::tls::client;
+use parking_lot::RwLock;
+use serde::Deserialize;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// Pause after each fetch: anybody can send tokens with unknown keys, and must not make us flood the provider.
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+/// A failed fetch is repeated after this time at the latest.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_DOCUMENT_BYTES: usize = 1 << 20;
+/// Logins that wait for the next fetch; further ones are refused.
+const MAX_WAITING: usize = 4096;
+
+/// Called when a fetch has ended, well or not.
+pub type Waiter = Box<dyn FnOnce() + Send>;
+
+/// See the module.
+pub struct KeyCache {
+    source: KeySource,
+    state: Arc<State>,
+    waiters: OnceLock<SyncSender<Waiter>>,
+}
+
+#[derive(Default)]
+struct State {
+    keys: RwLock<Arc<KeySet>>,
+    failed_fetches: AtomicU64,
+}
+
+impl KeyCache {
+    /// A cache that has the keys of a file, and no others before [`KeyCache::start`].
+    pub fn new(source: KeySource) -> KeyCache {
+        let state = State::default();
+        if let KeyLocation::File(_, keys) = &source.location {
+            *state.keys.write() = Arc::new(keys.clone());
+        }
+        KeyCache { source, state: Arc::new(state), waiters: OnceLock::new() }
+    }
+
+    /// Where the keys come from.
+    pub fn source(&self) -> &KeySource {
+        &self.source
+    }
+
+    /// The keys that were fetched last; none before the first fetch has succeeded.
+    pub fn keys(&self) -> Arc<KeySet> {
+        self.state.keys.read().clone()
+    }
+
+    /// How many fetches have failed.
+    pub fn failed_fetches(&self) -> u64 {
+        self.state.failed_fetches.load(Ordering::Relaxed)
+    }
+
+    /// Starts the thread unless it runs.
+    pub fn start(&self, log: &Arc<Logger>) -> &SyncSender<Waiter> {
+        self.waiters.get_or_init(|| {
+            let (sender, waiters) = mpsc::sync_channel(MAX_WAITING);
+            let (source, state, own_log) = (self.source.clone(), self.state.clone(), log.clone());
+            let thread = std::thread::Builder::new().name("oidc-keys".to_owned());
+            if let Err(error) = thread.spawn(move || renew(&source, &state, &waiters, &own_log)) {
+                log.errorf(format_args!("No thread to fetch OIDC keys: {error}"));
+            }
+            sender
+        })
+    }
+
+    /// Fetches the keys anew and calls `waiter` then. Returns `false` if it will not.
+    pub fn refresh(&self, log: &Arc<Logger>, waiter: Waiter) -> bool {
+        self.start(log).try_send(waiter).is_ok()
+    }
+}
+
+fn renew(source: &KeySource, state: &State, waiters: &Receiver<Waiter>, log: &Logger) {
+    let mut waiting: Vec<Waiter> = Vec::new();
+    let mut last_error = None;
+    loop {
+        let before = state.keys.read().clone();
+        match fetch(source) {
+            Ok(keys) => {
+                if last_error.take().is_some() || keys != *before {
+                    log.noticef(format_args!("Fetched {} OIDC keys", keys.count()));
+                }
+                *state.keys.write() = Arc::new(keys);
+            }
+            Err(error) => {
+                state.failed_fetches.fetch_add(1, Ordering::Relaxed);
+                if last_error.as_ref() != Some(&error) {
+                    log.warnf(format_args!("Could not fetch OIDC keys: {error}"));
+                }
+                last_error = Some(error);
+            }
+        }
+        // Logins that came during the fetch may need a key that is newer than it. After the first one,
+        // as at a start, they have most likely got theirs.
+        if before.count() == 0 {
+            waiting.extend(waiters.try_iter().take(MAX_WAITING));
+        }
+        waiting.drain(..).for_each(|waiter| waiter());
+        std::thread::sleep(MIN_INTERVAL);
+        let interval = if last_error.is_some() { source.refresh.min(RETRY_AFTER) } else { source.refresh };
+        match waiters.recv_timeout(interval.saturating_sub(MIN_INTERVAL)) {
+            Ok(first) => waiting.push(first),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+        waiting.extend(waiters.try_iter().take(MAX_WAITING));
+    }
+}
+
+fn fetch(source: &KeySource) -> Result<KeySet, String> {
+    let json = match &source.location {
+        KeyLocation::File(path, _) => std::fs::read(path).map_err(|e| format!("{path}: {e}"))?,
+        KeyLocation::Url(url) => get(source, url)?,
+        KeyLocation::Discovery(issuer) => get(source, &discover(source, issuer)?)?,
+    };
+    KeySet::parse(&json)
+}
+
+/// The URL of an issuer's keys (OpenID Connect Discovery 1.0 §4).
+fn discover(source: &KeySource, issuer: &str) -> Result<String, String> {
+    #[derive(Deserialize)]
+    struct Document {
+        issuer: String,
+        jwks_uri: String,
+    }
+    let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+    let document: Document = serde_json::from_slice(&get(source, &url)?)
+        .map_err(|error| format!("not a discovery document: {error}"))?;
+    if document.issuer != issuer {
+        return Err(format!("the discovery document is that of issuer {:?}", document.issuer));
+    }
+    Ok(document.jwks_uri)
+}
+
+fn get(source: &KeySource, url: &str) -> Result<Vec<u8>, String> {
+    let is_tls = url.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case("https:"));
+    let tls = is_tls.then(|| client::config(source.tls.as_ref())).transpose()?;
+    let request = Request {
+        method: "GET",
+        url,
+        headers: "Accept: application/json\r\n",
+        body: b"",
+        timeout: FETCH_TIMEOUT,
+        max_answer_bytes: MAX_DOCUMENT_BYTES,
+    };
+    let answer = http_client::ask_only(&request, tls.as_ref(), is_secure_url)?;
+    if answer.status != 200 {
+        return Err(format!("the provider answered with status {}", answer.status));
+    }
+    Ok(answer.body)
+}

@@ -1,0 +1,363 @@
+//! Which requests to JetStream a user's permissions allow, beyond the subject of the request
+//! (docs/extensions.md).
+//!
+//! The check runs where the client is connected, and the stream may be on another server, also a Go
+//! server. So it knows nothing of the stream: a request that names no subjects reads `>`. And it refuses
+//! JSON that two servers could read differently: repeated keys, keys that are not in lower case, and
+//! several values in one body.
+
+use super::permissions::Permissions;
+use jetstream::api::decode::decode;
+use jetstream::api::requests::CreateConsumerRequest;
+use jetstream::api::shapes::CREATE_CONSUMER_REQUEST;
+use jetstream::consumers::config::extensions::DEAD_LETTER_SUBJECT;
+use jetstream::headers;
+use memchr::memmem;
+use parser::quote::quote;
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use std::collections::BTreeMap;
+
+/// Longer requests are refused unread, because reading them holds up a reactor. This has room for the
+/// most filters and metadata that a consumer may have.
+const MAX_BODY_BYTES: usize = 512 * 1024;
+const EVERYTHING: &str = ">";
+
+/// Why a message may not be published.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// For the client and the log.
+    pub text: String,
+    /// The client expects a status in a header, not the API's JSON.
+    pub is_direct_get: bool,
+}
+
+/// Checks a message of a user with permissions. `checks_reads` is the option `read_permissions`; the
+/// right to publish to a dead-letter subject is checked without it, too.
+///
+/// # Errors
+/// What the user may not do.
+#[inline]
+pub fn check(
+    permissions: &Permissions,
+    checks_reads: bool,
+    subject: &[u8],
+    header: &[u8],
+    body: &[u8],
+) -> Result<(), Refusal> {
+    if checks_reads && let Some(source) = headers::value(header, headers::SCHEDULE_SOURCE) {
+        // A schedule copies the last message of that subject.
+        let source = String::from_utf8_lossy(source.trim_ascii()).into_owned();
+        may_read(permissions, &[source]).map_err(|text| Refusal { text, is_direct_get: false })?;
+    }
+    match subject.strip_prefix(b"$JS.").and_then(api_call) {
+        Some(call) => check_call(permissions, checks_reads, call, body)
+            .map_err(|text| Refusal { text, is_direct_get: call.starts_with(b"DIRECT.") }),
+        None => Ok(()),
+    }
+}
+
+/// What follows `API.` or `<domain>.API.`.
+fn api_call(subject: &[u8]) -> Option<&[u8]> {
+    let behind_domain = || subject.get(memchr::memchr(b'.', subject)? + 1..)?.strip_prefix(b"API.");
+    behind_domain().or_else(|| subject.strip_prefix(b"API."))
+}
+
+fn check_call(
+    permissions: &Permissions,
+    checks_reads: bool,
+    call: &[u8],
+    body: &[u8],
+) -> Result<(), String> {
+    let is = |names: &[&str]| names.iter().any(|name| call.starts_with(name.as_bytes()));
+    let creates_consumer = is(&["CONSUMER.CREATE.", "CONSUMER.DURABLE.CREATE."]);
+    if creates_consumer && permissions.restrict_publish() {
+        check_dead_letter_subject(permissions, body)?;
+    }
+    if !checks_reads {
+        return Ok(());
+    }
+    let subjects = if creates_consumer {
+        read::<ConsumerRequest>(body)?.subjects()?
+    } else if let Some(rest) = call.strip_prefix(b"DIRECT.GET.")
+        && let Some(dot) = memchr::memchr(b'.', rest)
+    {
+        vec![String::from_utf8_lossy(rest.get(dot + 1..).unwrap_or_default()).into_owned()]
+    } else if is(&["DIRECT.GET.", "STREAM.MSG.GET."]) {
+        read::<GetRequest>(body)?.subjects(is(&["DIRECT."]))?
+    } else if is(&["STREAM.CREATE.", "STREAM.UPDATE."]) {
+        read::<StreamRequest>(body)?.subjects()?
+    } else if is(&["STREAM.SNAPSHOT.", "STREAM.RESTORE."]) {
+        // An archive may bring consumers and sources with it.
+        vec![EVERYTHING.to_owned()]
+    } else {
+        return Ok(());
+    };
+    may_read(permissions, &subjects)
+}
+
+fn may_read(permissions: &Permissions, subjects: &[String]) -> Result<(), String> {
+    let mut subjects = subjects.iter().map(|s| if s.is_empty() { EVERYTHING } else { s });
+    match subjects.find(|subject| !permissions.may_read(subject.as_bytes())) {
+        None => Ok(()),
+        Some(EVERYTHING) => Err("no right to read all subjects; name those to read".to_owned()),
+        Some(subject) => Err(format!("no right to read {}", shown(subject))),
+    }
+}
+
+/// The server publishes dead letters for whoever configures the consumer.
+fn check_dead_letter_subject(permissions: &Permissions, body: &[u8]) -> Result<(), String> {
+    let has = |text: &str| memmem::find(body, text.as_bytes()).is_some();
+    if !has(DEAD_LETTER_SUBJECT) && !has("\\u") {
+        return Ok(());
+    }
+    check_length(body)?;
+    // Only this server acts on the setting, so its own reading counts; what it cannot read, it refuses.
+    let request = decode::<CreateConsumerRequest>(body, &CREATE_CONSUMER_REQUEST, false);
+    match request.as_ref().ok().and_then(|r| r.config.metadata.get(DEAD_LETTER_SUBJECT)) {
+        Some(subject) if !permissions.may_publish(subject.as_bytes()) => {
+            Err(format!("no right to publish dead letters to {}", shown(subject)))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn shown(subject: &str) -> String {
+    quote(subject.as_bytes().get(..256).unwrap_or(subject.as_bytes()))
+}
+
+fn check_length(body: &[u8]) -> Result<(), String> {
+    if body.len() > MAX_BODY_BYTES { Err("request too long to check".to_owned()) } else { Ok(()) }
+}
+
+fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
+    check_length(body)?;
+    serde_json::from_slice(body).map_err(|_| ambiguous())
+}
+
+fn ambiguous() -> String {
+    "request is not plain JSON with unique keys in lower case".to_owned()
+}
+
+/// The keys of an object that are not looked at. Go would take `Filter_Subject` for `filter_subject`.
+#[derive(Deserialize, Default)]
+struct OtherKeys(BTreeMap<String, IgnoredAny>);
+
+impl OtherKeys {
+    fn check(&self) -> Result<(), String> {
+        let is_plain = |key: &String| key.bytes().all(|b| b.is_ascii() && !b.is_ascii_uppercase());
+        if self.0.keys().all(is_plain) { Ok(()) } else { Err(ambiguous()) }
+    }
+}
+
+/// The subjects that are named, or everything where none is.
+fn named(one: Option<String>, several: Option<Vec<String>>) -> Vec<String> {
+    let mut subjects = several.unwrap_or_default();
+    subjects.extend(one.filter(|subject| !subject.is_empty()));
+    if subjects.is_empty() { vec![EVERYTHING.to_owned()] } else { subjects }
+}
+
+#[derive(Deserialize)]
+struct ConsumerRequest {
+    config: ConsumerFilters,
+    #[serde(flatten)]
+    other: OtherKeys,
+}
+
+#[derive(Deserialize)]
+struct ConsumerFilters {
+    filter_subject: Option<String>,
+    filter_subjects: Option<Vec<String>>,
+    #[serde(flatten)]
+    other: OtherKeys,
+}
+
+impl ConsumerRequest {
+    fn subjects(self) -> Result<Vec<String>, String> {
+        self.other.check().and(self.config.other.check())?;
+        Ok(named(self.config.filter_subject, self.config.filter_subjects))
+    }
+}
+
+#[derive(Deserialize)]
+struct GetRequest {
+    seq: Option<u64>,
+    start_time: Option<IgnoredAny>,
+    batch: Option<i64>,
+    last_by_subj: Option<String>,
+    next_by_subj: Option<String>,
+    multi_last: Option<Vec<String>>,
+    #[serde(flatten)]
+    other: OtherKeys,
+}
+
+impl GetRequest {
+    /// Only a direct get knows `multi_last`; the API would pass over it.
+    fn subjects(self, is_direct: bool) -> Result<Vec<String>, String> {
+        self.other.check()?;
+        let is_set = |subject: &Option<String>| subject.as_ref().is_some_and(|s| !s.is_empty());
+        let by_position = self.seq.unwrap_or(0) != 0
+            || self.batch.unwrap_or(0) != 0
+            || self.start_time.is_some();
+        let has_multi = self.multi_last.as_ref().is_some_and(|all| !all.is_empty());
+        // Of the three ways to name subjects, a server that is given several may pick any. So there
+        // must be one, and one that applies to the way in which messages are found.
+        match (is_set(&self.last_by_subj), is_set(&self.next_by_subj), has_multi) {
+            (true, false, false) if !by_position => Ok(named(self.last_by_subj, None)),
+            (false, true, false) => Ok(named(self.next_by_subj, None)),
+            (false, false, true) if is_direct => Ok(named(None, self.multi_last)),
+            _ => Ok(named(None, None)),
+        }
+    }
+}
+
+#[derive(Deserialize)]
+struct StreamRequest {
+    name: Option<String>,
+    subjects: Option<Vec<String>>,
+    subject_transform: Option<IgnoredAny>,
+    republish: Option<IgnoredAny>,
+    mirror: Option<Source>,
+    sources: Option<Vec<Source>>,
+    #[serde(flatten)]
+    other: OtherKeys,
+}
+
+#[derive(Deserialize)]
+struct Source {
+    filter_subject: Option<String>,
+    subject_transforms: Option<Vec<Transform>>,
+    /// An existing consumer, whose filters count in place of these.
+    consumer: Option<IgnoredAny>,
+    #[serde(flatten)]
+    other: OtherKeys,
+}
+
+#[derive(Deserialize)]
+struct Transform {
+    src: Option<String>,
+    #[serde(flatten)]
+    other: OtherKeys,
+}
+
+impl StreamRequest {
+    /// What the stream copies from others, and what it passes on under other subjects.
+    fn subjects(self) -> Result<Vec<String>, String> {
+        self.other.check()?;
+        let mut subjects = Vec::new();
+        let mut has_origin = false;
+        for source in self.mirror.into_iter().chain(self.sources.into_iter().flatten()) {
+            has_origin = true;
+            source.other.check()?;
+            let mut filters = Vec::new();
+            for transform in source.subject_transforms.into_iter().flatten() {
+                transform.other.check()?;
+                filters.push(transform.src.unwrap_or_default());
+            }
+            subjects.extend(source.consumer.map(|_| EVERYTHING.to_owned()));
+            subjects.extend(named(source.filter_subject, Some(filters)));
+        }
+        if self.subject_transform.is_some() || self.republish.is_some() {
+            match self.subjects.filter(|own| !own.is_empty()) {
+                Some(own) => subjects.extend(own),
+                // Without subjects and origins, a stream stores its name.
+                None if !has_origin => subjects.extend(named(self.name, None)),
+                None => {}
+            }
+        }
+        Ok(subjects)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::config::options::auth::{Permissions as Configured, SubjectPermission};
+
+    /// May read `ok.>` but for `ok.deep.secret`, and publish anything but `locked`.
+    fn permissions() -> Permissions {
+        let lists = |allow: &str, deny: &str| {
+            Some(SubjectPermission { allow: Some(vec![allow.into()]), deny: vec![deny.into()] })
+        };
+        let (publish, subscribe) = (lists(">", "locked"), lists("ok.>", "ok.deep.secret"));
+        Permissions::compile(&Configured { publish, subscribe, responses: None }).0
+    }
+
+    #[test]
+    fn requests_are_allowed_by_what_they_read() {
+        const CONSUMER: &str = "CONSUMER.CREATE.S";
+        const GET: &str = "DIRECT.GET.S";
+        const STREAM: &str = "STREAM.UPDATE.S";
+        #[rustfmt::skip]
+        let table = [
+            (true, CONSUMER, r#"{"config":{"filter_subject":"ok.*","metadata":{"Any":"Case"}}}"#),
+            (true, CONSUMER, r#"{"config":{"filter_subject":null,"filter_subjects":["ok.a","ok.b.>"]}}"#),
+            (false, CONSUMER, r#"{"config":{}}"#),
+            (false, CONSUMER, r#"{"config":{"filter_subjects":["ok.a","no"]}}"#),
+            (false, CONSUMER, r#"{"config":{"filter_subjects":["ok.a",""]}}"#),
+            (false, CONSUMER, r#"{"config":{"filter_subject":"ok.>"}}"#),
+            (false, CONSUMER, r#"{"config":{"filter_subject":"ok.*.secret"}}"#),
+            (false, CONSUMER, r#"{"config":{"filter_subject":"*.a"}}"#),
+            (false, CONSUMER, r#"{"config":{"filter_subject":"ok.a","FILTER_SUBJECT":"no"}}"#),
+            (false, CONSUMER, r#"{"config":{"filter_subject":"ok.a","filter_ſubject":"no"}}"#),
+            (false, CONSUMER, r#"{"config":{"filter_subjects":["ok.a"],"filter_subjects":null}}"#),
+            (false, CONSUMER, r#"{"config":{"filter_subject":"ok.a"},"Config":{"filter_subject":"no"}}"#),
+            (false, CONSUMER, r#"{"config":{"filter_subject":"ok.a"}}{"config":{"filter_subject":"no"}}"#),
+            (false, "CONSUMER.DURABLE.CREATE.S.c", r#"{"config":{"filter_subject":"no"}}"#),
+            (false, "CONSUMER.CREATE.S.c.ok.a", r#"{"config":{"filter_subject":"no"}}"#),
+            (true, "DIRECT.GET.S.ok.a", ""),
+            (false, "DIRECT.GET.S.no", ""),
+            (false, "DIRECT.GET.S.ok.deep.*", ""),
+            (true, GET, r#"{"last_by_subj":"ok.a","seq":0}"#),
+            (true, GET, r#"{"next_by_subj":"ok.*","seq":5,"batch":10}"#),
+            (true, GET, r#"{"multi_last":["ok.a","ok.b"],"seq":5}"#),
+            (false, GET, r#"{"multi_last":["ok.a","no"]}"#),
+            (false, GET, r#"{"seq":5}"#),
+            (false, GET, "[5]"),
+            (false, GET, r#"{"last_by_subj":"ok.a","seq":5}"#),
+            (false, GET, r#"{"last_by_subj":"ok.a","batch":-1}"#),
+            (false, GET, r#"{"LAST_BY_SUBJ":"ok.a","seq":5}"#),
+            (true, "STREAM.MSG.GET.S", r#"{"last_by_subj":"ok.a"}"#),
+            (false, "STREAM.MSG.GET.S", r#"{"last_by_subj":"no"}"#),
+            (false, "STREAM.MSG.GET.S", r#"{"multi_last":["ok.a"],"seq":5}"#),
+            (false, "STREAM.SNAPSHOT.S", "{}"),
+            (false, "STREAM.RESTORE.S", "{}"),
+            (true, STREAM, r#"{"name":"S","subjects":["no"],"republish":null}"#),
+            (true, STREAM, r#"{"sources":[{"name":"A","subject_transforms":[{"src":"ok.a","dest":"x"}]}]}"#),
+            (false, STREAM, r#"{"sources":[{"name":"A","subject_transforms":[{"dest":"ok.a"}]}]}"#),
+            (false, STREAM, r#"{"mirror":{"name":"A"}}"#),
+            (false, STREAM, r#"{"mirror":{"name":"A","filter_subject":"ok.a","consumer":{}}}"#),
+            (false, STREAM, r#"{"subjects":["no"],"republish":{"dest":"ok.a"}}"#),
+            (false, STREAM, r#"{"name":"no","subject_transform":{"dest":"ok.a"}}"#),
+            (true, "STREAM.INFO.S", "anything"),
+        ];
+        let permissions = permissions();
+        for (allowed, call, body) in table {
+            for subject in [format!("$JS.API.{call}"), format!("$JS.hub.API.{call}")] {
+                let check = |on| check(&permissions, on, subject.as_bytes(), b"", body.as_bytes());
+                assert_eq!(check(true).is_ok(), allowed, "{subject} {body}");
+                assert_eq!(check(false), Ok(()), "{subject} {body}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_schedule_reads_its_source() {
+        for (source, allowed) in [("ok.a", true), ("no", false)] {
+            let header = format!("NATS/1.0\r\nNats-Schedule-Source: {source}\r\n\r\n");
+            assert_eq!(check(&permissions(), true, b"s", header.as_bytes(), b"").is_ok(), allowed);
+        }
+    }
+
+    #[test]
+    fn dead_letters_need_the_right_to_publish_without_the_option() {
+        for (allowed, body) in [
+            (true, r#"{"config":{"metadata":{"dead_letter_subject":"dead"}}}"#),
+            (false, r#"{"config":{"metadata":{"dead_letter_subject":"locked"}}}"#),
+            (false, r#"{}{"CONFIG":{"Metadata":{"dead_letter_s\u0075bject":"locked"}}}"#),
+        ] {
+            let subject = b"$JS.API.CONSUMER.CREATE.S";
+            assert_eq!(check(&permissions(), false, subject, b"", body.as_bytes()).is_ok(), allowed);
+        }
+    }
+}
