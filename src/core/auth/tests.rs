@@ -55,6 +55,7 @@ fn attempt(options: &mut ConnectOptions, kind: ConnectionType) -> Attempt<'_> {
 fn outcome_as(a: &Authenticator, options: &mut ConnectOptions, kind: ConnectionType) -> String {
     match a.decide(&mut attempt(options, kind)) {
         Decision::Fetch(account) => format!("fetch {account}"),
+        Decision::FetchKeys(_) => "fetch keys".to_owned(),
         Decision::Granted(None) => "ok".to_owned(),
         Decision::Granted(Some(user)) => format!("ok {}", user.name),
         Decision::Pending(..) => "hash".to_owned(),
