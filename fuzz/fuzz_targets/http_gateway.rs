@@ -37,7 +37,8 @@ fn check_responses(header: &[u8], payload: &[u8]) {
         }
         let end = output.windows(4).position(|four| four == b"\r\n\r\n").expect("a head");
         let head = String::from_utf8_lossy(&output[..end]);
-        let lengths: Vec<_> = head.lines().filter_map(|l| l.strip_prefix("Content-Length: ")).collect();
+        let lengths: Vec<_> =
+            head.lines().filter_map(|l| l.strip_prefix("Content-Length: ")).collect();
         assert_eq!(lengths, [(output.len() - end - 4).to_string()]);
     }
 }

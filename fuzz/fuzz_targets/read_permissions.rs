@@ -9,7 +9,7 @@ use jetstream::stream::GetRequest;
 use libfuzzer_sys::fuzz_target;
 use nats_server::base::config::options::auth::{Permissions as Configured, SubjectPermission};
 use nats_server::core::auth::permissions::Permissions;
-use nats_server::core::auth::read_permissions::check;
+use nats_server::core::auth::read_permissions::{Published, check};
 use std::sync::LazyLock;
 
 static PERMISSIONS: LazyLock<Permissions> = LazyLock::new(|| {
@@ -25,9 +25,13 @@ fn check_get(get: &GetRequest) {
 }
 
 fuzz_target!(|body: &[u8]| {
-    let passes = |subject: &str| check(&PERMISSIONS, true, subject.as_bytes(), b"", body).is_ok();
+    let passes = |subject: &str| {
+        let message = Published { subject: subject.as_bytes(), body, ..Published::default() };
+        check(&PERMISSIONS, true, message).is_ok()
+    };
     if passes("$JS.API.CONSUMER.CREATE.S")
-        && let Ok(request) = decode::<CreateConsumerRequest>(body, &shapes::CREATE_CONSUMER_REQUEST, false)
+        && let Ok(request) =
+            decode::<CreateConsumerRequest>(body, &shapes::CREATE_CONSUMER_REQUEST, false)
     {
         let filters: Vec<&str> = request.config.filters().collect();
         assert!(!filters.is_empty() && filters.iter().all(|filter| filter.starts_with("ok.")));

@@ -46,4 +46,3 @@ pub fn percent_decode(text: &str, plus_is_blank: bool) -> Option<String> {
     }
     Some(String::from_utf8(out).unwrap_or_else(|e| String::from_utf8_lossy(e.as_bytes()).into()))
 }
-

@@ -181,7 +181,12 @@ impl ServerConnections {
     pub fn all_tls(&self) -> Vec<Arc<ServerTls>> {
         let websocket = self.websocket.as_ref().and_then(|port| port.tls());
         let mqtt = self.mqtt.as_ref().and_then(|hub| hub.tls());
-        self.tls().into_iter().chain(websocket).chain(mqtt).chain(self.tls_for(ConnectionType::Http)).collect()
+        self.tls()
+            .into_iter()
+            .chain(websocket)
+            .chain(mqtt)
+            .chain(self.tls_for(ConnectionType::Http))
+            .collect()
     }
 
     /// The limit of TLS handshakes per second, where one is configured.

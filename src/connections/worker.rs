@@ -5,18 +5,18 @@ use crate::base::config::options::auth::ConnectionType;
 use crate::base::logging::{ConnectionKind, ConnectionLabel};
 use crate::base::tls::verifier::{self, Refusal};
 use crate::connections::client::Client;
+use crate::connections::http;
 use crate::connections::links::cluster::Dialed;
 use crate::connections::links::gateway::Gateway;
 use crate::connections::links::gateways::DialedGateway;
 use crate::connections::links::leaf::{Leaf, Upgraded};
 use crate::connections::links::leafnodes::DialedLeaf;
 use crate::connections::links::route::Route;
-use crate::connections::http;
 use crate::connections::mqtt::{self, Tools};
 use crate::connections::server::ServerConnections;
 use crate::connections::server::{
-    CLIENT_LISTENER, GATEWAY_LISTENER, HTTP_LISTENER, LEAF_LISTENER, MQTT_LISTENER, ROUTE_LISTENER, Reloaded,
-    WEBSOCKET_LISTENER,
+    CLIENT_LISTENER, GATEWAY_LISTENER, HTTP_LISTENER, LEAF_LISTENER, MQTT_LISTENER, ROUTE_LISTENER,
+    Reloaded, WEBSOCKET_LISTENER,
 };
 use crate::connections::websocket::frames::Frames;
 use crate::connections::websocket::opening::Opening;
@@ -438,7 +438,9 @@ impl Service for Worker {
             Connection::Leaf(leaf) => leaf.input(&mut self.fanout, io, input),
             Connection::Gateway(gateway) => gateway.input(&mut self.fanout, io, input),
             Connection::Mqtt(connection) => connection.input(&mut self.tools(), io, input),
-            Connection::Http(connection) => connection.input(&mut self.fanout, &mut self.traffic, io, input.bytes()),
+            Connection::Http(connection) => {
+                connection.input(&mut self.fanout, &mut self.traffic, io, input.bytes())
+            }
             Connection::Opening(opening) => {
                 let (taken, upgrade) = opening.input(io, input.bytes());
                 if let Some(upgrade) = upgrade {
@@ -516,7 +518,9 @@ impl Service for Worker {
             Connection::Mqtt(connection) => {
                 connection.client().write_deadline(bytes, chunks, progress)
             }
-            Connection::Http(connection) => connection.client().write_deadline(bytes, chunks, progress),
+            Connection::Http(connection) => {
+                connection.client().write_deadline(bytes, chunks, progress)
+            }
             Connection::Opening(_) => DeadlineAction::Close,
             Connection::Route(route) => route.write_deadline(bytes, chunks, progress),
             Connection::Leaf(leaf) => leaf.write_deadline(bytes, chunks, progress),
@@ -595,13 +599,17 @@ impl Service for Worker {
                     Connection::Route(route) => route.tell(io),
                     Connection::Leaf(leaf) => leaf.tell(io),
                     Connection::Gateway(gateway) => gateway.tell(io),
-                    Connection::Client(_) | Connection::Mqtt(_) | Connection::Http(_) | Connection::Opening(_) => {}
+                    Connection::Client(_)
+                    | Connection::Mqtt(_)
+                    | Connection::Http(_)
+                    | Connection::Opening(_) => {}
                 });
             }
             Message::InfoChanged => core.for_each(self, |_, conn, io| match conn {
                 Connection::Client(c) => c.info_changed(io),
                 Connection::Gateway(gateway) => gateway.info_changed(io),
-                Connection::Mqtt(_) | Connection::Http(_)
+                Connection::Mqtt(_)
+                | Connection::Http(_)
                 | Connection::Opening(_)
                 | Connection::Route(_)
                 | Connection::Leaf(_) => {}
@@ -613,7 +621,10 @@ impl Service for Worker {
                     Connection::Route(route) => route.accounts_changed(),
                     Connection::Leaf(leaf) => leaf.accounts_changed(io),
                     Connection::Gateway(gateway) => gateway.accounts_changed(io),
-                    Connection::Client(_) | Connection::Mqtt(_) | Connection::Http(_) | Connection::Opening(_) => {}
+                    Connection::Client(_)
+                    | Connection::Mqtt(_)
+                    | Connection::Http(_)
+                    | Connection::Opening(_) => {}
                 });
             }
             Message::Notice(token, Notice::Close(reason)) => {
@@ -651,7 +662,9 @@ impl Service for Worker {
                 core.for_each(self, |_, conn, io| match conn {
                     Connection::Client(c) => c.reloaded(io, &reloaded),
                     Connection::Mqtt(connection) => connection.reloaded(io, &reloaded),
-                    Connection::Http(connection) => connection.with_client(io, |c, io| c.reloaded(io, &reloaded)),
+                    Connection::Http(connection) => {
+                        connection.with_client(io, |c, io| c.reloaded(io, &reloaded))
+                    }
                     Connection::Leaf(leaf) => leaf.reloaded(io),
                     Connection::Opening(_) | Connection::Route(_) | Connection::Gateway(_) => {}
                 });

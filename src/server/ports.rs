@@ -50,7 +50,10 @@ impl Server {
     }
 
     /// Opens the port of the HTTP gateway, if there is one.
-    pub(super) fn open_http_gateway(&self, options: &Options) -> Result<Option<TcpListener>, StartError> {
+    pub(super) fn open_http_gateway(
+        &self,
+        options: &Options,
+    ) -> Result<Option<TcpListener>, StartError> {
         let gateway = &options.http_gateway;
         if !gateway.port.is_set() {
             return Ok(None);

@@ -46,7 +46,8 @@ fn request(target: &str, fields: &str, body: &str) -> String {
 
 /// The next response: status, head and body.
 fn response(wire: &mut Wire) -> (u16, String, String) {
-    let head: Vec<String> = std::iter::repeat_with(|| wire.line()).take_while(|l| !l.is_empty()).collect();
+    let head: Vec<String> =
+        std::iter::repeat_with(|| wire.line()).take_while(|l| !l.is_empty()).collect();
     let length = head.iter().find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok());
     let body = String::from_utf8_lossy(&wire.bytes(length.unwrap_or(0))).into_owned();
     (head[0][9..12].parse().expect("a status"), head.join("\n"), body)
@@ -81,7 +82,8 @@ fn event_data(wire: &mut Wire) -> Value {
 #[test]
 fn a_publish_arrives_with_its_headers_however_the_body_is_sent() {
     let (server, _store) = start();
-    let (mut reader, mut wire, admin) = (subscriber(&server, "a.>"), connect(&server), basic("admin"));
+    let (mut reader, mut wire, admin) =
+        (subscriber(&server, "a.>"), connect(&server), basic("admin"));
     let fields = format!("{admin}nats-msg-id: 1\r\nNats-Header-my-Own: x\r\nCookie: private\r\n");
     wire.send(request("POST /pub/a.%C3%A4", &fields, "hello"));
     assert_eq!(response(&mut wire).0, 204);
@@ -110,7 +112,10 @@ fn pipelined_requests_of_several_users_are_answered_in_order_each_with_its_right
     let (mut reader, mut wire) = (subscriber(&server, "a"), connect(&server));
     // The login of `hashed` pauses the connection, and so does its rate limit.
     let names = [&["admin", "ann"][..], &["hashed"; 14], &["ann", "admin"]].concat();
-    let requests = names.iter().enumerate().map(|(n, name)| request("POST /pub/a", &basic(name), &n.to_string()));
+    let requests = names
+        .iter()
+        .enumerate()
+        .map(|(n, name)| request("POST /pub/a", &basic(name), &n.to_string()));
     wire.send(requests.collect::<String>() + &request("POST /pub/a", "", "anonymous"));
     for (n, name) in names.into_iter().enumerate() {
         assert_eq!(response(&mut wire).0, if name == "ann" { 403 } else { 204 }, "{n}");
@@ -127,7 +132,8 @@ fn pipelined_requests_of_several_users_are_answered_in_order_each_with_its_right
 fn a_request_gets_its_reply_or_the_reason_why_not() {
     let (server, _store) = start();
     let (mut service, mut wire) = (subscriber(&server, "ann.service"), connect(&server));
-    let reply_of = |service: &mut Wire| service.message().0.split(' ').nth(3).expect("a reply").to_owned();
+    let reply_of =
+        |service: &mut Wire| service.message().0.split(' ').nth(3).expect("a reply").to_owned();
     wire.send(request("POST /req/ann.service?timeout=50ms", &basic("admin"), "first"));
     let late = reply_of(&mut service);
     assert_eq!(response(&mut wire).0, 504);
@@ -135,10 +141,15 @@ fn a_request_gets_its_reply_or_the_reason_why_not() {
     let reply = reply_of(&mut service);
     let header = "NATS/1.0\r\nSet-Cookie: a\r\nContent-Length: 0\r\nX: a\nSet-Cookie: b\r\nNats-Own: c\r\n\r\n";
     let (header_len, size) = (header.len(), header.len() + 6);
-    service.send(format!("PUB {late} 4\r\nlate\r\nHPUB {reply} {header_len} {size}\r\n{header}<html>\r\n"));
+    service.send(format!(
+        "PUB {late} 4\r\nlate\r\nHPUB {reply} {header_len} {size}\r\n{header}<html>\r\n"
+    ));
     let (status, head, body) = response(&mut wire);
     assert_eq!((status, body.as_str()), (200, "<html>"));
-    assert!(head.contains("\nNats-Header-Set-Cookie: a\n") && head.contains("\nNats-Own: c\n"), "{head}");
+    assert!(
+        head.contains("\nNats-Header-Set-Cookie: a\n") && head.contains("\nNats-Own: c\n"),
+        "{head}"
+    );
     assert!(!head.contains("\nSet-Cookie") && head.contains("application/octet-stream"), "{head}");
     assert_eq!(ask(&server, "admin", "POST /req/nobody").0, 503);
     // She may not subscribe to `_INBOX`, and her request is not sent then.
@@ -164,10 +175,20 @@ fn a_key_is_read_with_the_rights_of_the_user() {
     assert_eq!(ask(&server, "admin", "GET /kv/b/dir/bob").2, "his");
     assert_eq!(ask(&server, "ann", "GET /kv/b/dir/bob?inbox_prefix=own").0, 403);
     let mut wire = connect(&server);
-    wire.send(request("POST /req/$KV.b.ann", &(basic("admin") + "Nats-Header-KV-Operation: DEL\r\n"), ""));
+    wire.send(request(
+        "POST /req/$KV.b.ann",
+        &(basic("admin") + "Nats-Header-KV-Operation: DEL\r\n"),
+        "",
+    ));
     assert!(response(&mut wire).2.contains("\"seq\":3"));
-    for (name, path) in [("admin", "b/ann"), ("ann", "b/ann"), ("admin", "b/none"), ("admin", "none/a")] {
-        assert_eq!(ask(&server, name, &format!("GET /kv/{path}?inbox_prefix=own")).0, 404, "{path}");
+    for (name, path) in
+        [("admin", "b/ann"), ("ann", "b/ann"), ("admin", "b/none"), ("admin", "none/a")]
+    {
+        assert_eq!(
+            ask(&server, name, &format!("GET /kv/{path}?inbox_prefix=own")).0,
+            404,
+            "{path}"
+        );
     }
 }
 
@@ -181,11 +202,18 @@ fn events_follow_a_subject_until_the_permission_goes() {
     assert!(status == 200 && head.contains("text/event-stream"), "{head}");
     admin.send(b"PUB ann.a back 11\r\n\n\nevent: x\n\r\nHPUB ann.b 18 19\r\nNATS/1.0\r\nA: 1\r\n\r\n\xff\r\n");
     admin.send(format!("PUB ann.c 150000\r\n{}\r\n", "y".repeat(150_000)));
-    assert_eq!(event_data(&mut wire), json!({"subject": "ann.a", "reply": "back", "data": "\n\nevent: x\n"}));
-    assert_eq!(event_data(&mut wire), json!({"subject": "ann.b", "headers": {"A": ["1"]}, "data_base64": "/w=="}));
+    assert_eq!(
+        event_data(&mut wire),
+        json!({"subject": "ann.a", "reply": "back", "data": "\n\nevent: x\n"})
+    );
+    assert_eq!(
+        event_data(&mut wire),
+        json!({"subject": "ann.b", "headers": {"A": ["1"]}, "data_base64": "/w=="})
+    );
     assert_eq!(event_data(&mut wire)["data"].as_str().map(str::len), Some(150_000));
     let shown = &server.monitor("/connz?subs=1&auth=1&user=ann")["connections"];
-    let is_it = |conn: &Value| conn["type"] == "http" && conn["subscriptions_list"] == json!(["ann.*"]);
+    let is_it =
+        |conn: &Value| conn["type"] == "http" && conn["subscriptions_list"] == json!(["ann.*"]);
     assert!(shown.as_array().is_some_and(|all| all.iter().any(is_it)), "{shown}");
     server.reload(&config(&store, "other", "")).expect("a reload");
     assert!(event(&mut wire).starts_with("event: error\ndata: {\"error\":{\"code\":403"));
@@ -195,7 +223,9 @@ fn events_follow_a_subject_until_the_permission_goes() {
     wire.send(request("GET /sub/gone", &basic("admin"), ""));
     response(&mut wire);
     drop(wire);
-    wait_until("the subscription ends", || (server.monitor("/subsz?subs=1&test=gone")["total"] == 0).then_some(()));
+    wait_until("the subscription ends", || {
+        (server.monitor("/subsz?subs=1&test=gone")["total"] == 0).then_some(())
+    });
 }
 
 #[test]
@@ -215,13 +245,21 @@ fn only_allowed_web_pages_and_users_get_in() {
         (403, "POST /pub/a".to_owned(), format!("{admin}Origin: https://evil.example\r\n")),
         (403, "POST /pub/a".to_owned(), format!("{admin}Origin: null\r\n")),
         (204, "POST /pub/a".to_owned(), format!("{admin}{page}")),
-        (204, "OPTIONS /pub/a".to_owned(), format!("{page}Access-Control-Request-Headers: authorization\r\n")),
+        (
+            204,
+            "OPTIONS /pub/a".to_owned(),
+            format!("{page}Access-Control-Request-Headers: authorization\r\n"),
+        ),
     ] {
         let mut wire = connect(&server);
         wire.send(request(&target, &fields, ""));
         let (got, head, _) = response(&mut wire);
         assert_eq!(got, status, "{target} {fields}");
-        assert_eq!(head.contains("Allow-Origin: https://app.example"), fields.contains(page), "{head}");
+        assert_eq!(
+            head.contains("Allow-Origin: https://app.example"),
+            fields.contains(page),
+            "{head}"
+        );
     }
 }
 
@@ -244,6 +282,7 @@ fn bad_requests_get_an_error_and_publish_nothing() {
         (400, to("GET /kv/b.c/key")),
         (400, to("GET /kv/b/>")),
         (403, to("POST /pub/$NRG.a")),
+        (400, request("OPTIONS /pub/a", "", "a body of a stranger")),
         (404, to("GET /varz")),
         (405, to("GET /pub/a")),
         (400, "CONNECT {}\r\nPUB a 0\r\n\r\n".to_owned()),

@@ -16,7 +16,8 @@ fn key(number: u8) -> Ed25519KeyPair {
 
 fn key_set(number: u8) -> String {
     let x = BASE64URL_NOPAD.encode(key(number).public_key().as_ref());
-    json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": number.to_string(), "x": x}]}).to_string()
+    json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": number.to_string(), "x": x}]})
+        .to_string()
 }
 
 /// Serves discovery and one key. It does not answer while its state is locked.
@@ -52,10 +53,15 @@ impl Provider {
 
     /// A token of `ann`, signed by that key, with these claims beside the usual ones.
     pub fn token(&self, number: u8, more: &Value) -> String {
-        let mut claims = json!({"iss": self.issuer, "aud": "nats", "sub": "ann", "exp": now() + 600});
-        more.as_object().into_iter().flatten().for_each(|(name, value)| claims[name] = value.clone());
+        let mut claims =
+            json!({"iss": self.issuer, "aud": "nats", "sub": "ann", "exp": now() + 600});
+        more.as_object()
+            .into_iter()
+            .flatten()
+            .for_each(|(name, value)| claims[name] = value.clone());
         let parts = [json!({"alg": "EdDSA", "kid": number.to_string()}), claims];
-        let signed = parts.map(|part| BASE64URL_NOPAD.encode(part.to_string().as_bytes())).join(".");
+        let signed =
+            parts.map(|part| BASE64URL_NOPAD.encode(part.to_string().as_bytes())).join(".");
         format!("{signed}.{}", BASE64URL_NOPAD.encode(key(number).sign(signed.as_bytes()).as_ref()))
     }
 
@@ -109,7 +115,8 @@ fn claims_choose_account_and_permissions_beside_configured_users() {
     customer.send("PUB c 0\r\n\r\n");
     customer.expect_error("Permissions Violation for Publish to \"c\"");
     let connz = server.monitor("/connz?auth=1");
-    let shown = |at: usize| ["authorized_user", "account"].map(|key| connz["connections"][at][key].clone());
+    let shown =
+        |at: usize| ["authorized_user", "account"].map(|key| connz["connections"][at][key].clone());
     assert_eq!([0, 2, 3].map(shown), [["ann", "A"], ["ann", "SYS"], ["ann", "B"]]);
     assert_eq!(connz["connections"][0]["rate_limit"]["user"]["msgs"], 50);
     assert!(!connz.to_string().contains("eyJ"), "no token is shown");
@@ -142,7 +149,8 @@ fn a_provider_that_hangs_holds_up_only_logins_with_a_new_key() {
     accepted(&server, &provider.token(1, &json!({})));
     let mut state = provider.state.lock().expect("no panic");
     let mut rotated = login(&server, &provider.token(2, &json!({})));
-    let mut strangers: Vec<Wire> = (10..40).map(|n| login(&server, &provider.token(n, &json!({})))).collect();
+    let mut strangers: Vec<Wire> =
+        (10..40).map(|n| login(&server, &provider.token(n, &json!({})))).collect();
     accepted(&server, &provider.token(1, &json!({})));
     user(&server, "admin");
     *state = (2, 0);
@@ -160,7 +168,8 @@ fn a_key_file_is_read_again_and_nobody_gets_in_without_a_token() {
     std::fs::write(&file, key_set(1)).expect("a file");
     let block = provider.block(&format!("jwks_file: {file:?}\nrefresh: \"1s\"\nrules: [{{}}]"));
     let listener = "server_name: s\nmqtt { listen: \"127.0.0.1:-1\" }\n";
-    let server = Server::start(&format!("{}{listener}authorization {{ {block} }}", jetstream(&store)));
+    let server =
+        Server::start(&format!("{}{listener}authorization {{ {block} }}", jetstream(&store)));
     mqtt(&server, "any", &provider.token(1, &json!({})));
     refused(&server, "");
     std::fs::write(&file, "damaged").expect("a file");
@@ -168,14 +177,18 @@ fn a_key_file_is_read_again_and_nobody_gets_in_without_a_token() {
     accepted(&server, &provider.token(1, &json!({})));
     std::fs::write(&file, key_set(2)).expect("a file");
     let old = provider.token(1, &json!({}));
-    wait_until("the old key is gone", || login(&server, &old).line().starts_with("-ERR").then_some(()));
+    wait_until("the old key is gone", || {
+        login(&server, &old).line().starts_with("-ERR").then_some(())
+    });
     assert_eq!(provider.state.lock().expect("no panic").1, 0);
 }
 
 #[test]
 fn a_connection_ends_with_its_token_and_follows_reloads() {
     let provider = Provider::start();
-    let rule = |subject| provider.config(&format!("rules: [{{ permissions {{ subscribe: {subject} }} }}]"));
+    let rule = |subject| {
+        provider.config(&format!("rules: [{{ permissions {{ subscribe: {subject} }} }}]"))
+    };
     let server = Server::start(&rule("a"));
     let mut lasting = accepted(&server, &provider.token(1, &json!({})));
     lasting.send("SUB a 1\r\n");
@@ -222,6 +235,7 @@ fn mistakes_are_found_by_the_check() {
     ] {
         assert_invalid(&format!("authorization {{ oidc {{ {block} }} }}"), text);
     }
-    let with_operator = format!("{}authorization {{ oidc {{ {valid} }} }}", Realm::new().memory(&[]));
+    let with_operator =
+        format!("{}authorization {{ oidc {{ {valid} }} }}", Realm::new().memory(&[]));
     assert_invalid(&with_operator, "operator mode");
 }

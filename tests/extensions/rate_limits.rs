@@ -18,7 +18,7 @@ fn numbered(subject: &str, numbers: std::ops::Range<usize>) -> String {
 
 fn subscriber(server: &Server, subject: &str) -> Wire {
     let mut wire = user(server, "admin");
-    wire.send(format!("SUB {subject} 2\r\n"));
+    wire.send(format!("UNSUB 1\r\nSUB {subject} 2\r\n"));
     wire.expect_nothing();
     wire
 }
@@ -30,14 +30,17 @@ fn expect_numbers(wire: &mut Wire, numbers: std::ops::Range<usize>) {
 }
 
 fn await_delay(server: &Server) {
-    crate::support::wait_until("a delay", || server.monitor("/varz")["rate_limits"]["delays"].as_u64());
+    crate::support::wait_until("a delay", || {
+        server.monitor("/varz")["rate_limits"]["delays"].as_u64()
+    });
 }
 
 #[test]
 fn a_user_is_slowed_over_all_connections_and_loses_nothing() {
     // Its PONGs wait behind its messages, which must not make it stale.
     let pings = "ping_interval: \"200ms\"\nping_max: 2\n";
-    let server = Server::start(&format!("{MONITOR}{pings}{}", users("", "rate_limit { msgs: 100 }")));
+    let server =
+        Server::start(&format!("{MONITOR}{pings}{}", users("", "rate_limit { msgs: 100 }")));
     let began = Instant::now();
     let mut publishers = [user(&server, "ann"), user(&server, "ann")];
     publishers[1].send(format!("SUB b 2\r\n{}", numbered("b", 0..200)));
@@ -108,11 +111,15 @@ fn the_top_level_limits_the_global_account() {
 fn a_stream_slows_its_publishers_only_also_after_a_restart() {
     let store = tempfile::tempdir().expect("a directory");
     let config = format!("{}{}", jetstream(&store), users("mappings { alias: s.a }", ""));
-    let stream = |metadata| format!(r#"{{"name":"S","subjects":["s.*"],"metadata":{{{metadata}}}}}"#);
+    let stream =
+        |metadata| format!(r#"{{"name":"S","subjects":["s.*"],"metadata":{{{metadata}}}}}"#);
     let server = Server::start(&config);
     let mut admin = user(&server, "admin");
     let invalid = stream(r#""rate_limit_msgs":"fast""#);
-    admin.send(format!("PUB $JS.API.STREAM.CREATE.S _INBOX.admin {}\r\n{invalid}\r\n", invalid.len()));
+    admin.send(format!(
+        "PUB $JS.API.STREAM.CREATE.S _INBOX.admin {}\r\n{invalid}\r\n",
+        invalid.len()
+    ));
     let answer = String::from_utf8_lossy(&admin.message().1).into_owned();
     assert!(answer.contains("rate_limit_msgs must be a positive number"), "{answer}");
     admin_request(&mut admin, "$JS.API.STREAM.CREATE.S", &stream(r#""rate_limit_bytes":"1""#));
@@ -122,12 +129,25 @@ fn a_stream_slows_its_publishers_only_also_after_a_restart() {
     let (mut reader, mut ann) = (subscriber(&server, "s.a"), user(&server, "ann"));
     ann.send(format!("PUB alias 3600\r\n{}0000\r\n", "x".repeat(3596)));
     await_delay(&server);
-    let mut admin = subscriber(&server, "other");
-    admin.send(numbered("other", 0..1000));
+    let mut admin = user(&server, "admin");
+    admin.send(format!("SUB other 2\r\n{}", numbered("other", 0..1000)));
     expect_numbers(&mut admin, 0..1000);
     reader.expect_nothing();
     admin_request(&mut admin, "$JS.API.STREAM.UPDATE.S", &stream(""));
     expect_numbers(&mut reader, 0..1);
+}
+
+#[test]
+fn a_user_who_may_not_publish_to_a_stream_cannot_use_up_its_budget() {
+    let store = tempfile::tempdir().expect("a directory");
+    let accounts = users("", "permissions { publish { deny: S } }");
+    let server = Server::start(&format!("{}{accounts}", jetstream(&store)));
+    let (mut admin, mut ann) = (user(&server, "admin"), user(&server, "ann"));
+    let stream = r#"{"name":"S","metadata":{"rate_limit_bytes":"10"}}"#;
+    admin_request(&mut admin, "$JS.API.STREAM.CREATE.S", stream);
+    ann.send(format!("PUB S 36000\r\n{}\r\n", "x".repeat(36_000)));
+    ann.expect_error("Permissions Violation for Publish to \"S\"");
+    assert_eq!(admin_request(&mut admin, "S", "x")["seq"], 1);
 }
 
 #[test]

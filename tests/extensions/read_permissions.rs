@@ -65,7 +65,11 @@ fn gets_and_consumers_need_the_right_to_subscribe_once_the_option_is_on() {
     assert!(allowed(&mut ann, "STREAM.MSG.GET.S", r#"{"last_by_subj":"s.ann"}"#).contains("b3du"));
     allowed(&mut ann, "CONSUMER.CREATE.S.c", &consumer(r#""filter_subject":"s.ann""#));
     assert_eq!(allowed(&mut ann, "CONSUMER.MSG.NEXT.S.c", "1"), "own");
-    assert!(server.monitor_text("/metrics").contains("varz_read_permissions_violations{server_id=\"s\"} 5"));
+    assert!(
+        server
+            .monitor_text("/metrics")
+            .contains("varz_read_permissions_violations{server_id=\"s\"} 5")
+    );
     server.reload(&config(&store, false)).expect("a reload");
     assert!(allowed(&mut ann, "DIRECT.GET.S.s.bob", "").ends_with("secret"));
     assert_invalid("read_permissions: perhaps", "bool");
@@ -75,7 +79,11 @@ fn gets_and_consumers_need_the_right_to_subscribe_once_the_option_is_on() {
 fn the_consumer_of_another_user_delivers_only_what_may_be_read() {
     let store = tempfile::tempdir().expect("a directory");
     let (_server, mut admin, mut ann) = start(&store, true);
-    admin_request(&mut admin, "$JS.API.CONSUMER.CREATE.S.all", &consumer(r#""durable_name":"all""#));
+    admin_request(
+        &mut admin,
+        "$JS.API.CONSUMER.CREATE.S.all",
+        &consumer(r#""durable_name":"all""#),
+    );
     send(&mut ann, "CONSUMER.MSG.NEXT.S.all", "2");
     // This answer comes after whatever the pull request has got.
     allowed(&mut ann, "CONSUMER.INFO.S.all", "");
@@ -85,13 +93,30 @@ fn the_consumer_of_another_user_delivers_only_what_may_be_read() {
 }
 
 #[test]
+fn the_server_cannot_be_made_to_send_a_request_for_the_user() {
+    let store = tempfile::tempdir().expect("a directory");
+    let (_server, mut admin, mut ann) = start(&store, true);
+    // She stores a request where she may read, and asks for it with the API as the reply subject.
+    let copy =
+        r#"{"name":"M","sources":[{"name":"S","subject_transforms":[{"src":">","dest":"x.>"}]}]}"#;
+    ann.send(format!("PUB s.ann _INBOX.ann {}\r\n{copy}\r\n", copy.len()));
+    ann.message();
+    ann.send("PUB $JS.API.DIRECT.GET.S.s.ann $JS.API.STREAM.CREATE.M 0\r\n\r\n");
+    ann.expect_error("Permissions Violation for Publish to \"$JS.API.DIRECT.GET.S.s.ann\"");
+    assert_eq!(admin_request(&mut admin, "$JS.API.STREAM.NAMES", "")["total"], 1);
+}
+
+#[test]
 fn mqtt_is_no_way_around() {
     let store = tempfile::tempdir().expect("a directory");
     let (server, mut admin, _ann) = start(&store, true);
     let request = consumer(r#""durable_name":"c","deliver_subject":"out""#);
     mqtt(&server, "ann", "ann").send(mqtt_publish("$JS/API/CONSUMER/CREATE/S/c", &request));
     server.wait_for_log("no right to read all subjects");
-    assert_eq!(admin_request(&mut admin, "$JS.API.STREAM.INFO.S", "")["state"]["consumer_count"], 0);
+    assert_eq!(
+        admin_request(&mut admin, "$JS.API.STREAM.INFO.S", "")["state"]["consumer_count"],
+        0
+    );
 }
 
 #[test]

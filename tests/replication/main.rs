@@ -5,4 +5,5 @@ mod support;
 
 mod harness;
 
+mod extensions;
 mod forming;

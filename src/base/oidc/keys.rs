@@ -128,25 +128,26 @@ impl Key {
         if self.algorithm.as_ref().is_some_and(|own| own != algorithm) {
             return false;
         }
-        let (scheme, key): (&dyn signature::VerificationAlgorithm, _) = match (&self.public, algorithm) {
-            (PublicKey::P256(key), "ES256") => (&signature::ECDSA_P256_SHA256_FIXED, key),
-            (PublicKey::P384(key), "ES384") => (&signature::ECDSA_P384_SHA384_FIXED, key),
-            (PublicKey::Ed25519(key), "EdDSA" | "Ed25519") => (&signature::ED25519, key),
-            (PublicKey::Rsa { modulus, exponent }, _) => {
-                let scheme = match algorithm {
-                    "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
-                    "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
-                    "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
-                    "PS256" => &signature::RSA_PSS_2048_8192_SHA256,
-                    "PS384" => &signature::RSA_PSS_2048_8192_SHA384,
-                    "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
-                    _ => return false,
-                };
-                let key = RsaPublicKeyComponents { n: modulus, e: exponent };
-                return key.verify(scheme, message, signature).is_ok();
-            }
-            _ => return false,
-        };
+        let (scheme, key): (&dyn signature::VerificationAlgorithm, _) =
+            match (&self.public, algorithm) {
+                (PublicKey::P256(key), "ES256") => (&signature::ECDSA_P256_SHA256_FIXED, key),
+                (PublicKey::P384(key), "ES384") => (&signature::ECDSA_P384_SHA384_FIXED, key),
+                (PublicKey::Ed25519(key), "EdDSA" | "Ed25519") => (&signature::ED25519, key),
+                (PublicKey::Rsa { modulus, exponent }, _) => {
+                    let scheme = match algorithm {
+                        "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
+                        "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
+                        "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
+                        "PS256" => &signature::RSA_PSS_2048_8192_SHA256,
+                        "PS384" => &signature::RSA_PSS_2048_8192_SHA384,
+                        "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
+                        _ => return false,
+                    };
+                    let key = RsaPublicKeyComponents { n: modulus, e: exponent };
+                    return key.verify(scheme, message, signature).is_ok();
+                }
+                _ => return false,
+            };
         UnparsedPublicKey::new(scheme, key).verify(message, signature).is_ok()
     }
 }

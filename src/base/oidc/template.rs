@@ -44,9 +44,10 @@ pub fn expand(template: &str, claims: &Claims) -> Result<Expansion, String> {
         if expansion.texts.len().saturating_mul(values.len()) > MAX_SUBJECTS {
             return Err(too_many());
         }
-        let filled = expansion.texts.iter().flat_map(|text| {
-            values.iter().map(move |value| format!("{text}{before}{value}"))
-        });
+        let filled = expansion
+            .texts
+            .iter()
+            .flat_map(|text| values.iter().map(move |value| format!("{text}{before}{value}")));
         expansion.texts = filled.collect();
         rest = after;
     }

@@ -13,7 +13,12 @@ fn base64(bytes: impl AsRef<[u8]>) -> String {
     BASE64URL_NOPAD.encode(bytes.as_ref())
 }
 
-fn verify(jwk: &Value, header: &Value, claims: &Value, sign: &dyn Fn(&[u8]) -> Vec<u8>) -> Result<Claims, TokenError> {
+fn verify(
+    jwk: &Value,
+    header: &Value,
+    claims: &Value,
+    sign: &dyn Fn(&[u8]) -> Vec<u8>,
+) -> Result<Claims, TokenError> {
     let keys = json!({"keys": [{"kty": "oct", "k": "c2VjcmV0"}, 5, jwk]});
     let keys = KeySet::parse(keys.to_string().as_bytes()).expect("a key set");
     let signed = format!("{}.{}", base64(header.to_string()), base64(claims.to_string()));
@@ -81,7 +86,9 @@ fn each_algorithm_verifies_its_own_signatures_only() {
 #[test]
 fn audience_and_times_are_checked() {
     let none = json!({});
-    for claims in [json!({"aud": ["other", "nats"]}), json!({"nbf": NOW + 30}), json!({"exp": 1e300})] {
+    for claims in
+        [json!({"aud": ["other", "nats"]}), json!({"nbf": NOW + 30}), json!({"exp": 1e300})]
+    {
         assert!(verify_with(&none, &claims).is_ok(), "{claims}");
     }
     for claims in [
@@ -122,7 +129,8 @@ fn claims_fill_in_single_tokens_and_never_widen_a_permission() {
     let subscribe = |allow: &str, deny: &str| {
         let lists = SubjectPermission { allow: Some(vec![allow.into()]), deny: vec![deny.into()] };
         let template = Permissions { subscribe: Some(lists), ..Permissions::default() };
-        template::permissions(&template, &claims).map(|filled| filled.subscribe.expect("lists").deny)
+        template::permissions(&template, &claims)
+            .map(|filled| filled.subscribe.expect("lists").deny)
     };
     assert_eq!(subscribe("x.{{missing}}", "y").expect("permissions"), ["y", ">"]);
     assert!(subscribe(">", "team.{{teams}}").is_err());

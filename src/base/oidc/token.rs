@@ -72,7 +72,12 @@ impl<'a> UnverifiedToken<'a> {
     ///
     /// # Errors
     /// See [`TokenError`].
-    pub fn verify(self, keys: &KeySet, audiences: &[String], now: i64) -> Result<Claims, TokenError> {
+    pub fn verify(
+        self,
+        keys: &KeySet,
+        audiences: &[String],
+        now: i64,
+    ) -> Result<Claims, TokenError> {
         let invalid = |text| Err(TokenError::Invalid(text));
         if self.header.crit.is_some() {
             return invalid("it has critical headers");

@@ -120,9 +120,10 @@ impl Client {
             Arc::new(Permissions::compile(&configured).0)
         });
         let permissions = own.as_ref().or(permissions);
-        let checks_reads =
-            permissions.is_some_and(|p| p.restrict_subscribe() && server.settings().read_permissions);
-        self.permissions = permissions.map(|p| Box::new(PublishCheck::new(p.clone(), checks_reads)));
+        let checks_reads = permissions
+            .is_some_and(|p| p.restrict_subscribe() && server.settings().read_permissions);
+        self.permissions =
+            permissions.map(|p| Box::new(PublishCheck::new(p.clone(), checks_reads)));
         self.shared.set_permissions(permissions, checks_reads);
     }
 

@@ -67,9 +67,14 @@ impl Client {
         }
     }
 
-    /// The user's name, as it was presented.
+    /// The user's name, as it was presented; empty for one of OIDC. A reload removes the retained messages
+    /// of names that the configuration does not know.
     pub(crate) fn user_name(&self) -> &str {
-        &self.login.options.user
+        if self.login.user().is_some_and(|user| user.is_oidc) {
+            ""
+        } else {
+            &self.login.options.user
+        }
     }
 
     /// Whether its user may publish to that subject. The log says so if not.

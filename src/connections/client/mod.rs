@@ -25,6 +25,7 @@ use crate::core::account::imports::shadows;
 use crate::core::account::{Account, Mapped, Mappings, StreamImport, TrafficBatch};
 use crate::core::auth::login::Login;
 use crate::core::auth::permissions::Permissions;
+use crate::core::auth::read_permissions::Published;
 use crate::core::auth::verdicts::Verdicts;
 use crate::core::delivery::{Fanout, Kind, Matched, Message, Origin};
 use crate::core::message_trace::trigger::may_ask;
@@ -797,7 +798,14 @@ impl Client {
             self.publish_violation(io, p.subject);
             return Err(Refused::Subject);
         }
-        if self.permissions.is_some() && let Err(refusal) = self.check_request(p.subject, p.header(), p.body()) {
+        if self.permissions.is_some()
+            && let Err(refusal) = self.check_request(Published {
+                subject: p.subject,
+                reply: p.reply,
+                header: p.header(),
+                body: p.body(),
+            })
+        {
             self.refuse_request(io, p.subject, p.reply, &refusal);
             return Err(Refused::Subject);
         }

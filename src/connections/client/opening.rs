@@ -133,7 +133,11 @@ impl Client {
         }
         match &opening.tls {
             None => self.opened(settings, io),
-            Some(_) if settings.allow_non_tls && !opening.tls_first && self.shared.kind != ConnectionType::Http => {
+            Some(_)
+                if settings.allow_non_tls
+                    && !opening.tls_first
+                    && self.shared.kind != ConnectionType::Http =>
+            {
                 self.enter(io, Stage::Sniff, settings.tls_timeout_of(self.shared.kind));
             }
             Some(tls) => {

@@ -1,7 +1,7 @@
 //! Refusing requests to JetStream that read what the user may not subscribe to.
 
 use super::Client;
-use crate::core::auth::read_permissions::{self, Refusal};
+use crate::core::auth::read_permissions::{self, Published, Refusal};
 use eventloop::Io;
 use parser::encode::{self, Decimal};
 use parser::quote::quote;
@@ -13,15 +13,10 @@ const BAD_REQUEST: u16 = 10003;
 impl Client {
     /// Checks the content of a message against the user's permissions; a refusal is logged and counted.
     #[inline]
-    pub(crate) fn check_request(
-        &self,
-        subject: &[u8],
-        header: &[u8],
-        body: &[u8],
-    ) -> Result<(), Refusal> {
+    pub(crate) fn check_request(&self, message: Published<'_>) -> Result<(), Refusal> {
         let Some(check) = &self.permissions else { return Ok(()) };
-        let checked =
-            read_permissions::check(&check.permissions, check.checks_reads, subject, header, body);
+        let checked = read_permissions::check(&check.permissions, check.checks_reads, message);
+        let subject = message.subject;
         checked.inspect_err(|Refusal { text, .. }| {
             self.shared.server.stats.read_violations.fetch_add(1, Ordering::Relaxed);
             let quoted = quote(subject);

@@ -7,7 +7,7 @@
 
 use super::{Client, TIMER_THROTTLE};
 use crate::core::account::Mapped;
-use crate::core::account::rate_limits::Limiter;
+use crate::core::account::rate_limits::{Limiter, RateLimitInfo};
 use crate::core::auth::User;
 use eventloop::Io;
 use jetstream::rate_limit::RateLimit;
@@ -54,7 +54,11 @@ impl Client {
             // An authorization service makes up a new key for each connection, but names the user.
             let token = user.token.as_ref().filter(|_| self.login.options.jwt.is_empty());
             let name = token.map(|token| &token.name).filter(|name| !name.is_empty());
-            self.account.rate_limits.of_user(name.unwrap_or(&user.name), limit)
+            // Users of different issuers may have the same name.
+            let issuer = token.map_or("", |token| &token.issuer);
+            let key = (!limit.is_unlimited())
+                .then(|| format!("{issuer} {}", name.unwrap_or(&user.name)))?;
+            self.account.rate_limits.of_user(&key, limit)
         });
         self.renew_throttle(own);
     }
@@ -67,7 +71,11 @@ impl Client {
         let before = self.throttle.take();
         if before.is_some() || user.is_some() || account.is_some() {
             let [user, account] = [&user, &account].map(|own| own.as_ref().map(|l| l.limit()));
-            self.shared.update_details(|d| (d.user_rate_limit, d.account_rate_limit) = (user, account));
+            self.shared.update_details(|details| {
+                let delays = details.rate_limit.as_ref().map_or(0, |shown| shown.delays);
+                let shown = RateLimitInfo { user, account, delays };
+                details.rate_limit = (shown != RateLimitInfo::default()).then(|| Box::new(shown));
+            });
         }
         if user.is_some() || account.is_some() || stream.is_some() {
             let was_paused = before.as_ref().is_some_and(|before| before.was_paused);
@@ -96,11 +104,15 @@ impl Client {
         {
             // Of the destinations of a weighted mapping, the first one counts.
             let mut mapped = Vec::new();
-            let stored = match self.account.mappings().map(|m| m.map_into(subject, || 0, &mut mapped)) {
-                None | Some(Mapped::Unchanged) => subject,
-                Some(Mapped::Changed | Mapped::Dropped) => &mapped,
-            };
-            *limiter = self.account.rate_limits.of_subject(stored);
+            let stored =
+                match self.account.mappings().map(|m| m.map_into(subject, || 0, &mut mapped)) {
+                    None | Some(Mapped::Unchanged) => subject,
+                    Some(Mapped::Changed | Mapped::Dropped) => &mapped,
+                };
+            // Who may not publish to a stream must not use up its budget.
+            let may_publish =
+                self.permissions.as_ref().is_none_or(|check| check.permissions.may_publish(stored));
+            *limiter = self.account.rate_limits.of_subject(stored).filter(|_| may_publish);
             subject.clone_into(last);
         }
         let stream = throttle.stream.as_ref().and_then(|(_, limiter)| limiter.as_ref());
@@ -125,7 +137,9 @@ impl Client {
                 let until = now.checked_add(wait).unwrap_or(now);
                 throttle.waiting = Some(Waiting { limiter: limiter.clone(), asked: at + 1, until });
                 throttle.was_paused = true;
-                self.shared.update_details(|details| details.rate_limit_delays += 1);
+                self.shared.update_details(|details| {
+                    details.rate_limit.get_or_insert_default().delays += 1
+                });
                 self.shared.server.stats.rate_limit_delays.fetch_add(1, Ordering::Relaxed);
                 return false;
             }

@@ -4,17 +4,17 @@
 //! The client may pause the connection, for a login or a rate limit. The reactor only comes back to a
 //! paused connection that has input left, so the last byte of a request stays in the input meanwhile.
 
-use super::request::{Action, Credentials, Failure, Head};
+use super::request::{Action, Body, Credentials, Failure, Head};
 use super::responder::{Awaited, Encoder, Responder};
 use crate::base::closed::ClosedState;
+use crate::base::jwt::decode_user;
 use crate::connections::client::{Client, Standing, TIMER_AUTH, TIMER_PING};
+use crate::connections::server::ServerConnections;
 use crate::core::account::TrafficBatch;
 use crate::core::delivery::Fanout;
-use crate::core::subscription::{Destination, Subscription};
 use crate::core::peers::ClientShared;
 use crate::core::server::Settings;
-use crate::connections::server::ServerConnections;
-use crate::base::jwt::decode_user;
+use crate::core::subscription::{Destination, Subscription};
 use bytes::{Buf, Bytes};
 use eventloop::{Cause, Input, Io, Taken};
 use parking_lot::Mutex;
@@ -187,7 +187,8 @@ impl Connection {
                     }
                     return Ok(false);
                 }
-                if let Stage::Body(head, body) = std::mem::replace(&mut self.stage, Stage::Response) {
+                if let Stage::Body(head, body) = std::mem::replace(&mut self.stage, Stage::Response)
+                {
                     self.serve(io, &head, &body)?;
                 }
             }
@@ -230,13 +231,17 @@ impl Connection {
         {
             return Err(Failure::new(403, "origin not allowed"));
         }
-        self.keep_alive = head.keep_alive;
-        self.responder.lock().begin(head.keep_alive, head.origin.clone());
-        // Browsers send no credentials with a preflight request.
+        // Browsers send no credentials with a preflight request, so it must not hold memory or a connection.
         let is_preflight = matches!(head.action, Action::Preflight(_));
+        if is_preflight && head.body != Body::Length(0) {
+            return Err(Failure::new(400, "OPTIONS takes no body"));
+        }
+        self.keep_alive = head.keep_alive && !is_preflight;
+        self.responder.lock().begin(self.keep_alive, head.origin.clone());
         if !is_preflight && self.credentials.as_ref() != Some(&head.credentials) {
             // A proxy may send the requests of many users over one connection.
-            let Credentials { user, password, token } = self.credentials.insert(head.credentials.clone());
+            let Credentials { user, password, token } =
+                self.credentials.insert(head.credentials.clone());
             let jwt = if decode_user(token).is_ok() { token.as_str() } else { "" };
             let connect = json!({
                 "user": user, "pass": password, "auth_token": token, "jwt": jwt, "nkey": "",
@@ -270,7 +275,8 @@ impl Connection {
                 let (inbox, subject) = (self.inbox(head)?, format!("$KV.{bucket}.{key}"));
                 // Every bucket answers a message get, but many users may only ask directly.
                 let get = format!("$JS.API.STREAM.MSG.GET.KV_{bucket}");
-                if self.client.shared().permissions().is_none_or(|p| p.may_publish(get.as_bytes())) {
+                if self.client.shared().permissions().is_none_or(|p| p.may_publish(get.as_bytes()))
+                {
                     let request = json!({"last_by_subj": subject}).to_string();
                     publish(&mut commands, &get, &inbox, b"", request.as_bytes());
                     Awaited::MessageGet
@@ -295,7 +301,8 @@ impl Connection {
 
     /// Subscribes to a new reply subject for one message.
     fn inbox(&mut self, head: &Head) -> Result<String, Failure> {
-        let inbox = format!("{}.{}", head.inbox_prefix, self.client.shared().server.random_text(22));
+        let inbox =
+            format!("{}.{}", head.inbox_prefix, self.client.shared().server.random_text(22));
         self.subscribe(&inbox, None)?.set_max(1);
         Ok(inbox)
     }

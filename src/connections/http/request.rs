@@ -111,7 +111,9 @@ impl Head {
         match request.parse(bytes.get(..MAX_HEAD_BYTES).unwrap_or(bytes)) {
             Ok(httparse::Status::Complete(len)) => Ok(Some((Head::of(&request)?, len))),
             Ok(httparse::Status::Partial) if bytes.len() < MAX_HEAD_BYTES => Ok(None),
-            Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => Err(too_large()),
+            Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => {
+                Err(too_large())
+            }
             Err(error) => bad(&format!("malformed request: {error}")),
         }
     }
@@ -148,7 +150,8 @@ impl Head {
         let is_http11 = request.version == Some(1);
         let is_close = |option: &str| option.trim().eq_ignore_ascii_case("close");
         let closes = field("Connection")?.is_some_and(|options| options.split(',').any(is_close));
-        let expects_continue = field("Expect")?.is_some_and(|e| e.eq_ignore_ascii_case("100-continue"));
+        let expects_continue =
+            field("Expect")?.is_some_and(|e| e.eq_ignore_ascii_case("100-continue"));
         Ok(Head {
             action,
             credentials: credentials(field("Authorization")?, query.get("access_token"))?,
@@ -164,9 +167,13 @@ impl Head {
 }
 
 fn action(method: &str, path: &str, query: &Query) -> Result<Action, Failure> {
-    let endpoints = "use POST /pub/SUBJECT, POST /req/SUBJECT, GET /kv/BUCKET/KEY or GET /sub/SUBJECT";
-    let (endpoint, rest) = path.strip_prefix('/').and_then(|p| p.split_once('/')).unwrap_or_default();
-    let Some(rest) = percent_decode(rest, false) else { return bad("malformed escape in the path") };
+    let endpoints =
+        "use POST /pub/SUBJECT, POST /req/SUBJECT, GET /kv/BUCKET/KEY or GET /sub/SUBJECT";
+    let (endpoint, rest) =
+        path.strip_prefix('/').and_then(|p| p.split_once('/')).unwrap_or_default();
+    let Some(rest) = percent_decode(rest, false) else {
+        return bad("malformed escape in the path");
+    };
     Ok(match (method, endpoint) {
         ("POST", "pub") => Action::Publish(subject(&rest, is_valid_publish_subject)?),
         ("POST", "req") => Action::Request(subject(&rest, is_valid_publish_subject)?),
@@ -189,7 +196,8 @@ fn action(method: &str, path: &str, query: &Query) -> Result<Action, Failure> {
 }
 
 fn subject(text: &str, is_valid: fn(&[u8]) -> bool) -> Result<String, Failure> {
-    let is_unfit = |c: char| c.is_whitespace() || c.is_control() || c == char::REPLACEMENT_CHARACTER;
+    let is_unfit =
+        |c: char| c.is_whitespace() || c.is_control() || c == char::REPLACEMENT_CHARACTER;
     if text.len() > MAX_SUBJECT_BYTES || text.contains(is_unfit) || !is_valid(text.as_bytes()) {
         return bad("invalid subject");
     }
@@ -203,7 +211,8 @@ fn credentials(authorization: Option<&str>, access_token: &str) -> Result<Creden
     if scheme.eq_ignore_ascii_case("Bearer") {
         return Ok(token(value.trim()));
     }
-    let decoded = BASE64.decode(value.trim().as_bytes()).ok().and_then(|b| String::from_utf8(b).ok());
+    let decoded =
+        BASE64.decode(value.trim().as_bytes()).ok().and_then(|b| String::from_utf8(b).ok());
     match decoded.as_ref().and_then(|both| both.split_once(':')) {
         Some((user, password)) if scheme.eq_ignore_ascii_case("Basic") => {
             Ok(Credentials { user: user.into(), password: password.into(), token: String::new() })
@@ -293,7 +302,11 @@ impl Body {
             }
             let start = input.get(..MAX_CHUNK_LINE_BYTES).unwrap_or(input);
             let Some(end) = memchr::memchr(b'\n', start) else {
-                return if start.len() < MAX_CHUNK_LINE_BYTES { Ok(false) } else { bad("malformed chunk") };
+                return if start.len() < MAX_CHUNK_LINE_BYTES {
+                    Ok(false)
+                } else {
+                    bad("malformed chunk")
+                };
             };
             let line = input.split_off(..=end).unwrap_or_default();
             *self = match (*self, line) {

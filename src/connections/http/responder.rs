@@ -50,7 +50,8 @@ pub struct Responder {
 impl Responder {
     /// A request has come.
     pub fn begin(&mut self, keep_alive: bool, origin: Option<String>) {
-        (self.awaited, self.keep_alive, self.origin) = (Some(Awaited::Commands), keep_alive, origin);
+        (self.awaited, self.keep_alive, self.origin) =
+            (Some(Awaited::Commands), keep_alive, origin);
     }
 
     /// Its commands are being handed to the client.
@@ -168,7 +169,9 @@ impl Responder {
                 let text = text.trim_matches('\'');
                 let (status, closes) = match text {
                     _ if text.starts_with("Permissions Violation") => (403, false),
-                    _ if text.contains("Authorization") || text.contains("Authentication") => (401, true),
+                    _ if text.contains("Authorization") || text.contains("Authentication") => {
+                        (401, true)
+                    }
                     _ if text.contains("Payload") => (413, true),
                     _ if text.contains("control line") => (414, true),
                     _ => (503, true),
@@ -203,7 +206,8 @@ impl Responder {
     /// Answers with the last message of a key, unless that says that the key is gone.
     fn value(&mut self, header: &[u8], body: &[u8]) {
         let markers = [jetstream::headers::KV_OPERATION, jetstream::headers::MARKER_REASON];
-        let is_marker = |name: &&str| headers::get(header, name.as_bytes()).is_some_and(|v| v != b"PUT");
+        let is_marker =
+            |name: &&str| headers::get(header, name.as_bytes()).is_some_and(|v| v != b"PUT");
         if markers.iter().any(is_marker) {
             return self.fail(&Failure::new(404, "key was deleted"), false);
         }

@@ -21,14 +21,15 @@ use super::trace;
 use crate::base::closed::ClosedState;
 use crate::connections::client::Client;
 use crate::core::account::{Account, Mapped, Mappings, TrafficBatch};
+use crate::core::auth::read_permissions;
 use crate::core::delivery::{Message, Origin};
 use bytes::Bytes;
 use eventloop::Io;
 use parser::encode::Decimal;
 use parser::mqtt::topic::{from_subject, to_subject};
 use parser::mqtt::{
-    Ack, Connect, Frame, Packet, decode, PacketError, PacketId, Property, Publish, QoS, Reason, Version, encode,
-    packet_type,
+    Ack, Connect, Frame, Packet, PacketError, PacketId, Property, Publish, QoS, Reason, Version,
+    decode, encode, packet_type,
 };
 use smallvec::SmallVec;
 use std::borrow::Cow;
@@ -384,7 +385,8 @@ impl Connection {
         }
         let subject = &self.target.subject;
         let header = message.get(..header_len).unwrap_or_default();
-        if !self.client.may_publish(subject) || self.client.check_request(subject, header, payload).is_err() {
+        let checked = read_permissions::Published { subject, reply, header, body: payload };
+        if !self.client.may_publish(subject) || self.client.check_request(checked).is_err() {
             return false;
         }
         let (account, shared) = (self.client.account(), self.client.shared());
@@ -822,12 +824,14 @@ impl Connection {
         published: Published,
         extra: Extra<'_>,
     ) -> Option<DelayedWill> {
-        if !self.client.may_publish(&self.target.subject) {
-            return None;
-        }
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let mut header = Vec::new();
         message::put_header(&mut header, published, &extra);
+        let (subject, body) = (&self.target.subject, &will.payload);
+        let checked = read_permissions::Published { subject, reply: b"", header: &header, body };
+        if !self.client.may_publish(subject) || self.client.check_request(checked).is_err() {
+            return None;
+        }
         let payload = will.payload.to_vec();
         let subject = text(&self.target.subject);
         let message =

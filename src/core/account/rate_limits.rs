@@ -7,6 +7,7 @@
 use ::sublist::gsl::GenericSublist;
 use jetstream::rate_limit::RateLimit;
 use parking_lot::{Mutex, RwLock};
+use serde::Serialize;
 use std::collections::HashMap;
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -66,6 +67,19 @@ impl Limiter {
     fn nanos(&self, now: Instant) -> u64 {
         u64::try_from(now.saturating_duration_since(self.created).as_nanos()).unwrap_or(u64::MAX)
     }
+}
+
+/// The rate limits of a connection, as `/connz` shows them.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct RateLimitInfo {
+    /// That of its user.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<RateLimit>,
+    /// That of its account.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub account: Option<RateLimit>,
+    /// How often it has waited for these, or for the limit of a stream.
+    pub delays: u64,
 }
 
 /// All limiters of an account.

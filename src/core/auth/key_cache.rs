@@ -111,7 +111,8 @@ fn renew(source: &KeySource, state: &State, waiters: &Receiver<Waiter>, log: &Lo
         }
         waiting.drain(..).for_each(|waiter| waiter());
         std::thread::sleep(MIN_INTERVAL);
-        let interval = if last_error.is_some() { source.refresh.min(RETRY_AFTER) } else { source.refresh };
+        let interval =
+            if last_error.is_some() { source.refresh.min(RETRY_AFTER) } else { source.refresh };
         match waiters.recv_timeout(interval.saturating_sub(MIN_INTERVAL)) {
             Ok(first) => waiting.push(first),
             Err(RecvTimeoutError::Timeout) => {}

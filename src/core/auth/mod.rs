@@ -86,9 +86,9 @@ impl User {
             permissions,
             connection_types,
             proxy_required,
-rate_limit: RateLimit::default(),
- is_oidc: false,
- token: Some(Box::new(token)),
+            rate_limit: RateLimit::default(),
+            is_oidc: false,
+            token: Some(Box::new(token)),
         }
     }
 }
@@ -286,8 +286,8 @@ impl Authenticator {
                 permissions,
                 connection_types: user.allowed_connection_types,
                 proxy_required: user.proxy_required,
- rate_limit: user.rate_limit,
- is_oidc: false,
+                rate_limit: user.rate_limit,
+                is_oidc: false,
                 token: None,
             });
             users.insert(user.username.clone(), entry);
@@ -302,8 +302,8 @@ impl Authenticator {
                 permissions,
                 connection_types: user.allowed_connection_types,
                 proxy_required: user.proxy_required,
- rate_limit: user.rate_limit,
- is_oidc: false,
+                rate_limit: user.rate_limit,
+                is_oidc: false,
                 token: None,
             });
             nkeys.insert(user.nkey.clone(), entry);
@@ -319,10 +319,10 @@ impl Authenticator {
                 account: account(None),
                 permissions: None,
                 connection_types: ConnectionTypes::default(),
-proxy_required: false,
- rate_limit: RateLimit::default(),
- is_oidc: false,
- token: None,
+                proxy_required: false,
+                rate_limit: RateLimit::default(),
+                is_oidc: false,
+                token: None,
             };
             users.insert(name.to_owned(), Arc::new(entry));
         }

@@ -5,6 +5,7 @@
 
 use super::key_cache::KeyCache;
 use super::permissions::Permissions;
+use super::token_user::TokenUser;
 use super::{Attempt, Decision, Denial, User};
 use crate::base::config::options::Options;
 use crate::base::config::options::account::{DEFAULT_SYSTEM_ACCOUNT, GLOBAL_ACCOUNT};
@@ -16,7 +17,6 @@ use crate::base::config::text::quote;
 use crate::base::logging::Logger;
 use crate::base::oidc::template;
 use crate::base::oidc::token::{Claims, TokenError, UnverifiedToken};
-use super::token_user::TokenUser;
 use serde::Serialize;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -77,7 +77,9 @@ impl Providers {
         let privileged = callout.chain([o.system_account.as_str(), DEFAULT_SYSTEM_ACCOUNT]);
         Providers {
             providers: o.oidc.iter().map(provider).collect(),
-            defaults: defaults.filter_map(|(name, p)| Some((name.to_owned(), p.clone()?))).collect(),
+            defaults: defaults
+                .filter_map(|(name, p)| Some((name.to_owned(), p.clone()?)))
+                .collect(),
             privileged: privileged.map(str::to_owned).collect(),
             counters: Arc::default(),
         }
@@ -181,7 +183,9 @@ impl Providers {
         let expansion = template::expand(&rule.account, claims)?;
         let is_by_claim = rule.account.contains("{{");
         let account = only(expansion.texts)
-            .filter(|name| expansion.is_complete && !(is_by_claim && self.privileged.contains(name)))
+            .filter(|name| {
+                expansion.is_complete && !(is_by_claim && self.privileged.contains(name))
+            })
             .and_then(|name| (attempt.find)(&name))
             .ok_or_else(|| format!("the claims of {} name no account for it", quote(&name)))?;
         let permissions = match &rule.permissions {

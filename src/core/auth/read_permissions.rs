@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 /// most filters and metadata that a consumer may have.
 const MAX_BODY_BYTES: usize = 512 * 1024;
 const EVERYTHING: &str = ">";
+const INTO_THE_API: &str = "no right to send messages on to the JetStream API";
 
 /// Why a message may not be published.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +31,19 @@ pub struct Refusal {
     pub text: String,
     /// The client expects a status in a header, not the API's JSON.
     pub is_direct_get: bool,
+}
+
+/// A message that a client publishes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Published<'a> {
+    /// Its subject, after the account's mappings.
+    pub subject: &'a [u8],
+    /// Its reply subject, or empty.
+    pub reply: &'a [u8],
+    /// Its header block, or empty.
+    pub header: &'a [u8],
+    /// Its payload.
+    pub body: &'a [u8],
 }
 
 /// Checks a message of a user with permissions. `checks_reads` is the option `read_permissions`; the
@@ -41,24 +55,29 @@ pub struct Refusal {
 pub fn check(
     permissions: &Permissions,
     checks_reads: bool,
-    subject: &[u8],
-    header: &[u8],
-    body: &[u8],
+    message: Published<'_>,
 ) -> Result<(), Refusal> {
+    let Published { subject, reply, header, body } = message;
+    if checks_reads && api_call(reply).is_some() {
+        // Whoever replies with a stored or echoed payload would make a request that nobody checks.
+        return Err(Refusal { text: INTO_THE_API.to_owned(), is_direct_get: false });
+    }
     if checks_reads && let Some(source) = headers::value(header, headers::SCHEDULE_SOURCE) {
         // A schedule copies the last message of that subject.
         let source = String::from_utf8_lossy(source.trim_ascii()).into_owned();
         may_read(permissions, &[source]).map_err(|text| Refusal { text, is_direct_get: false })?;
     }
-    match subject.strip_prefix(b"$JS.").and_then(api_call) {
+    match api_call(subject) {
         Some(call) => check_call(permissions, checks_reads, call, body)
             .map_err(|text| Refusal { text, is_direct_get: call.starts_with(b"DIRECT.") }),
         None => Ok(()),
     }
 }
 
-/// What follows `API.` or `<domain>.API.`.
+/// What follows `$JS.API.` or `$JS.<domain>.API.`.
+#[inline]
 fn api_call(subject: &[u8]) -> Option<&[u8]> {
+    let subject = subject.strip_prefix(b"$JS.")?;
     let behind_domain = || subject.get(memchr::memchr(b'.', subject)? + 1..)?.strip_prefix(b"API.");
     behind_domain().or_else(|| subject.strip_prefix(b"API."))
 }
@@ -168,6 +187,7 @@ struct ConsumerRequest {
 struct ConsumerFilters {
     filter_subject: Option<String>,
     filter_subjects: Option<Vec<String>>,
+    deliver_subject: Option<String>,
     #[serde(flatten)]
     other: OtherKeys,
 }
@@ -175,6 +195,9 @@ struct ConsumerFilters {
 impl ConsumerRequest {
     fn subjects(self) -> Result<Vec<String>, String> {
         self.other.check().and(self.config.other.check())?;
+        if self.config.deliver_subject.is_some_and(|to| api_call(to.as_bytes()).is_some()) {
+            return Err(INTO_THE_API.to_owned());
+        }
         Ok(named(self.config.filter_subject, self.config.filter_subjects))
     }
 }
@@ -196,9 +219,8 @@ impl GetRequest {
     fn subjects(self, is_direct: bool) -> Result<Vec<String>, String> {
         self.other.check()?;
         let is_set = |subject: &Option<String>| subject.as_ref().is_some_and(|s| !s.is_empty());
-        let by_position = self.seq.unwrap_or(0) != 0
-            || self.batch.unwrap_or(0) != 0
-            || self.start_time.is_some();
+        let by_position =
+            self.seq.unwrap_or(0) != 0 || self.batch.unwrap_or(0) != 0 || self.start_time.is_some();
         let has_multi = self.multi_last.as_ref().is_some_and(|all| !all.is_empty());
         // Of the three ways to name subjects, a server that is given several may pick any. So there
         // must be one, and one that applies to the way in which messages are found.
@@ -213,10 +235,8 @@ impl GetRequest {
 
 #[derive(Deserialize)]
 struct StreamRequest {
-    name: Option<String>,
-    subjects: Option<Vec<String>>,
-    subject_transform: Option<IgnoredAny>,
-    republish: Option<IgnoredAny>,
+    subject_transform: Option<Transform>,
+    republish: Option<Transform>,
     mirror: Option<Source>,
     sources: Option<Vec<Source>>,
     #[serde(flatten)]
@@ -236,6 +256,7 @@ struct Source {
 #[derive(Deserialize)]
 struct Transform {
     src: Option<String>,
+    dest: Option<String>,
     #[serde(flatten)]
     other: OtherKeys,
 }
@@ -245,9 +266,7 @@ impl StreamRequest {
     fn subjects(self) -> Result<Vec<String>, String> {
         self.other.check()?;
         let mut subjects = Vec::new();
-        let mut has_origin = false;
         for source in self.mirror.into_iter().chain(self.sources.into_iter().flatten()) {
-            has_origin = true;
             source.other.check()?;
             let mut filters = Vec::new();
             for transform in source.subject_transforms.into_iter().flatten() {
@@ -257,13 +276,18 @@ impl StreamRequest {
             subjects.extend(source.consumer.map(|_| EVERYTHING.to_owned()));
             subjects.extend(named(source.filter_subject, Some(filters)));
         }
-        if self.subject_transform.is_some() || self.republish.is_some() {
-            match self.subjects.filter(|own| !own.is_empty()) {
-                Some(own) => subjects.extend(own),
-                // Without subjects and origins, a stream stores its name.
-                None if !has_origin => subjects.extend(named(self.name, None)),
-                None => {}
-            }
+        // The first token must be literal, or else it could become `$JS`.
+        let may_reach_api = |dest: &str| {
+            let first = dest.split('.').next().unwrap_or_default();
+            first.is_empty() || first.starts_with('$') || first.contains(['{', '*', '>'])
+        };
+        if self.republish.as_ref().is_some_and(|to| to.dest.as_deref().is_none_or(may_reach_api)) {
+            return Err(INTO_THE_API.to_owned());
+        }
+        // The stream's subjects do not bound these: consumers deliver into a stream under other subjects.
+        for transform in self.subject_transform.into_iter().chain(self.republish) {
+            transform.other.check()?;
+            subjects.push(transform.src.unwrap_or_default());
         }
         Ok(subjects)
     }
@@ -281,6 +305,10 @@ mod tests {
         };
         let (publish, subscribe) = (lists(">", "locked"), lists("ok.>", "ok.deep.secret"));
         Permissions::compile(&Configured { publish, subscribe, responses: None }).0
+    }
+
+    fn request<'a>(subject: &'a str, body: &'a str) -> Published<'a> {
+        Published { subject: subject.as_bytes(), body: body.as_bytes(), ..Published::default() }
     }
 
     #[test]
@@ -323,18 +351,22 @@ mod tests {
             (false, "STREAM.SNAPSHOT.S", "{}"),
             (false, "STREAM.RESTORE.S", "{}"),
             (true, STREAM, r#"{"name":"S","subjects":["no"],"republish":null}"#),
+            (true, STREAM, r#"{"republish":{"src":"ok.*","dest":"copy.{{wildcard(1)}}"}}"#),
+            (false, STREAM, r#"{"republish":{"src":"ok.a","dest":"$JS.API.STREAM.CREATE.X"}}"#),
+            (false, STREAM, r#"{"republish":{"src":"ok.b.>","dest":">"}}"#),
+            (false, CONSUMER, r#"{"config":{"filter_subject":"ok.a","deliver_subject":"$JS.API.INFO"}}"#),
             (true, STREAM, r#"{"sources":[{"name":"A","subject_transforms":[{"src":"ok.a","dest":"x"}]}]}"#),
             (false, STREAM, r#"{"sources":[{"name":"A","subject_transforms":[{"dest":"ok.a"}]}]}"#),
             (false, STREAM, r#"{"mirror":{"name":"A"}}"#),
             (false, STREAM, r#"{"mirror":{"name":"A","filter_subject":"ok.a","consumer":{}}}"#),
             (false, STREAM, r#"{"subjects":["no"],"republish":{"dest":"ok.a"}}"#),
-            (false, STREAM, r#"{"name":"no","subject_transform":{"dest":"ok.a"}}"#),
+            (false, STREAM, r#"{"subjects":["ok.a"],"subject_transform":{"dest":"ok.a"}}"#),
             (true, "STREAM.INFO.S", "anything"),
         ];
         let permissions = permissions();
         for (allowed, call, body) in table {
             for subject in [format!("$JS.API.{call}"), format!("$JS.hub.API.{call}")] {
-                let check = |on| check(&permissions, on, subject.as_bytes(), b"", body.as_bytes());
+                let check = |on| check(&permissions, on, request(&subject, body));
                 assert_eq!(check(true).is_ok(), allowed, "{subject} {body}");
                 assert_eq!(check(false), Ok(()), "{subject} {body}");
             }
@@ -345,7 +377,8 @@ mod tests {
     fn a_schedule_reads_its_source() {
         for (source, allowed) in [("ok.a", true), ("no", false)] {
             let header = format!("NATS/1.0\r\nNats-Schedule-Source: {source}\r\n\r\n");
-            assert_eq!(check(&permissions(), true, b"s", header.as_bytes(), b"").is_ok(), allowed);
+            let message = Published { header: header.as_bytes(), ..request("s", "") };
+            assert_eq!(check(&permissions(), true, message).is_ok(), allowed);
         }
     }
 
@@ -356,8 +389,8 @@ mod tests {
             (false, r#"{"config":{"metadata":{"dead_letter_subject":"locked"}}}"#),
             (false, r#"{}{"CONFIG":{"Metadata":{"dead_letter_s\u0075bject":"locked"}}}"#),
         ] {
-            let subject = b"$JS.API.CONSUMER.CREATE.S";
-            assert_eq!(check(&permissions(), false, subject, b"", body.as_bytes()).is_ok(), allowed);
+            let message = request("$JS.API.CONSUMER.CREATE.S", body);
+            assert_eq!(check(&permissions(), false, message).is_ok(), allowed);
         }
     }
 }

@@ -7,6 +7,7 @@ use crate::base::logging::{About, ConnectionLabel, Level};
 use crate::base::tls::TlsState;
 use crate::core::account::StreamImport;
 use crate::core::account::imports::remove_shadows;
+use crate::core::account::rate_limits::RateLimitInfo;
 use crate::core::auth::permissions::Permissions;
 use crate::core::auth::screen::Screen;
 use crate::core::delivery::Message;
@@ -16,7 +17,6 @@ use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::{Egress, Token};
 use hashbrown::HashTable;
-use jetstream::rate_limit::RateLimit;
 use parking_lot::Mutex;
 use parser::encode;
 use std::collections::{HashMap, HashSet};
@@ -53,12 +53,8 @@ pub struct Details {
     pub expires: Option<SystemTime>,
     /// Its client id in MQTT.
     pub mqtt_client: String,
-    /// The rate limit of its user.
-    pub user_rate_limit: Option<RateLimit>,
-    /// The rate limit of its account.
-    pub account_rate_limit: Option<RateLimit>,
-    /// How often it has waited for a rate limit.
-    pub rate_limit_delays: u64,
+    /// Its rate limits, if it has any.
+    pub rate_limit: Option<Box<RateLimitInfo>>,
 }
 
 const TAKES_HEADERS: u8 = 1;

@@ -88,7 +88,11 @@ impl Settings {
             proxy_protocol: o.proxy_protocol,
             allow_non_tls: o.allow_non_tls,
             tls_timeout_ms: millis(o.tls_timeout).max(1),
-            http_tls_timeout_ms: or(o.http_gateway.tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout), o.tls_timeout).max(1),
+            http_tls_timeout_ms: or(
+                o.http_gateway.tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout),
+                o.tls_timeout,
+            )
+            .max(1),
             read_permissions: o.read_permissions,
             mqtt_tls_timeout_ms: millis(o.mqtt.tls_timeout).max(1),
         }

@@ -40,7 +40,9 @@ impl CertificateFiles {
 
 /// The blocks whose certificates are for clients.
 fn blocks(options: &Options) -> impl Iterator<Item = &TlsOptions> {
-    [&options.tls, &options.websocket.tls, &options.mqtt.tls, &options.http_gateway.tls].into_iter().flatten()
+    [&options.tls, &options.websocket.tls, &options.mqtt.tls, &options.http_gateway.tls]
+        .into_iter()
+        .flatten()
 }
 
 fn files(tls: &TlsOptions) -> impl Iterator<Item = &str> {
@@ -58,7 +60,10 @@ fn renew(server: &Arc<Server>) -> Result<bool, String> {
     let _one_at_a_time = server.begin_reload();
     let old = server.options();
     let mut new = Options::clone(&old);
-    for tls in [&mut new.tls, &mut new.websocket.tls, &mut new.mqtt.tls, &mut new.http_gateway.tls].into_iter().flatten() {
+    for tls in [&mut new.tls, &mut new.websocket.tls, &mut new.mqtt.tls, &mut new.http_gateway.tls]
+        .into_iter()
+        .flatten()
+    {
         tls.read_files(&ProcessEnvironment)?;
     }
     if blocks(&old).eq(blocks(&new)) {

@@ -248,7 +248,11 @@ fn made_mqtt_tls(
 }
 
 /// The same for the HTTP gateway.
-fn made_http_tls(server: &Server, old: &Options, new: &Options) -> Result<Option<Arc<ServerTls>>, String> {
+fn made_http_tls(
+    server: &Server,
+    old: &Options,
+    new: &Options,
+) -> Result<Option<Arc<ServerTls>>, String> {
     let tls = server.tls_for(ConnectionType::Http);
     if old.http_gateway.tls == new.http_gateway.tls && !is_stapled(tls.clone(), old, new) {
         return Ok(tls);

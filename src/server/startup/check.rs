@@ -65,7 +65,12 @@ fn addresses(options: &Options) -> Vec<Finding> {
         ("prof_port", "profiles", &options.host, options.prof_port),
         (WEBSOCKET, "WebSocket", &options.websocket.host, options.websocket.port),
         ("mqtt.port|mqtt.listen|mqtt", "MQTT", &options.mqtt.host, options.mqtt.port),
-        ("http_gateway", "HTTP", options.http_gateway.host_or(&options.host), options.http_gateway.port),
+        (
+            "http_gateway",
+            "HTTP",
+            options.http_gateway.host_or(&options.host),
+            options.http_gateway.port,
+        ),
     ];
     let mut found = Vec::new();
     let is_any = |host: &str| matches!(host, "" | "0.0.0.0" | "::" | "[::]");

@@ -3,20 +3,20 @@
 //! A snapshot collects the connections (a pointer each), sorts them by one number, and builds
 //! entries for the page asked for only. Ties are in the order of connection ids.
 
-use crate::base::query::Query;
 use super::subsz::SubDetail;
 use super::{parameters, parameters::Subscriptions};
 use crate::base::config::text::SignedDuration;
 use crate::base::format::{Time, is_default, since, uptime};
+use crate::base::query::Query;
 use crate::base::tls::PeerCertificate;
 use crate::core::account::GLOBAL_ACCOUNT;
+use crate::core::account::rate_limits::RateLimitInfo;
 use crate::core::delivery::Kind;
 use crate::core::peers::token::ShownToken;
 use crate::core::peers::{ClientShared, ClosedClient, Details, ShownSubscription};
 use crate::services::server::ServerServices;
 use ::sublist::Subscription as _;
 use ::sublist::subject::subjects_collide;
-use jetstream::rate_limit::RateLimit;
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -226,16 +226,6 @@ pub struct ConnInfo {
     proxy: Option<ProxyInfo>,
     #[serde(skip_serializing_if = "Option::is_none")]
     rate_limit: Option<Box<RateLimitInfo>>,
-}
-
-/// The rate limits of a connection, and how often it has waited for them or for that of a stream.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
-struct RateLimitInfo {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    user: Option<RateLimit>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    account: Option<RateLimit>,
-    delays: u64,
 }
 
 /// The proxy that vouched for a connection.
@@ -648,13 +638,7 @@ fn describe(
         subscriptions_list_detail: Vec::new(),
         token: ShownToken::default(),
         mqtt_client: details.mqtt_client,
-        rate_limit: Some(RateLimitInfo {
-            user: details.user_rate_limit,
-            account: details.account_rate_limit,
-            delays: details.rate_limit_delays,
-        })
-        .filter(|info| *info != RateLimitInfo::default())
-        .map(Box::new),
+        rate_limit: details.rate_limit,
         proxy: c.proxy_key().map(|key| ProxyInfo { key: key.to_owned() }),
     };
     // Closed connections are kept with these.

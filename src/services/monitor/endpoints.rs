@@ -4,13 +4,13 @@ use super::connz::{ConnzOptions, connz};
 use super::healthz::{HealthzOptions, healthz};
 use super::jsz::{Asked, JszOptions, jsz};
 use super::request::{Request, Resolution, normalize_base_path};
-use crate::base::query::Query;
 use super::response::{Response, Status};
 use super::subsz::{SubszOptions, subsz};
 use super::{
     Counted, accountz, accstatz, debug, links, metrics, parameters, queues, root, statusz, varz,
 };
 use crate::base::json;
+use crate::base::query::Query;
 use crate::services::server::ServerServices;
 use parser::quote::quoted;
 use serde::Serialize;

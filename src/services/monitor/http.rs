@@ -15,8 +15,8 @@
 use std::time::{Duration, Instant};
 
 use super::request::{Method, Request};
-use crate::base::query::Query;
 use super::response::rejection;
+use crate::base::query::Query;
 
 /// Largest head: the reference's 1 MiB and the slack its reader allows.
 pub const MAX_HEAD_BYTES: usize = (1 << 20) + 4096;

@@ -2,8 +2,8 @@
 
 use super::connz::DEFAULT_LIMIT;
 use super::parameters;
-use crate::base::query::Query;
 use crate::base::format::{Time, is_default};
+use crate::base::query::Query;
 use crate::core::peers::ShownSubscription;
 use crate::core::subscription::{Destination, Subscription};
 use crate::services::server::ServerServices;

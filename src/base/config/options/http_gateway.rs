@@ -47,7 +47,10 @@ impl Loader<'_> {
                         let host = origin.split_once("://").map_or("", |(_, host)| host);
                         if host.is_empty() || host.contains(['/', '*']) {
                             let origin = quote(&origin);
-                            self.error(value, format!("origin {origin} is not scheme://host[:port]"));
+                            self.error(
+                                value,
+                                format!("origin {origin} is not scheme://host[:port]"),
+                            );
                         }
                         gateway.allowed_origins.push(origin.to_lowercase());
                     }

@@ -156,12 +156,14 @@ impl Loader<'_> {
                 _ => self.unknown(key, value),
             }
         }
-        let lists = rule.permissions.iter().flat_map(|all| [&all.publish, &all.subscribe]).flatten();
+        let lists =
+            rule.permissions.iter().flat_map(|all| [&all.publish, &all.subscribe]).flatten();
         let subjects = lists.flat_map(|list| list.allow.iter().flatten().chain(&list.deny));
         // A blank would separate a queue group.
         let is_broken = |text: &&String| !text.split_whitespace().all(is_well_formed);
         if let Some(text) = subjects.chain([&rule.account]).find(is_broken) {
-            let text = format!("oidc placeholder in {} is not of the form {{{{claim}}}}", quote(text));
+            let text =
+                format!("oidc placeholder in {} is not of the form {{{{claim}}}}", quote(text));
             return Err(Diagnostic::at(block, text));
         }
         Ok(rule)
@@ -170,11 +172,14 @@ impl Loader<'_> {
     /// Checks what depends on other blocks, once all are read.
     pub(super) fn check_oidc(&mut self, options: &Options) {
         let mut fail = |text: String| self.report.errors.push(Diagnostic::general(text));
-        if !(options.oidc.is_empty() || options.operators.is_empty() && options.trusted_keys.is_empty()) {
+        if !(options.oidc.is_empty()
+            || options.operators.is_empty() && options.trusted_keys.is_empty())
+        {
             return fail("oidc cannot be used in operator mode".to_owned());
         }
         for OidcRule { account, .. } in options.oidc.iter().flat_map(|provider| &provider.rules) {
-            let has_default_system = options.system_account.is_empty() && !options.no_system_account;
+            let has_default_system =
+                options.system_account.is_empty() && !options.no_system_account;
             let is_known = account == GLOBAL_ACCOUNT
                 || (account == DEFAULT_SYSTEM_ACCOUNT && has_default_system)
                 || options.accounts.iter().any(|known| known.name == *account);
