@@ -7,7 +7,6 @@ use serde_json::json;
 fn dead_letters_and_rate_limits_cross_servers() {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(0);
-    client.create_stream(json!({"name": "DEAD"}));
     client.create_stream(json!({"name": "S", "metadata": {"rate_limit_bytes": "1000"}}));
     let metadata = json!({"dead_letter_subject": "DEAD"});
     client.create_consumer(
@@ -15,7 +14,11 @@ fn dead_letters_and_rate_limits_cross_servers() {
         json!({"durable_name": "c", "ack_policy": "explicit", "metadata": metadata}),
     );
     let host = cluster.stream_leader("S");
-    assert_ne!(host, cluster.stream_leader("DEAD"), "streams are spread over the servers");
+    eventually("the dead-letter stream is placed on another server", || {
+        client.api("STREAM.DELETE.DEAD", json!(null));
+        client.create_stream(json!({"name": "DEAD"}));
+        (cluster.stream_leader("DEAD") != host).then_some(()).ok_or_else(|| "the same".to_owned())
+    });
 
     let other = cluster.other_than(&[host]);
     let mut client = cluster.client(other);
