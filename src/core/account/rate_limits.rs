@@ -100,8 +100,11 @@ struct Users {
     prune_at: usize,
 }
 
+/// The limiter of a stream, and its subjects.
+type LimitedStream = (Arc<Limiter>, Arc<[String]>);
+
 struct Streams {
-    by_name: HashMap<Arc<str>, (Arc<Limiter>, Arc<[String]>)>,
+    by_name: HashMap<Arc<str>, LimitedStream>,
     by_subject: GenericSublist<Arc<str>>,
 }
 
