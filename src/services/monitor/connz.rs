@@ -3,13 +3,14 @@
 //! A snapshot collects the connections (a pointer each), sorts them by one number, and builds
 //! entries for the page asked for only. Ties are in the order of connection ids.
 
-use super::request::Query;
 use super::subsz::SubDetail;
 use super::{parameters, parameters::Subscriptions};
 use crate::base::config::text::SignedDuration;
 use crate::base::format::{Time, is_default, since, uptime};
+use crate::base::query::Query;
 use crate::base::tls::PeerCertificate;
 use crate::core::account::GLOBAL_ACCOUNT;
+use crate::core::account::rate_limits::RateLimitInfo;
 use crate::core::delivery::Kind;
 use crate::core::peers::token::ShownToken;
 use crate::core::peers::{ClientShared, ClosedClient, Details, ShownSubscription};
@@ -223,6 +224,8 @@ pub struct ConnInfo {
     mqtt_client: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     proxy: Option<ProxyInfo>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rate_limit: Option<Box<RateLimitInfo>>,
 }
 
 /// The proxy that vouched for a connection.
@@ -635,6 +638,7 @@ fn describe(
         subscriptions_list_detail: Vec::new(),
         token: ShownToken::default(),
         mqtt_client: details.mqtt_client,
+        rate_limit: details.rate_limit,
         proxy: c.proxy_key().map(|key| ProxyInfo { key: key.to_owned() }),
     };
     // Closed connections are kept with these.
