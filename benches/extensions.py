@@ -4,11 +4,13 @@
     benches/extensions.py target/release/nats-server [publish|get|consume|login|http]...
 
 Each figure is the median of three runs, with a new server each. It needs only Python and `openssl`.
+SHORTEN=10 in the environment makes the runs a tenth as long.
 """
 
 import base64
 import glob
 import json
+import os
 import re
 import socket
 import statistics
@@ -18,6 +20,7 @@ import tempfile
 import time
 
 BINARY = sys.argv[1]
+SHORTEN = int(os.environ.get("SHORTEN", 1))
 UNREACHED = 10**15
 
 
@@ -100,14 +103,14 @@ def measure(name, config, scenario, *args):
 
 
 def publishing(server, batches=400, limited_stream=False):
-    client, batch = Client(server), pub("a", "x" * 16) * 10_000
+    client, batch = Client(server), pub("a", "x" * 16) * (10_000 // SHORTEN)
     if limited_stream:
         client.stream("S", metadata={"rate_limit_msgs": "1"})
     yield
     for _ in range(batches):
         client.socket.sendall(batch)
     client.flush(b"")
-    yield batches * 10_000
+    yield batches * (10_000 // SHORTEN)
 
 
 def publish():
@@ -117,7 +120,8 @@ def publish():
     measure("publish: the same with read_permissions", user(permissions, "read_permissions: true"), publishing)
     measure("publish: another stream has a rate limit", user(), publishing, 400, True)
     measure("publish: below a user's rate limit", user(limit), publishing)
-    measure("publish: slowed to 200,000 a second", user("rate_limit { msgs: 200000 }"), publishing, 80)
+    rate = 200_000 // SHORTEN
+    measure(f"publish: slowed to {rate:,} a second", user(f"rate_limit {{ msgs: {rate} }}"), publishing, 80)
 
 
 def getting(server):
@@ -125,11 +129,11 @@ def getting(server):
     client.stream("S", allow_direct=True)
     client.flush(pub("S.a", "x" * 128))
     yield
-    for _ in range(100):
+    for _ in range(100 // SHORTEN):
         client.socket.sendall(pub("$JS.API.DIRECT.GET.S", '{"last_by_subj":"S.a"}', "inbox") * 500)
         for _ in range(500):
             assert b"xxx" in client.message()[1]
-    yield 50_000
+    yield 100 // SHORTEN * 500
 
 
 def get():
@@ -140,11 +144,11 @@ def get():
 
 def consuming(server, metadata, count, run, answer="+ACK"):
     """`count` messages, of which `run` in a row have the same subject."""
-    client = Client(server)
+    client, count = Client(server), count // SHORTEN
     client.stream("S")
     client.stream("DEAD")
-    for first in range(0, count, 10_000):
-        client.flush(b"".join(pub(f"S.{n // run}", "x" * 16) for n in range(first, first + 10_000)))
+    for first in range(0, count, 1000):
+        client.flush(b"".join(pub(f"S.{n // run}", "x" * 16) for n in range(first, first + 1000)))
     config = {"durable_name": "c", "ack_policy": "explicit", "deliver_subject": "out", "metadata": metadata}
     client.api("CONSUMER.CREATE.S.c", {"stream_name": "S", "config": config})
     yield
@@ -163,9 +167,9 @@ def consuming(server, metadata, count, run, answer="+ACK"):
 
 def consume():
     order, dead = {"max_ack_pending_per_subject": "1"}, {"dead_letter_subject": "DEAD.s"}
-    measure("deliver and ack: 1,000,000 keys, off", user(), consuming, {}, 1_000_000, 1)
-    measure("deliver and ack: 1,000,000 keys, order per key", user(), consuming, order, 1_000_000, 1)
-    measure("deliver and ack: 100,000 keys twice, order per key", user(), consuming, order, 200_000, 2)
+    measure("deliver and ack: a key each, off", user(), consuming, {}, 1_000_000, 1)
+    measure("deliver and ack: a key each, order per key", user(), consuming, order, 1_000_000, 1)
+    measure("deliver and ack: each key twice, order per key", user(), consuming, order, 200_000, 2)
     measure("deliver and ack: dead letters on, none happens", user(), consuming, dead, 200_000, 1)
     measure("deliver and TERM: off", user(), consuming, {}, 100_000, 1, "+TERM")
     measure("deliver and TERM: stored as a dead letter", user(), consuming, dead, 100_000, 1, "+TERM")
@@ -173,11 +177,11 @@ def consume():
 
 def logging_in(server, credentials):
     yield
-    for _ in range(1000):
+    for _ in range(1000 // SHORTEN):
         client = Client(server, **credentials)
         client.reader.close()
         client.socket.close()
-    yield 1000
+    yield 1000 // SHORTEN
 
 
 def login():
@@ -207,13 +211,13 @@ def one_by_one(server, is_http):
     connection = socket.create_connection(("127.0.0.1", server.ports["HTTP"]))
     request = b"POST /pub/a HTTP/1.1\r\nAuthorization: Basic dTpw\r\nContent-Length: 16\r\n\r\n" + b"x" * 16
     yield
-    for _ in range(10_000):
+    for _ in range(10_000 // SHORTEN):
         if is_http:
             connection.sendall(request)
             assert connection.recv(4096).startswith(b"HTTP/1.1 204")
         else:
             client.flush(pub("a", "x" * 16))
-    yield 10_000
+    yield 10_000 // SHORTEN
 
 
 def http():

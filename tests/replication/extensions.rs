@@ -14,9 +14,11 @@ fn dead_letters_and_rate_limits_cross_servers() {
         json!({"durable_name": "c", "ack_policy": "explicit", "metadata": metadata}),
     );
     let host = cluster.stream_leader("S");
-    eventually("the dead-letter stream is placed on another server", || {
-        client.api("STREAM.DELETE.DEAD", json!(null));
-        client.create_stream(json!({"name": "DEAD"}));
+    client.create_stream(json!({"name": "DEAD", "num_replicas": 3}));
+    eventually("another server leads the dead-letter stream", || {
+        if cluster.stream_leader("DEAD") == host {
+            client.api("STREAM.LEADER.STEPDOWN.DEAD", json!(null));
+        }
         (cluster.stream_leader("DEAD") != host).then_some(()).ok_or_else(|| "the same".to_owned())
     });
 
