@@ -14,7 +14,7 @@ use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;
 use crate::positions::{SourcePosition, SourcePositions};
-use crate::store::{
+use crate::store::{Restored, Scrubbed, 
     DiscardNewCheck, Lookup, NewMessage, Pending, PurgeRequest, RandomSource, Snapshot,
     SnapshotRequest, Store, StoreEffect, Stored,
 };
@@ -54,6 +54,7 @@ pub(crate) fn lend(place: &mut Box<dyn Store>) -> Arc<LentStore> {
         storage: place.storage_type(),
         state: place.fast_state(),
         durable: place.durable_sequence(),
+        lost: place.lost(),
         store: lent.clone(),
     };
     let store = std::mem::replace(place, Box::new(stand_in));
@@ -74,6 +75,7 @@ struct StandIn {
     storage: StorageType,
     state: StreamState,
     durable: StreamSequence,
+    lost: Option<(StreamSequence, StreamSequence)>,
     store: Arc<LentStore>,
 }
 
@@ -146,6 +148,18 @@ impl Store for StandIn {
 
     fn set_consumers(&mut self, count: u64) {
         self.store.with(|store| store.set_consumers(count));
+    }
+
+    fn lost(&self) -> Option<(StreamSequence, StreamSequence)> {
+        self.lost
+    }
+
+    fn set_replicated(&mut self, is_replica: bool) {
+        self.store.with(|store| store.set_replicated(is_replica));
+    }
+
+    fn forget_lost(&mut self, first: StreamSequence, last: StreamSequence) {
+        self.store.with(|store| store.forget_lost(first, last));
     }
 
     fn reset_proposals(&mut self) {
@@ -229,6 +243,8 @@ impl Store for StandIn {
         fn purge_matching(&mut self, request: &PurgeRequest) -> StoreResult<u64>;
         fn compact(&mut self, sequence: StreamSequence) -> StoreResult<u64>;
         fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()>;
+        fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64>;
+        fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>>;
         fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()>;
         fn encoded_state(&mut self, failed: u64) -> StoreResult<Vec<u8>>;
         fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()>;

@@ -51,6 +51,26 @@ pub struct Stored {
     pub bytes: u64,
 }
 
+/// A lost message as another replica has it.
+#[derive(Clone, Copy, Debug)]
+pub struct Restored<'a> {
+    /// Its sequence.
+    pub sequence: StreamSequence,
+    /// Its time.
+    pub timestamp: Timestamp,
+    /// Its content.
+    pub message: NewMessage<'a>,
+}
+
+/// A part of a store that was read and checked.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Scrubbed {
+    /// Where the next part begins.
+    pub next: StreamSequence,
+    /// Bytes that were read.
+    pub bytes: u64,
+}
+
 /// Whether a store refuses a message when a stream that discards new messages is full.
 ///
 /// Followers must accept what their leader accepted.
@@ -394,6 +414,35 @@ pub trait Store: Send {
 
     /// Removes everything above `sequence`, which becomes the last; 0 resets the store.
     fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()>;
+
+    /// Tells the store whether peers can send lost messages again. If so, it remembers them over restarts, and a
+    /// search that would pass one fails with [`StoreError::CorruptMessage`](crate::error::StoreError::CorruptMessage).
+    fn set_replicated(&mut self, is_replica: bool) {
+        let _ = is_replica;
+    }
+
+    /// The first and the last lost message of a replica. A store in memory loses none.
+    fn lost(&self) -> Option<(StreamSequence, StreamSequence)> {
+        None
+    }
+
+    /// Puts back those of `messages` that are lost, durably; returns how many.
+    fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
+        let _ = messages;
+        Ok(0)
+    }
+
+    /// Counts the lost messages from `first` to `last` as deleted.
+    fn forget_lost(&mut self, first: StreamSequence, last: StreamSequence) {
+        let _ = (first, last);
+    }
+
+    /// Reads a part of the store from the disk, at `from` or behind it, and checks it: damaged messages become
+    /// lost ones. `None` at the end.
+    fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
+        let _ = from;
+        Ok(None)
+    }
 
     /// Removes the sequences another replica holds nothing under (spec 06 §9.2).
     fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()>;

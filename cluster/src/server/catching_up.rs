@@ -5,6 +5,8 @@
 //! acknowledges each message when it has stored it, which bounds what is under way. The replica applies no log
 //! entries meanwhile. What it has stored stays: after a restart it asks for the rest.
 
+use super::repair::{self, Repair};
+use super::streams::Copy;
 use super::{Cluster, Turn};
 use crate::raft::Time;
 use crate::replica::stream::StreamOp;
@@ -44,8 +46,10 @@ const MAX_SERVED: usize = 128;
 pub(super) struct CatchUp {
     /// Where the messages come; empty between two requests.
     inbox: String,
-    /// The last sequence that the replica needs.
+    /// The last sequence that the replica needs. In a repair: 0 if replay brings what is behind the position.
     last: StreamSequence,
+    /// Set if it fetches lost messages, not those behind its last one.
+    repair: Option<Repair>,
     /// Messages that have come and are not stored yet.
     messages: VecDeque<Incoming>,
     bytes: usize,
@@ -69,6 +73,8 @@ pub(super) struct Served {
     last: StreamSequence,
     /// The replica understands entries for runs of deleted sequences.
     takes_ranges: bool,
+    /// The replica has asked this server for a repair, leader or not.
+    is_repair: bool,
     under_way: usize,
     heard: Time,
 }
@@ -83,6 +89,9 @@ struct SyncRequest {
     delete_ranges: bool,
     #[serde(default)]
     min_applied: u64,
+    /// Our own: the group, in a request to a follower.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    group: String,
 }
 
 /// A stored message as a catch-up carries it.
@@ -100,22 +109,33 @@ fn entry_of(message: &StoredMessage) -> StreamOp {
 impl Cluster {
     /// Starts to fetch the messages behind a replica's last one, up to `last`.
     pub(super) fn start_catch_up(&mut self, id: u64, last: StreamSequence, turn: &mut Turn<'_>) {
+        self.start_fetching(id, last, None, turn);
+        self.report_catch_up(id, turn);
+    }
+
+    /// Starts a catch-up or a repair.
+    pub(super) fn start_fetching(
+        &mut self,
+        id: u64,
+        last: StreamSequence,
+        repair: Option<Repair>,
+        turn: &mut Turn<'_>,
+    ) {
         let Some(copy) = self.copies.get_mut(&id) else { return };
         let (inbox, messages, time) = (String::new(), VecDeque::new(), turn.time);
         copy.progress.catch_up =
-            Some(CatchUp { inbox, last, messages, bytes: 0, due: time, reported: time });
+            Some(CatchUp { inbox, last, repair, messages, bytes: 0, due: time, reported: time });
         if copy.leads.is_some() {
             self.give_up_leadership(id, turn);
         }
         self.replication.stalled.insert(id);
-        self.report_catch_up(id, turn);
         self.update_standing(id, turn);
         self.request_catch_up(id, turn);
     }
 
     fn report_catch_up(&self, id: u64, turn: &mut Turn<'_>) {
         let Some(copy) = self.copies.get(&id) else { return };
-        let Some(catch_up) = &copy.progress.catch_up else { return };
+        let Some(catch_up) = copy.progress.catch_up.as_ref().filter(|c| c.repair.is_none()) else { return };
         let stored = turn.engine.stream(copy.stream).map(Stream::last_sequence).unwrap_or_default();
         let (label, last) = (copy.label(), catch_up.last);
         let text = format!("Catchup for stream {label} is at sequence {stored} of {last}");
@@ -128,8 +148,31 @@ impl Cluster {
         self.close_inbox(id, turn);
         let Some(copy) = self.copies.get_mut(&id) else { return };
         let Some(catch_up) = &mut copy.progress.catch_up else { return };
-        let has_leader = copy.leader.is_some_and(|leader| leader != self.own);
-        if !has_leader || copy.failure.is_some() || self.replication.inboxes.len() >= MAX_ASKED {
+        let Some((stream, raft)) = turn.engine.stream(copy.stream).zip(self.groups.raft(id)) else { return };
+        if copy.failure.is_some() || self.replication.inboxes.len() >= MAX_ASKED {
+            return;
+        }
+        let mut request = SyncRequest {
+            peer: self.own.to_string(),
+            first_seq: stream.last_sequence().next().get(),
+            last_seq: catch_up.last.get(),
+            delete_ranges: true,
+            min_applied: raft.log_start().index.0,
+            group: String::new(),
+        };
+        let mut subject = copy.sync.clone();
+        if let Some(repair) = &mut catch_up.repair {
+            let Some((first, last)) = repair::wanted(stream, !catch_up.last.is_zero()) else { return };
+            (request.first_seq, request.last_seq) = (first.get(), last.get());
+            request.min_applied = self.groups.handed_over(id).0;
+            let peers = || raft.members().peers.iter().copied().filter(|peer| *peer != self.own);
+            let next = peers().filter(|peer| Some(*peer) > repair.peer).min().or(peers().min());
+            let leader = copy.leader.filter(|leader| *leader != self.own && repair.peer.is_none());
+            repair.peer = leader.or(next);
+            if let Some(follower) = repair.peer.filter(|peer| Some(*peer) != copy.leader) {
+                (subject, request.group) = (repair::subject(follower), copy.group.clone());
+            }
+        } else if copy.leader.is_none_or(|leader| leader == self.own) {
             return;
         }
         catch_up.due = turn.time + STALLED_AFTER;
@@ -138,18 +181,10 @@ impl Cluster {
         self.replication.inboxes.insert(catch_up.inbox.clone(), id);
         let system = &self.settings.system_account;
         turn.out.subscribe(system, ClientId(id), &catch_up.inbox, None, Target::Cluster);
-        let stored = turn.engine.stream(copy.stream).map(Stream::last_sequence).unwrap_or_default();
-        let request = SyncRequest {
-            peer: self.own.to_string(),
-            first_seq: stored.next().get(),
-            last_seq: catch_up.last.get(),
-            delete_ranges: true,
-            min_applied: self.groups.raft(id).map_or(0, |raft| raft.log_start().index.0),
-        };
         // A plain structure is always written.
         let json = serde_json::to_vec(&request).unwrap_or_default();
         let reply = catch_up.inbox.as_bytes();
-        let message = Outgoing { reply, ..Outgoing::plain(copy.sync.as_bytes(), &json) };
+        let message = Outgoing { reply, ..Outgoing::plain(subject.as_bytes(), &json) };
         turn.out.send(system, ClientId(id), message);
     }
 
@@ -189,7 +224,7 @@ impl Cluster {
                 catch_up.bytes += message.payload.len() + OVERHEAD;
                 catch_up.messages.push_back(message.clone());
             }
-        } else if subject.starts_with("$JSC.SYNC.") {
+        } else if subject.starts_with("$JSC.SYNC.") || subject.starts_with(repair::PREFIX) {
             self.serve_catch_up(subject, message, turn);
         } else if subject.starts_with("$JSC.ACK.") {
             self.catch_up_acknowledged(subject, message, turn);
@@ -206,6 +241,7 @@ impl Cluster {
         let Some(replica) = turn.engine.replica(copy.stream) else { return };
         let system = &self.settings.system_account;
         let (mut left, mut is_over, mut failure) = (BYTES_AT_ONCE, false, None);
+        let mut for_repair = Vec::new();
         while left > 0
             && !is_over
             && let Some(Incoming { reply, payload, .. }) = catch_up.messages.pop_front()
@@ -215,6 +251,10 @@ impl Cluster {
             let stored = match StreamOp::decode(&payload) {
                 _ if payload.is_empty() => {
                     is_over = true;
+                    Ok(())
+                }
+                _ if catch_up.repair.is_some() => {
+                    for_repair.push(payload.clone());
                     Ok(())
                 }
                 Ok(StreamOp::Message(agreed)) => replica.fill(&agreed, turn.now),
@@ -229,10 +269,18 @@ impl Cluster {
             // A message was lost on the way: the next request brings it.
             failure = stored.err().filter(|error| *error != StoreError::SequenceMismatch);
         }
-        let is_complete = replica.last_sequence() >= catch_up.last;
+        let mut is_complete = replica.last_sequence() >= catch_up.last;
+        if let Some(repair) = &mut catch_up.repair {
+            let members = self.groups.raft(id).map_or(usize::MAX, |raft| raft.members().peers.len());
+            failure = repair.take(replica, &for_repair, members.saturating_sub(1)).err();
+            is_complete = repair::wanted(replica, !catch_up.last.is_zero()).is_none();
+        }
         turn.engine.end_applying(copy.stream, turn.now, turn.out);
         if is_complete && failure.is_none() {
-            turn.out.log(Level::Info, &format!("Catchup for stream {} complete", copy.label()));
+            match catch_up.repair.take() {
+                Some(repair) => self.report_repair(id, &repair, turn),
+                None => turn.out.log(Level::Info, &format!("Catchup for stream {} complete", copy.label())),
+            }
             self.end_catch_up(id, turn);
         } else if is_over {
             self.close_inbox(id, turn);
@@ -245,11 +293,17 @@ impl Cluster {
     /// A replica of a stream that this server leads asks for messages.
     fn serve_catch_up(&mut self, subject: &str, message: &Incoming, turn: &mut Turn<'_>) {
         let Ok(request) = serde_json::from_slice::<SyncRequest>(&message.payload) else { return };
-        let mut led = self.copies.iter().filter(|(_, copy)| copy.leads.is_some());
-        let Some((&group, copy)) = led.find(|(_, copy)| copy.sync == subject) else { return };
-        let stored = turn.engine.stream(copy.stream).map(Stream::last_sequence).unwrap_or_default();
+        let is_repair = subject.starts_with(repair::PREFIX);
+        let is_asked = |copy: &Copy| match is_repair {
+            true => copy.group == request.group && copy.progress.is_open && copy.progress.snapshot.is_none(),
+            false => copy.sync == subject && copy.leads.is_some(),
+        };
+        let Some((&group, copy)) = self.copies.iter().find(|(_, copy)| is_asked(copy)) else { return };
+        let stream = turn.engine.stream(copy.stream);
+        let stored = stream.map(|stream| stream.position().min(stream.last_sequence()));
+        let applied = self.groups.raft(group).map_or(0, |raft| raft.progress().1.0);
         // The replica asks again.
-        if stored.get() < request.last_seq || message.reply.is_empty() {
+        if stored < Some(request.last_seq.into()) || applied < request.min_applied || message.reply.is_empty() {
             return;
         }
         let is_earlier = |served: &Served| served.group == group && served.peer == request.peer;
@@ -268,6 +322,7 @@ impl Cluster {
             next: StreamSequence::new(request.first_seq.max(1)),
             last: StreamSequence::new(request.last_seq),
             takes_ranges: request.delete_ranges,
+            is_repair,
             under_way: 0,
             heard: turn.time,
         };
@@ -315,7 +370,7 @@ impl Cluster {
             let copy = self.copies.get(&served.group);
             served.next <= served.last
                 && served.under_way <= window / 2
-                && copy.is_some_and(|copy| copy.leads.is_some() && engine.can_apply(copy.stream))
+                && copy.is_some_and(|copy| served.may_use(copy) && engine.can_apply(copy.stream))
         })
     }
 
@@ -328,7 +383,7 @@ impl Cluster {
         let share = BYTES_AT_ONCE / self.replication.served.len();
         let mut failed = Vec::new();
         for (acks, served) in &mut self.replication.served {
-            let copy = self.copies.get(&served.group).filter(|copy| copy.leads.is_some());
+            let copy = self.copies.get(&served.group).filter(|copy| served.may_use(copy));
             let Some(copy) = copy.filter(|copy| turn.engine.can_apply(copy.stream)) else {
                 continue;
             };
@@ -383,16 +438,33 @@ impl Cluster {
         let now = turn.time;
         let is_over = |served: &Served| {
             let is_done = served.next > served.last && served.under_way == 0;
-            is_done || served.heard + SILENT_FOR <= now || !led.contains(&served.group)
+            is_done || served.heard + SILENT_FOR <= now || !(served.is_repair || led.contains(&served.group))
         };
         self.stop_serving(is_over, turn);
     }
 }
 
 impl Served {
+    /// Whether this server's replica may still be the source.
+    fn may_use(&self, copy: &Copy) -> bool {
+        copy.leads.is_some() || self.is_repair
+    }
+
     /// The next message, or the gap before it.
     fn next_entry(&mut self, stream: &mut Stream) -> Result<Bytes, StoreError> {
-        let found = stream.store().load_next(&SubjectFilter::All, self.next)?;
+        let found = match stream.store().load_next(&SubjectFilter::All, self.next) {
+            Err(StoreError::CorruptMessage { .. }) if self.is_repair => {
+                let sequence = self.next;
+                self.next = sequence.next();
+                if stream.is_lost(sequence) {
+                    return Ok(repair::also_lost(sequence));
+                }
+                // The search found no message before a lost one.
+                let gap = StreamOp::Gap { first: sequence.get(), count: 1 };
+                return gap.encode().map_err(|error| StoreError::Other(error.to_string()));
+            }
+            found => found?,
+        };
         let first = self.next.get();
         let (op, count) = match found {
             Lookup::Found(message) if message.sequence() == self.next => (entry_of(&message), 1),

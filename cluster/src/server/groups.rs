@@ -256,6 +256,11 @@ impl Groups {
         self.raft(id).map_or(0, |raft| raft.last().index.0.saturating_sub(raft.progress().0.0))
     }
 
+    /// The last entry of a group that its owner has got.
+    pub fn handed_over(&self, id: u64) -> Index {
+        self.groups.get(&id).map(|group| group.unapplied.handed_over()).unwrap_or_default()
+    }
+
     /// Whether a group's log is too far behind to take more entries.
     pub fn is_congested(&self, id: u64) -> bool {
         self.groups.get(&id).is_some_and(|group| group.unwritten_bytes > MAX_UNWRITTEN_BYTES)

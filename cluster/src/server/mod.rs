@@ -11,6 +11,7 @@
 //! - [`proposing`], [`applying`]: the way of their changes into the log, and out of it;
 //! - [`compaction`]: snapshots that replace those logs;
 //! - [`catching_up`]: messages that a replica fetches from its leader's store;
+//! - [`repair`]: messages that a replica has lost, and the scrub that finds them;
 //! - [`pull_requests`]: pull requests over a change of leader;
 //! - [`watching`]: periodic checks of all replicas;
 //! - [`requests`]: which server answers what, and what the leader of the meta group makes of requests;
@@ -30,6 +31,7 @@ mod meta;
 mod proposing;
 mod pull_requests;
 mod relay;
+mod repair;
 mod requests;
 mod settings;
 mod streams;
@@ -40,6 +42,7 @@ mod watching;
 mod work;
 
 pub use compaction::Compaction;
+pub use repair::{RepairCounts, Scrub};
 pub use settings::Settings;
 pub use work::Work;
 
@@ -167,6 +170,7 @@ impl Member {
             relay.subject(),
             lists.subject(),
             &pull_requests::subject(own),
+            &repair::subject(own),
         ];
         // Nobody gets messages of his own, but a server has answers for its own clients.
         let client = ClientId(engine.next_id());
@@ -235,6 +239,11 @@ impl Member {
             cluster.end_turn(&mut turn);
         }
         self.engine.start_commit(now, out);
+    }
+
+    /// What repairs and the scrub have done; nothing on a single server.
+    pub fn repair_counts(&self) -> Option<RepairCounts> {
+        self.cluster.as_ref().map(|cluster| cluster.replication.repairs)
     }
 
     /// As [`JetStream::has_work`].

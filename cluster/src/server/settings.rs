@@ -1,6 +1,6 @@
 //! What a server has to know of itself and its cluster.
 
-use super::Compaction;
+use super::{Compaction, Scrub};
 use crate::meta::nodes::Node;
 use crate::meta::placement::Rules;
 use crate::raft::types::PeerState;
@@ -30,6 +30,8 @@ pub struct Settings {
     pub raft: Parameters,
     /// When snapshots replace the logs of streams and consumers.
     pub compaction: Compaction,
+    /// How fast replicas are read to find damage.
+    pub scrub: Scrub,
 }
 
 impl Settings {

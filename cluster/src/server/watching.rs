@@ -8,6 +8,7 @@
 
 use super::catching_up::Served;
 use super::compaction::PendingSnapshot;
+use super::repair::{RepairCounts, ScrubCursor};
 use super::{Cluster, Turn};
 use crate::raft::types::PeerId;
 use crate::raft::{State, Time};
@@ -44,6 +45,8 @@ pub(super) struct Replication {
     /// Consumers whose followers are to be told of new pull requests, and when.
     pub new_requests: BTreeSet<u64>,
     pub requests_due: Time,
+    pub repairs: RepairCounts,
+    pub scrub: ScrubCursor,
     /// Whether the assignments could be trusted when streams were last told so.
     trusts_assignments: bool,
     check_due: Time,
@@ -71,6 +74,8 @@ impl Cluster {
         self.groups.notice_lost_leaders(turn.time, turn.out);
         self.groups.reopen_due(turn.time, turn.now);
         self.check_catch_ups(turn);
+        self.end_scrub(turn);
+        self.scrub(turn);
         let period = (self.settings.compaction.interval.as_millis() / INTERVAL.as_millis()).max(1);
         let checks = self.replication.checks;
         let groups: Vec<u64> = self.copies.keys().chain(self.consumers.keys()).copied().collect();
@@ -103,6 +108,7 @@ impl Cluster {
         if copy.failure.is_some() || copy.progress.catch_up.is_some() {
             self.pass_leadership_on(id, turn);
         }
+        self.repair_if_damaged(id, turn);
         self.update_standing(id, turn);
     }
 
@@ -180,17 +186,22 @@ impl Cluster {
         }
     }
 
+    /// Whether a replica of a stream leads, or has applied all that its leader has committed.
+    pub(super) fn is_up_to_date(&self, id: u64, now: Time) -> bool {
+        self.groups.raft(id).is_some_and(|raft| match raft.state() {
+            State::Leader => self.copies.get(&id).is_some_and(|copy| copy.leads.is_some()),
+            _ => raft.leader().is_some() && raft.current(now) && !raft.damaged(),
+        })
+    }
+
     /// Tells a replica of a stream what it may do.
     pub(super) fn update_standing(&mut self, id: u64, turn: &mut Turn<'_>) {
+        let is_up_to_date = self.is_up_to_date(id, turn.time);
         let Some(copy) = self.copies.get_mut(&id) else { return };
         let Some(stream) = turn.engine.stream(copy.stream) else { return };
         let progress = &mut copy.progress;
         let is_whole =
-            progress.is_open && progress.snapshot.is_none() && progress.catch_up.is_none();
-        let is_up_to_date = self.groups.raft(id).is_some_and(|raft| match raft.state() {
-            State::Leader => copy.leads.is_some(),
-            _ => raft.leader().is_some() && raft.current(turn.time) && !raft.damaged(),
-        });
+            progress.is_open && progress.snapshot.is_none() && progress.catch_up.is_none() && stream.lost().is_none();
         if !is_whole || copy.failure.is_some() {
             progress.current_at = None;
         } else if is_up_to_date {

@@ -10,7 +10,7 @@ use crate::config::AckPolicy;
 use crate::error::StoreError;
 use crate::headers;
 use crate::message::StoredMessage;
-use crate::store::Lookup;
+use crate::store::{Lookup, Store};
 use crate::time::Timestamp;
 use crate::types::{ConsumerSequence, StreamSequence};
 use bytes::{Bytes, BytesMut};
@@ -290,7 +290,7 @@ impl Consumer {
                 Err(error) if is_gone(&error) => {
                     self.terminate_gone(turn, sequence, super::acks::UNACKED_DELETED);
                 }
-                Err(error) => return Err(self.lookup_failed(&error)),
+                Err(error) => return Err(self.lookup_failed(&error, turn.store)),
             }
         }
         while let Some(sequence) =
@@ -301,10 +301,13 @@ impl Consumer {
                     return Ok(Candidate { message, count: 1, origin: Origin::SkipList });
                 }
                 Err(error) => {
+                    if turn.store.lost().is_some() {
+                        return Err(Stall::NotDurable);
+                    }
                     // It was removed since; the others are still there.
                     self.skip(sequence);
                     if !is_gone(&error) {
-                        return Err(self.lookup_failed(&error));
+                        return Err(self.lookup_failed(&error, turn.store));
                     }
                 }
             }
@@ -319,7 +322,7 @@ impl Consumer {
                 self.reached_end(turn);
                 Err(Stall::Idle)
             }
-            Err(error) => Err(self.lookup_failed(&error)),
+            Err(error) => Err(self.lookup_failed(&error, turn.store)),
         }
     }
 
@@ -355,7 +358,7 @@ impl Consumer {
                     self.redelivery.pop();
                     if !is_gone(&error) {
                         // It stays pending, and is tried again when it expires.
-                        return Err(self.lookup_failed(&error));
+                        return Err(self.lookup_failed(&error, turn.store));
                     }
                     self.terminate_gone(turn, sequence, super::acks::UNACKED_DELETED);
                 }
@@ -364,7 +367,11 @@ impl Consumer {
         Ok(None)
     }
 
-    fn lookup_failed(&mut self, error: &StoreError) -> Stall {
+    fn lookup_failed(&mut self, error: &StoreError, store: &dyn Store) -> Stall {
+        if store.lost().is_some() {
+            // Another replica sends the message again.
+            return Stall::NotDurable;
+        }
         let text = format!(
             "Received an error looking up message for consumer '{} > {} > {}': {error}",
             self.context.account,

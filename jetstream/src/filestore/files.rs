@@ -52,6 +52,10 @@ impl Paths {
         self.dir.join("sources.db")
     }
 
+    pub fn lost_db(&self) -> PathBuf {
+        self.dir.join("lost.db")
+    }
+
     pub fn consumers(&self) -> PathBuf {
         self.dir.join("obs")
     }

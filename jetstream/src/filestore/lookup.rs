@@ -51,7 +51,7 @@ impl FileStore {
         Err(StoreError::MessageNotFound)
     }
 
-    fn lost_message(&self, seq: u64) -> StoreError {
+    pub(super) fn lost_message(&self, seq: u64) -> StoreError {
         let position = self.position_at_or_after(seq);
         let block = self.blocks.get(position).map_or(0, |block| block.index);
         corrupt(block, RecordError::Checksum)
@@ -87,7 +87,12 @@ impl FileStore {
         start: u64,
     ) -> StoreResult<Lookup> {
         self.open_check()?;
-        let mut start = start;
+        let found = self.next_readable(filter, start)?;
+        self.check_not_awaited(start, found.sequence().get())?;
+        Ok(found)
+    }
+
+    fn next_readable(&mut self, filter: &SubjectFilter, mut start: u64) -> StoreResult<Lookup> {
         loop {
             let Some((seq, position)) = self.find_next(filter, start)? else {
                 return Ok(Lookup::Exhausted(StreamSequence::new(self.totals.last.seq)));

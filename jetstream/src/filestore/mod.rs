@@ -21,7 +21,7 @@
 //! The parts: `record`, `highway64` (checksums), `compression`, `encryption` (formats), `block`,
 //! `subject_index`, `scan`, `sketch`, `cold` (one block in memory, or one record of it), `append`
 //! (write path), `syncing`, `remove`, `purge`, `limits`, `expiry`, `upkeep`, `full_disk` (what goes
-//! away), `lookup`, `counts` (questions), `index_db`, `recovery`, `subject_totals`, `sources`, `meta` (opening),
+//! away), `repair` (what comes back), `lookup`, `counts` (questions), `index_db`, `recovery`, `subject_totals`, `sources`, `meta` (opening),
 //! `frozen`, `snapshot`, `archive`, `restore` (backups), `many` (for RAFT logs).
 
 mod append;
@@ -49,6 +49,7 @@ mod rebuild;
 pub mod record;
 mod recovery;
 mod remove;
+mod repair;
 pub mod restore;
 mod scan;
 mod sketch;
@@ -184,6 +185,8 @@ struct Totals {
 struct Lost {
     sequences: BTreeSet<u64>,
     bytes: u64,
+    /// The store is a replica, and peers can send these messages again.
+    come_back: bool,
 }
 
 impl Lost {
@@ -441,6 +444,7 @@ impl FileStore {
         self.totals.bytes = self.totals.bytes.saturating_sub(bytes);
         self.lost.sequences.extend(&missing.sequences);
         self.lost.bytes += bytes;
+        self.remember_lost();
         self.select_first();
         self.dirty = true;
         let (low, high) = (missing.sequences.first(), missing.sequences.last());

@@ -358,6 +358,7 @@ impl FileStore {
     pub(super) fn truncate_to(&mut self, seq: u64, now: Timestamp) -> StoreResult<()> {
         self.writable()?;
         self.settle_sync()?;
+        self.give_up_lost(seq.saturating_add(1), u64::MAX);
         if seq == 0 {
             return self.reset(now);
         }

@@ -16,7 +16,7 @@ use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;
 use crate::positions::{SourcePosition, SourcePositions};
-use crate::store::{
+use crate::store::{Restored, Scrubbed, 
     DiscardNewCheck, Lookup, NewMessage, Pending, PurgeRequest, RandomSource, Snapshot,
     SnapshotRequest, Store, StoreEffect, Stored,
 };
@@ -189,7 +189,12 @@ impl Store for FileStore {
     }
 
     fn fast_state(&self) -> StreamState {
-        self.state_without_lists()
+        let mut state = self.state_without_lists();
+        if let Some((lost, _)) = self.awaited() {
+            // Consumers give up what lies below the first sequence.
+            state.first_seq = state.first_seq.min(lost.into());
+        }
+        state
     }
 
     fn utilization(&self) -> StoreResult<(u64, u64)> {
@@ -224,6 +229,26 @@ impl Store for FileStore {
     fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
         self.note_time(now);
         self.truncate_to(sequence.get(), now)
+    }
+
+    fn set_replicated(&mut self, is_replica: bool) {
+        self.expect_repairs(is_replica);
+    }
+
+    fn lost(&self) -> Option<(StreamSequence, StreamSequence)> {
+        self.awaited().map(|(first, last)| (first.into(), last.into()))
+    }
+
+    fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
+        self.restore_lost(messages)
+    }
+
+    fn forget_lost(&mut self, first: StreamSequence, last: StreamSequence) {
+        self.give_up_lost(first.get(), last.get());
+    }
+
+    fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
+        self.scrub_block(from.get())
     }
 
     fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()> {

@@ -197,6 +197,8 @@ enum Then {
     RolledUp(PurgeRequest),
     /// A replica has applied a committed purge.
     Purged(PurgeRequest),
+    /// A part of a replica was checked.
+    Scrubbed,
     /// Consumers know how much they have to deliver.
     Counted,
     /// The last message of some subjects is found, which a publisher speaks of.
@@ -360,6 +362,18 @@ impl JetStream {
         true
     }
 
+    /// Has another thread read and check the part of a stream's store at `from`. False if the store is busy.
+    pub fn start_scrub(&mut self, id: u64, from: StreamSequence) -> bool {
+        let Some(account) = self.streams.get(&id).map(|entry| entry.account.clone()) else {
+            return false;
+        };
+        let Some(lent) = self.lend(id) else { return false };
+        let store = lent.clone();
+        let task = Task::new(move || store.with(|store| store.scrub(from)));
+        self.start_task(account, task, Some((id, lent)), Then::Scrubbed);
+        true
+    }
+
     fn lend(&mut self, id: u64) -> Option<Arc<LentStore>> {
         let rests = self.streams.get(&id).is_none_or(StreamEntry::rests);
         if rests { None } else { self.lend_now(id) }
@@ -432,6 +446,10 @@ impl JetStream {
                 }
                 let beside = Beside { read, done: RefCell::new(done), ..Beside::default() };
                 self.answer_request(&account, &message, &Noted(requester), beside, now, out);
+            }
+            Then::Scrubbed => {
+                let scrubbed = task.take::<Option<_>>().flatten();
+                self.for_cluster.scrubbed = Some(scrubbed.unwrap_or(Ok(None)));
             }
             Then::Purged(request) => {
                 if let Some((stream, _)) = &lent

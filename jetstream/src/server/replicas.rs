@@ -9,7 +9,7 @@ use crate::api::responses::ClusterInfo;
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::error::{StoreError, StoreResult};
-use crate::store::PurgeRequest;
+use crate::store::{PurgeRequest, Scrubbed};
 use crate::stream::{Demand, LARGE, NotApplied, PurgedStore, QueueLimits, Standing, Stream};
 use crate::time::Timestamp;
 use crate::types::{StreamSequence, StreamState};
@@ -27,12 +27,14 @@ pub(super) struct ForCluster {
     pub marks: VecDeque<(u64, bool)>,
     /// Streams whose committed purge has ended, and how many messages it removed.
     pub purged: VecDeque<(u64, StoreResult<u64>)>,
+    /// The outcome of [`JetStream::start_scrub`].
+    pub scrubbed: Option<StoreResult<Option<Scrubbed>>>,
 }
 
 impl JetStream {
     /// Whether one of the four `take_` methods below has something.
     pub fn has_news_for_cluster(&self) -> bool {
-        let ForCluster { proposers, unused, marks, purged } = &self.for_cluster;
+        let ForCluster { proposers, unused, marks, purged, .. } = &self.for_cluster;
         !(proposers.is_empty() && unused.is_empty() && marks.is_empty() && purged.is_empty())
     }
 
@@ -54,6 +56,11 @@ impl JetStream {
     /// A stream whose [`JetStream::purge_agreed`] has ended, and how many messages that removed.
     pub fn take_purged(&mut self) -> Option<(u64, StoreResult<u64>)> {
         self.for_cluster.purged.pop_front()
+    }
+
+    /// The outcome of [`JetStream::start_scrub`], once.
+    pub fn take_scrubbed(&mut self) -> Option<StoreResult<Option<Scrubbed>>> {
+        self.for_cluster.scrubbed.take()
     }
 
     /// A stream, to read its state.

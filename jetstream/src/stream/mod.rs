@@ -204,7 +204,15 @@ impl Stream {
         let mut next = self.store.sequence_from_time(since);
         while next <= self.last_sequence {
             let found = self.store.load_next(&crate::filter::SubjectFilter::All, next);
-            let Ok(crate::store::Lookup::Found(message)) = found else { break };
+            let message = match found {
+                Ok(crate::store::Lookup::Found(message)) => message,
+                // The id of a lost message comes back with it.
+                Err(StoreError::CorruptMessage { .. }) => {
+                    next = next.next();
+                    continue;
+                }
+                _ => break,
+            };
             if let Some(id) = headers::value(message.header(), headers::MESSAGE_ID)
                 && !id.is_empty()
             {

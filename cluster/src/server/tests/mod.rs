@@ -5,3 +5,5 @@ mod copying;
 mod extensions;
 mod net;
 mod placing;
+mod simulation;
+mod transit;

@@ -1,6 +1,7 @@
 //! A whole cluster in one thread: real engines on simulated disks, and a network that delivers what they say
 //! to each other. Time goes on only when told, and when nothing else is left to do.
 
+use super::transit::{Pending, Transit};
 use crate::server::{Member, Settings};
 use bytes::Bytes;
 use jetstream::disk::SimDisk;
@@ -21,7 +22,7 @@ const SYSTEM: &str = "$SYS";
 const ACCOUNT: &str = "A";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum To {
+pub(super) enum To {
     Engine(ClientId, Target),
     Client(usize),
 }
@@ -32,9 +33,22 @@ struct Subscription {
     subject: String,
     queue: Option<String>,
     to: To,
+    /// The length of the subject before its first wildcard.
+    literal: usize,
 }
 
-struct Sent {
+impl Subscription {
+    fn may_match(&self, subject: &str) -> bool {
+        subject.as_bytes().get(..self.literal) == self.subject.as_bytes().get(..self.literal)
+    }
+}
+
+fn literal_length(subject: &str) -> usize {
+    subject.find(['*', '>']).unwrap_or(subject.len())
+}
+
+#[derive(Clone)]
+pub(super) struct Sent {
     server: usize,
     from: Option<ClientId>,
     account: String,
@@ -47,18 +61,20 @@ struct Sent {
 struct Router {
     subscriptions: Vec<Subscription>,
     queue: VecDeque<Sent>,
-    arrived: BTreeMap<usize, VecDeque<Incoming>>,
+    arrived: BTreeMap<usize, VecDeque<(String, Incoming)>>,
     /// Where consumers deliver, and whether they know of somebody there.
     watched: BTreeMap<(usize, u64), (String, String, bool)>,
     log: Vec<String>,
     turn: usize,
     /// Servers that nobody reaches.
     cut_off: Vec<usize>,
+    transit: Transit<(To, Sent)>,
 }
 
 impl Router {
     fn reaches(&self, from: usize, to: usize) -> bool {
-        from == to || !(self.cut_off.contains(&from) || self.cut_off.contains(&to))
+        let is_cut = self.transit.cuts.contains(&(from.min(to), from.max(to)));
+        from == to || !(is_cut || self.cut_off.contains(&from) || self.cut_off.contains(&to))
     }
 
     /// Who gets a message: all plain subscriptions, and one of each queue group.
@@ -67,6 +83,9 @@ impl Router {
         let mut plain = Vec::new();
         let mut groups: BTreeMap<&str, Vec<(usize, To)>> = BTreeMap::new();
         for s in &self.subscriptions {
+            if !s.may_match(&sent.to) {
+                continue;
+            }
             let is_api = matches!(s.to, To::Engine(_, Target::Api)) && s.account != SYSTEM;
             let is_own = matches!(s.to, To::Engine(id, _) if Some(id) == sent.from);
             if s.account != sent.account
@@ -122,8 +141,10 @@ impl Outside for Port<'_> {
     }
 
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool {
+        let subject_text = text(subject);
         self.router.subscriptions.iter().any(|s| {
-            s.account == account
+            s.may_match(&subject_text)
+                && s.account == account
                 && self.router.reaches(self.server, s.server)
                 && match_literal(subject, s.subject.as_bytes())
         })
@@ -143,6 +164,7 @@ impl Outside for Port<'_> {
             subject: subject.to_owned(),
             queue: queue.map(str::to_owned),
             to: To::Engine(from, target),
+            literal: literal_length(subject),
         });
     }
 
@@ -202,6 +224,8 @@ pub(super) struct Net {
     clients: usize,
     starts: u64,
     told: Timestamp,
+    /// The timers and thresholds of all servers.
+    settings: Settings,
 }
 
 fn name(server: usize) -> String {
@@ -211,14 +235,20 @@ fn name(server: usize) -> String {
 impl Net {
     /// So many servers, with their leader.
     pub fn new(servers: usize) -> Net {
+        Net::with(servers, Settings::default(), 0)
+    }
+
+    /// The same with other timers and thresholds. `seed` decides what is left to chance.
+    pub fn with(servers: usize, settings: Settings, seed: u64) -> Net {
         let now = Timestamp::from_seconds(1_700_000_000);
         let mut net = Net {
             members: (0..servers).map(|_| None).collect(),
-            disks: (0..servers).map(|n| SimDisk::new(n as u64)).collect(),
+            disks: (0..servers).map(|n| SimDisk::new(seed + n as u64)).collect(),
             router: Router::default(),
             now,
             clients: 0,
-            starts: 0,
+            starts: seed,
+            settings,
             told: now,
         };
         (0..servers).for_each(|server| net.start(server));
@@ -256,7 +286,7 @@ impl Net {
             cluster: "C".to_owned(),
             system_account: SYSTEM.to_owned(),
             expected_servers: self.members.len() as u32,
-            ..Settings::default()
+            ..self.settings.clone()
         };
         let mut member = Member::alone(engine);
         member.join_cluster(settings, seed, self.now, &mut port).expect("the disk works");
@@ -268,13 +298,88 @@ impl Net {
     /// Ends a server without a word. What it had not synced is there, unless the power went.
     pub fn kill(&mut self, server: usize, power: bool) {
         self.members[server] = None;
+        self.router.transit.take_all(server);
         self.router.subscriptions.retain(|s| s.server != server || matches!(s.to, To::Client(_)));
         self.router.watched.retain(|(other, _), _| *other != server);
         if power {
             self.disks[server].power_loss();
-        } else {
-            self.disks[server].sync_all();
         }
+    }
+
+    /// Shuts a server down gracefully.
+    pub fn stop(&mut self, server: usize) {
+        let Some(member) = &mut self.members[server] else { return };
+        for pending in self.router.transit.take_all(server) {
+            let work = match pending {
+                Pending::Message(_) => continue,
+                Pending::Done(work) => work,
+                Pending::Job(mut work) => {
+                    work.run();
+                    work
+                }
+            };
+            member.finish(work, self.now, &mut Port { router: &mut self.router, server });
+        }
+        let mut port = Port { router: &mut self.router, server };
+        member.commit(self.now, &mut port);
+        member.stop(self.now, &mut port);
+        self.kill(server, false);
+    }
+
+    /// Ends a server, and gives it an empty disk.
+    pub fn wipe(&mut self, server: usize) {
+        self.kill(server, false);
+        self.disks[server] = SimDisk::new(self.starts);
+    }
+
+    pub fn servers(&self) -> usize {
+        self.members.len()
+    }
+
+    pub fn runs(&self, server: usize) -> bool {
+        self.members[server].is_some()
+    }
+
+    pub fn disk(&self, server: usize) -> &SimDisk {
+        &self.disks[server]
+    }
+
+    pub fn transit(&mut self) -> &mut Transit<(To, Sent)> {
+        &mut self.router.transit
+    }
+
+    /// Adds a line to the log.
+    pub fn note(&mut self, text: &str) {
+        self.router.log.push(format!("== {} {text}", self.now));
+    }
+
+    /// The payloads of a stream by sequence, if all its replicas hold the same messages and wait for nothing.
+    pub fn agreed_content(&mut self, stream: &str) -> Result<BTreeMap<u64, String>, String> {
+        let mut replicas = Vec::new();
+        for (server, member) in self.members.iter_mut().enumerate() {
+            let Some(member) = member else { continue };
+            let Some(replica) = member.hosted(ACCOUNT, stream).and_then(|id| member.replica(id)) else { continue };
+            if !replica.standing().is_current {
+                return Err(format!("{stream} is not current on {server}"));
+            }
+            let (mut messages, mut next) = (Vec::new(), 1.into());
+            let all = jetstream::filter::SubjectFilter::All;
+            while let Some(message) = replica.store().load_next(&all, next).map_err(|e| e.to_string())?.found() {
+                next = message.sequence().next();
+                messages.push((message.sequence().get(), message.timestamp(), text(message.subject()), text(message.payload())));
+            }
+            replicas.push((server, replica.config().num_replicas, replica.last_sequence(), messages));
+        }
+        let (first, wanted, last, messages) = replicas.first().ok_or(format!("{stream} is nowhere"))?;
+        if let Some((server, _, end, other)) = replicas.iter().find(|other| (other.2, &other.3) != (*last, messages)) {
+            let differing = messages.iter().zip(other).find(|(a, b)| a != b);
+            let counts = (messages.len(), other.len());
+            return Err(format!("{stream} differs on {first} and {server}: last {last} and {end}, {counts:?}, {differing:?}"));
+        }
+        if replicas.len() as i64 != *wanted {
+            return Err(format!("{stream} has {} replicas", replicas.len()));
+        }
+        Ok(messages.iter().map(|(sequence, .., payload)| (*sequence, payload.clone())).collect())
     }
 
     /// Nobody reaches the server, and it reaches nobody.
@@ -327,43 +432,31 @@ impl Net {
             while let Some(sent) = self.router.queue.pop_front() {
                 idle = false;
                 for (server, to) in self.router.receivers(&sent) {
-                    match to {
-                        To::Client(id) => {
-                            self.router
-                                .arrived
-                                .entry(id)
-                                .or_default()
-                                .push_back(sent.message.clone());
-                        }
-                        To::Engine(_, target) => {
-                            let Some(member) = &mut self.members[server] else { continue };
-                            let mut port = Port { router: &mut self.router, server };
-                            let is_client = sent.from.is_none();
-                            let sender: &dyn Requester =
-                                if is_client { &Client } else { &NoRequester };
-                            let message = sent.message.clone();
-                            member.received(
-                                target,
-                                &sent.account,
-                                message,
-                                sender,
-                                self.now,
-                                &mut port,
-                            );
-                        }
+                    // Each account has its connection, and RAFT's inboxes may be on another one than its subjects.
+                    let kind = if sent.account == SYSTEM { 1 + sent.to.starts_with("$NRG.CR") as usize } else { 0 };
+                    let ends = (sent.server, server);
+                    if let Some((to, sent)) = self.router.transit.send(ends, kind, (to, sent.clone()), self.now) {
+                        self.arrive(server, to, sent);
                     }
                 }
+            }
+            while let Some((server, pending)) = self.router.transit.take_due(self.now) {
+                idle = false;
+                self.advance(server, pending);
             }
             self.tell_interest();
             for server in 0..self.members.len() {
                 let Some(member) = &mut self.members[server] else { continue };
                 let mut port = Port { router: &mut self.router, server };
                 member.start_commit(self.now, &mut port);
-                while let Some(mut work) = member.next_job(self.now) {
+                while let Some(work) = self.members[server].as_mut().and_then(|m| m.next_job(self.now)) {
                     idle = false;
-                    work.run();
-                    member.finish(work, self.now, &mut port);
+                    if let Some(job) = self.router.transit.defer(server, Pending::Job(work), self.now) {
+                        self.advance(server, job);
+                    }
                 }
+                let Some(member) = &mut self.members[server] else { continue };
+                let mut port = Port { router: &mut self.router, server };
                 for _ in 0..100 {
                     if !member.has_work() {
                         break;
@@ -374,6 +467,36 @@ impl Net {
             }
             if idle && self.router.queue.is_empty() {
                 return;
+            }
+        }
+    }
+
+    fn arrive(&mut self, server: usize, to: To, sent: Sent) {
+        match to {
+            To::Client(id) => self.router.arrived.entry(id).or_default().push_back((sent.to, sent.message)),
+            To::Engine(_, target) => {
+                let Some(member) = &mut self.members[server] else { return };
+                let mut port = Port { router: &mut self.router, server };
+                let sender: &dyn Requester = if sent.from.is_none() { &Client } else { &NoRequester };
+                member.received(target, &sent.account, sent.message, sender, self.now, &mut port);
+            }
+        }
+    }
+
+    /// Takes the next step of a message or a job.
+    fn advance(&mut self, server: usize, pending: Pending<(To, Sent)>) {
+        match pending {
+            Pending::Message((to, sent)) => self.arrive(server, to, sent),
+            Pending::Job(mut work) => {
+                work.run();
+                if let Some(done) = self.router.transit.defer(server, Pending::Done(work), self.now) {
+                    self.advance(server, done);
+                }
+            }
+            Pending::Done(work) => {
+                if let Some(member) = &mut self.members[server] {
+                    member.finish(work, self.now, &mut Port { router: &mut self.router, server });
+                }
             }
         }
     }
@@ -412,8 +535,8 @@ impl Net {
         while self.now < end {
             let deadlines =
                 self.members.iter().flatten().filter_map(|member| member.next_deadline());
-            let next = deadlines.min().unwrap_or(end).min(end);
-            let least = self.now.saturating_add(Duration::from_micros(100));
+            let next = deadlines.chain(self.router.transit.next_deadline()).min().unwrap_or(end).min(end);
+            let least = self.now.saturating_add(Duration::from_millis(1));
             self.now = next.max(least);
             self.tick();
             self.settle();
@@ -441,12 +564,18 @@ impl Net {
             subject: subject.to_owned(),
             queue: None,
             to: To::Client(self.clients),
+            literal: literal_length(subject),
         });
         self.clients
     }
 
     /// What came for it.
     pub fn take(&mut self, client: usize) -> Vec<Incoming> {
+        self.take_routed(client).into_iter().map(|(_, message)| message).collect()
+    }
+
+    /// The same with the subjects that the messages were sent to.
+    pub fn take_routed(&mut self, client: usize) -> Vec<(String, Incoming)> {
         self.router.arrived.remove(&client).unwrap_or_default().into()
     }
 

@@ -8,7 +8,7 @@ use crate::api_error::{ApiError, ErrorKind};
 use crate::deletes::ReplicatedState;
 use crate::error::{StoreError, StoreResult};
 use crate::headers;
-use crate::store::{DiscardNewCheck, NewMessage, PurgeRequest};
+use crate::store::{DiscardNewCheck, NewMessage, PurgeRequest, Restored};
 use crate::stream::apply::Member;
 use crate::stream::batch::FastReply;
 use crate::stream::check::{Consequences, Proposal};
@@ -415,6 +415,50 @@ impl Stream {
         self.drain_store();
         self.outbox.stored(sequence, subject.clone());
         Ok(())
+    }
+
+    /// The first and the last message that the store cannot read any more.
+    pub fn lost(&self) -> Option<(StreamSequence, StreamSequence)> {
+        self.store.lost()
+    }
+
+    /// Whether the store cannot read this message any more.
+    pub fn is_lost(&mut self, sequence: StreamSequence) -> bool {
+        matches!(self.store.load(sequence), Err(StoreError::CorruptMessage { .. }))
+    }
+
+    /// Puts back those messages of a catch-up that are lost; returns how many.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub fn restore_lost(&mut self, messages: &[Agreed]) -> StoreResult<u64> {
+        let mut restored = Vec::new();
+        for Agreed { after, timestamp, subject, header, payload, .. } in messages {
+            let (sequence, fields) = (StreamSequence::new(*after), PublishHeaders::parse(header));
+            if let Some(id) = given(fields.message_id) {
+                self.dedupe.insert(id, sequence, *timestamp);
+            }
+            let ttl = rules::ttl(&fields).unwrap_or_default();
+            let message = NewMessage { subject, header, payload, ttl };
+            restored.push(Restored { sequence, timestamp: *timestamp, message });
+        }
+        let count = self.store.restore(&restored);
+        self.drain_store();
+        // An acknowledgement may have come while the message was lost.
+        if let Some((first, last)) = restored.first().zip(restored.last()) {
+            self.request_review(first.sequence, last.sequence);
+        }
+        count.inspect_err(|error| drop(self.store_failed(error.clone())))
+    }
+
+    /// Counts the lost messages among these runs (first sequence, length) as deleted.
+    pub fn give_up_lost(&mut self, runs: &[(u64, u64)]) {
+        for joined in runs.chunk_by(|(first, count), (next, _)| first.saturating_add(*count) == *next) {
+            if let Some(((first, _), (last, count))) = joined.first().zip(joined.last()) {
+                let last = StreamSequence::new(last.saturating_add(*count)).previous();
+                self.store.forget_lost((*first).into(), last);
+            }
+        }
     }
 
     /// Uses up sequences that have no messages on the leader.

@@ -139,6 +139,7 @@ impl Stream {
     pub fn replicate(&mut self, limits: QueueLimits, now: Timestamp) {
         let position = StreamSequence::new(self.config.first_seq).previous();
         self.replica = Some(Box::new(Replica { position, limits, ..Replica::default() }));
+        self.store.set_replicated(true);
         self.stop_sourcing();
         self.atomic.clear();
         self.recover_ids(now);
@@ -147,6 +148,7 @@ impl Stream {
     /// Makes the replica an unreplicated stream.
     pub fn stand_alone(&mut self) {
         self.replica = None;
+        self.store.set_replicated(false);
     }
 
     /// Whether the stream is a replica.
@@ -202,7 +204,7 @@ impl Stream {
     pub fn matches_log(&self) -> bool {
         let matches =
             |replica: &Replica| replica.position == self.last_sequence && replica.batch.is_none();
-        self.replica.as_deref().is_some_and(matches) && self.write_error.is_none()
+        self.replica.as_deref().is_some_and(matches) && self.write_error.is_none() && self.lost().is_none()
     }
 
     /// Whether this follower must itself remove messages that no consumer takes.

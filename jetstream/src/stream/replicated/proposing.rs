@@ -442,6 +442,10 @@ impl Stream {
     /// The checks that an unreplicated stream makes while it stores a message.
     fn check_proposal(&mut self, proposal: &Proposal, subject: &[u8]) -> Result<(), ApiError> {
         check_lengths(proposal, subject)?;
+        if self.lost().is_some() {
+            // The checks may have missed a message. Another replica takes over.
+            return Err(ErrorKind::ClusterNotAvail.into());
+        }
         let (storage, replicas) = (self.config.storage, self.config.num_replicas);
         if self.context.resources.server_exhausted(storage) {
             self.warn(format!("JetStream {storage} resource limits exceeded for server"));

@@ -74,6 +74,10 @@ impl Stream {
         for _ in 0..REVIEWED_AT_ONCE {
             let found = self.store.load_next(&SubjectFilter::All, next.max(StreamSequence::new(1)));
             let Ok(Lookup::Found(message)) = found else {
+                if found.is_err() {
+                    goes_on = false;
+                    break;
+                }
                 (next, goes_on) = (next.max(self.last_sequence.next()), false);
                 break;
             };

@@ -1,0 +1,232 @@
+//! Repair of a damaged replica from its peers, and the scrub that looks for damage (CLUSTER.md §3).
+//!
+//! A repair is a catch-up for just the lost range. The replica applies no entries meanwhile, and a peer answers only
+//! when it has applied at least as many: so the peer has no message that this replica has deleted.
+//!
+//! The replica asks its peers in turn: the leader on the sync subject, which a reference server understands too, and
+//! the others on `$JSC.REPAIR.<peer id>`. So replicas with damage in different places mend each other without a
+//! leader. A message is given up only when every peer has said that it has lost it too.
+
+use super::{Cluster, Turn};
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use crate::replica::stream::StreamOp;
+use bytes::Bytes;
+use jetstream::config::StorageType;
+use jetstream::error::StoreResult;
+use jetstream::server::{ClientId, Level, Outgoing};
+use jetstream::stream::Stream;
+use jetstream::types::StreamSequence;
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What the subjects begin with on which followers are asked.
+pub(super) const PREFIX: &str = "$JSC.REPAIR.";
+/// Sequences that one request spans.
+const SPAN: u64 = 4_096;
+/// The first byte of a message by which a peer says that it has lost a sequence too; no log has this operation.
+const ALSO_LOST: u8 = 0xff;
+
+/// How fast a server reads all its replicas to find damage.
+#[derive(Clone, Copy, Debug)]
+pub struct Scrub {
+    /// The wait after the server's start.
+    pub first_after: Time,
+    /// The wait between two passes.
+    pub pause: Time,
+    /// The rate within a pass.
+    pub bytes_per_second: u64,
+}
+
+impl Default for Scrub {
+    fn default() -> Scrub {
+        let (first_after, pause) = (Time::from_secs(600), Time::from_secs(24 * 3_600));
+        Scrub { first_after, pause, bytes_per_second: 4 << 20 }
+    }
+}
+
+/// What repairs and the scrub have done since the server started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RepairCounts {
+    /// Times that a replica was found damaged.
+    pub damaged: u64,
+    /// Messages that came back from peers.
+    pub restored: u64,
+    /// Messages that all replicas had lost.
+    pub unrecoverable: u64,
+    /// Bytes that the scrub has read.
+    pub scrubbed_bytes: u64,
+}
+
+/// Where the scrub is.
+#[derive(Default)]
+pub(super) struct ScrubCursor {
+    group: u64,
+    next: StreamSequence,
+    /// When the next block is read; unset before the first pass.
+    due: Option<Time>,
+}
+
+/// A repair under way.
+#[derive(Default)]
+pub(super) struct Repair {
+    /// The peer that was asked last.
+    pub peer: Option<PeerId>,
+    /// The peers that have lost a sequence too.
+    also_lost: BTreeMap<u64, BTreeSet<PeerId>>,
+    restored: u64,
+    unrecoverable: u64,
+}
+
+/// The subject on which a follower is asked.
+pub(super) fn subject(peer: PeerId) -> String {
+    format!("{PREFIX}{peer}")
+}
+
+/// The message by which a peer says that it has lost `sequence` too.
+pub(super) fn also_lost(sequence: StreamSequence) -> Bytes {
+    [&[ALSO_LOST][..], &sequence.get().to_le_bytes()].concat().into()
+}
+
+/// The range that a replica asks for next. Replay brings back what is lost behind its position, unless the replica
+/// is up to date already.
+pub(super) fn wanted(stream: &Stream, is_up_to_date: bool) -> Option<(StreamSequence, StreamSequence)> {
+    let (first, last) = stream.lost()?;
+    let last = last.min(StreamSequence::new(first.get().saturating_add(SPAN - 1)));
+    let last = if is_up_to_date { last } else { last.min(stream.position()) };
+    (first <= last).then_some((first, last))
+}
+
+impl Repair {
+    /// Takes in what the peer has sent. `peers` is the number of other replicas.
+    pub fn take(&mut self, stream: &mut Stream, sent: &[Bytes], peers: usize) -> StoreResult<()> {
+        let (mut messages, mut gone) = (Vec::new(), Vec::new());
+        for payload in sent {
+            if let [ALSO_LOST, sequence @ ..] = &**payload
+                && let Ok(sequence) = sequence.try_into().map(u64::from_le_bytes)
+            {
+                let lacking = self.also_lost.entry(sequence).or_default();
+                lacking.extend(self.peer);
+                if lacking.len() >= peers && stream.is_lost(sequence.into()) {
+                    self.unrecoverable += 1;
+                    gone.push((sequence, 1));
+                }
+                continue;
+            }
+            match StreamOp::decode(payload) {
+                Ok(StreamOp::Message(agreed)) if agreed.subject.is_empty() => gone.push((agreed.after, 1)),
+                Ok(StreamOp::Message(agreed)) => messages.push(agreed),
+                Ok(StreamOp::Gap { first, count }) => gone.push((first, count)),
+                _ => {}
+            }
+        }
+        self.restored += stream.restore_lost(&messages)?;
+        stream.give_up_lost(&gone);
+        Ok(())
+    }
+}
+
+impl Cluster {
+    /// Starts the repair of a replica that has lost messages.
+    pub(super) fn repair_if_damaged(&mut self, id: u64, turn: &mut Turn<'_>) {
+        let Some(copy) = self.copies.get(&id) else { return };
+        let progress = &copy.progress;
+        if copy.failure.is_some() || progress.catch_up.is_some() || progress.snapshot.is_some() {
+            return;
+        }
+        let is_up_to_date = self.is_up_to_date(id, turn.time);
+        let stream = turn.engine.stream(copy.stream).filter(|_| progress.is_open);
+        let Some(stream) = stream.filter(|stream| wanted(stream, is_up_to_date).is_some()) else { return };
+        let (first, last) = stream.lost().unwrap_or_default();
+        let text = format!(
+            "JetStream stream {} is damaged on this server between sequences {first} and {last}: \
+             fetching the messages from other replicas",
+            copy.label()
+        );
+        turn.out.log(Level::Warn, &text);
+        self.replication.repairs.damaged += 1;
+        self.advise_repair(id, "REPLICA_DAMAGED", json!({ "first_seq": first, "last_seq": last }), turn);
+        let end = if is_up_to_date { last } else { StreamSequence::ZERO };
+        self.start_fetching(id, end, Some(Repair::default()), turn);
+    }
+
+    /// A repair has ended.
+    pub(super) fn report_repair(&mut self, id: u64, repair: &Repair, turn: &mut Turn<'_>) {
+        let Some(copy) = self.copies.get(&id) else { return };
+        let (label, Repair { restored, unrecoverable, .. }) = (copy.label(), repair);
+        let text = format!("JetStream stream {label} is repaired: {restored} messages restored");
+        turn.out.log(Level::Info, &text);
+        if *unrecoverable > 0 {
+            let text = format!(
+                "JetStream stream {label} has lost {unrecoverable} messages on all its replicas"
+            );
+            turn.out.log(Level::Error, &text);
+        }
+        self.replication.repairs.restored += restored;
+        self.replication.repairs.unrecoverable += unrecoverable;
+        let facts = json!({ "restored": restored, "unrecoverable": unrecoverable });
+        self.advise_repair(id, "REPLICA_REPAIRED", facts, turn);
+    }
+
+    /// Publishes an advisory of our own in the stream's account and in the system account.
+    fn advise_repair(&mut self, id: u64, kind: &str, mut advisory: serde_json::Value, turn: &mut Turn<'_>) {
+        let Some((copy, fields)) = self.copies.get(&id).zip(advisory.as_object_mut()) else { return };
+        let mut nuid = String::new();
+        self.random.append_name(22, &mut nuid);
+        let name = format!("io.nats.jetstream.advisory.v1.stream_{}", kind.to_lowercase());
+        let common = json!({
+            "type": name, "id": nuid, "timestamp": turn.now, "account": copy.account,
+            "stream": copy.name, "server": self.settings.server_name,
+        });
+        fields.extend(common.as_object().cloned().unwrap_or_default());
+        let subject = format!("$JS.EVENT.ADVISORY.STREAM.{kind}.{}", copy.name);
+        let json = advisory.to_string();
+        turn.out.send(&copy.account, ClientId::API, Outgoing::plain(subject.as_bytes(), json.as_bytes()));
+        turn.out.send_system(&subject, json.as_bytes());
+    }
+
+    /// Has the next block of a replica read and checked, when that is due.
+    pub(super) fn scrub(&mut self, turn: &mut Turn<'_>) {
+        let (settings, cursor) = (self.settings.scrub, &mut self.replication.scrub);
+        if turn.time < *cursor.due.get_or_insert(settings.first_after) {
+            return;
+        }
+        let is_on_disk = |stream: u64| {
+            turn.engine.stream(stream).is_some_and(|stream| stream.config().storage == StorageType::File)
+        };
+        let next = self.copies.range(cursor.group..).find(|(_, copy)| is_on_disk(copy.stream));
+        let Some((&group, copy)) = next else {
+            *cursor = ScrubCursor { due: Some(turn.time + settings.pause), ..ScrubCursor::default() };
+            return;
+        };
+        if group != cursor.group {
+            (cursor.group, cursor.next) = (group, StreamSequence::ZERO);
+        }
+        if turn.engine.start_scrub(copy.stream, cursor.next) {
+            cursor.due = Some(Time::MAX);
+        }
+    }
+
+    /// Takes the outcome of the block that was read.
+    pub(super) fn end_scrub(&mut self, turn: &mut Turn<'_>) {
+        let Some(scrubbed) = turn.engine.take_scrubbed() else { return };
+        let cursor = &mut self.replication.scrub;
+        cursor.due = Some(turn.time);
+        match scrubbed {
+            Ok(Some(block)) => {
+                let rate = self.settings.scrub.bytes_per_second.max(1);
+                cursor.due = Some(turn.time + Time::from_millis(block.bytes * 1_000 / rate));
+                cursor.next = block.next;
+                self.replication.repairs.scrubbed_bytes += block.bytes;
+                return;
+            }
+            Ok(None) => {}
+            Err(error) => {
+                let label = self.copies.get(&cursor.group).map(|copy| copy.label());
+                let text = format!("Scrub of stream {} failed: {error}", label.unwrap_or_default());
+                turn.out.log(Level::Warn, &text);
+            }
+        }
+        (cursor.group, cursor.next) = (cursor.group + 1, StreamSequence::ZERO);
+    }
+}

@@ -1,0 +1,172 @@
+//! What goes wrong in a run. Each seed uses a random few of the faults: with all at once nothing would progress.
+//!
+//! Only one server, the unlucky one, ever loses what it has synced: the promise holds while a majority keeps its disks.
+
+use super::Coverage;
+use crate::server::tests::net::Net;
+use jetstream::disk::{Disk, Fault as DiskFault};
+use jetstream::random::Random;
+use jetstream::time::Timestamp;
+use std::path::Path;
+use std::time::Duration;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Fault {
+    Kill,
+    PowerLoss,
+    PowerLossEverywhere,
+    PowerLossInAWrite,
+    Restart,
+    Isolation,
+    CutLink,
+    LostMessages,
+    SlowDisk,
+    FullDisk,
+    WipedDisk,
+    FlippedBit,
+    StepDown,
+}
+
+const ALL: [Fault; 13] = {
+    use Fault::*;
+    [
+        Kill, PowerLoss, PowerLossEverywhere, PowerLossInAWrite, Restart, Isolation, CutLink, LostMessages,
+        SlowDisk, FullDisk, WipedDisk, FlippedBit, StepDown,
+    ]
+};
+
+/// The names of the faults in the coverage, in the order of [`ALL`].
+pub(super) const NAMES: [&str; 13] = [
+    "kill", "power loss", "power loss everywhere", "power loss in a write", "restart", "isolation", "cut link",
+    "lost messages", "slow disk", "full disk", "wiped disk", "flipped bit", "step-down",
+];
+
+const USUAL_JOB: Duration = Duration::from_millis(4);
+
+pub(super) struct Faults {
+    random: Random,
+    servers: usize,
+    chosen: Vec<Fault>,
+    unlucky: usize,
+    /// Only the unlucky server ever stops, so a stream in memory must survive.
+    spares_memory: bool,
+    /// Faults that last, with their servers and their ends.
+    lasting: Vec<(Timestamp, Fault, usize)>,
+}
+
+impl Faults {
+    pub fn choose(servers: usize, mut random: Random) -> Faults {
+        let spares_memory = random.below(6) == 0;
+        let mut chosen: Vec<Fault> = (0..4).map(|_| ALL[random.below(ALL.len() as u64) as usize]).collect();
+        chosen.retain(|fault| !spares_memory || *fault != Fault::PowerLossEverywhere);
+        chosen.push(Fault::Kill);
+        let unlucky = random.below(servers as u64) as usize;
+        Faults { random, servers, chosen, unlucky, spares_memory, lasting: Vec::new() }
+    }
+
+    pub fn spares_memory(&self) -> bool {
+        self.spares_memory
+    }
+
+    /// Makes messages and jobs take time.
+    pub fn begin(&mut self, net: &mut Net) {
+        let transit = net.transit();
+        transit.random = Random::new(self.random.next());
+        transit.delay = Duration::from_millis([1, 5, 25][self.random.below(3) as usize]);
+        transit.job_time = (0..self.servers).map(|server| (server, USUAL_JOB)).collect();
+    }
+
+    /// Ends the faults whose time is over, and now and then begins another one.
+    pub fn strike(&mut self, net: &mut Net, coverage: &mut Coverage) {
+        for (end, fault, server) in std::mem::take(&mut self.lasting) {
+            if fault == Fault::PowerLossInAWrite && net.disk(server).is_crashed() {
+                net.kill(server, true);
+            }
+            if end <= net.now {
+                self.end(net, fault, server);
+            } else {
+                self.lasting.push((end, fault, server));
+            }
+        }
+        if self.lasting.len() >= 2 || self.random.below(25) > 0 {
+            return;
+        }
+        let fault = self.chosen[self.random.below(self.chosen.len() as u64) as usize];
+        let stops = matches!(fault, Fault::Kill | Fault::PowerLoss | Fault::PowerLossInAWrite | Fault::Restart | Fault::FullDisk);
+        let loses = matches!(fault, Fault::WipedDisk | Fault::FlippedBit) || (stops && self.spares_memory);
+        let server = if loses { self.unlucky } else { self.random.below(self.servers as u64) as usize };
+        if net.runs(server) && self.lasting.iter().all(|(.., other)| *other != server) {
+            net.note(&format!("{fault:?} of {server}"));
+            *coverage.entry(NAMES[fault as usize]).or_default() += 1;
+            self.start(net, fault, server);
+            let end = net.now.saturating_add(self.random.duration(Duration::from_millis(2_500)));
+            self.lasting.push((end, fault, server));
+        }
+    }
+
+    fn start(&mut self, net: &mut Net, fault: Fault, server: usize) {
+        match fault {
+            Fault::Kill => net.kill(server, false),
+            Fault::PowerLoss => net.kill(server, true),
+            Fault::PowerLossEverywhere => (0..self.servers).for_each(|server| net.kill(server, true)),
+            Fault::PowerLossInAWrite => {
+                let disk = net.disk(server);
+                disk.set_fault(disk.calls() + self.random.below(60), DiskFault::Crash);
+            }
+            Fault::Restart => net.stop(server),
+            Fault::Isolation => net.cut_off(server, true),
+            Fault::CutLink => {
+                let other = (server + 1) % self.servers;
+                net.transit().cuts.insert((server.min(other), server.max(other)));
+            }
+            Fault::LostMessages => net.transit().loss = 10 + self.random.below(100),
+            Fault::SlowDisk => drop(net.transit().job_time.insert(server, Duration::from_millis(600))),
+            Fault::FullDisk => net.disk(server).fill_up(),
+            Fault::WipedDisk => net.wipe(server),
+            Fault::FlippedBit => {
+                let stream = ["LOG", "KV", "QUEUE"][self.random.below(3) as usize];
+                let block = format!("/js/A/streams/{stream}/msgs/1.blk");
+                let length = net.disk(server).metadata(Path::new(&block)).map_or(0, |file| file.len);
+                let (offset, bit) = (self.random.below(length.max(1)), self.random.below(8));
+                net.disk(server).flip_bit(Path::new(&block), offset as usize, bit as u8);
+            }
+            Fault::StepDown => {
+                let calls = ["STREAM.LEADER.STEPDOWN.LOG", "STREAM.LEADER.STEPDOWN.KV", "STREAM.LEADER.STEPDOWN.QUEUE",
+                    "CONSUMER.LEADER.STEPDOWN.LOG.c", "CONSUMER.LEADER.STEPDOWN.QUEUE.c"];
+                for call in calls {
+                    net.publish(server, &format!("$JS.API.{call}"), "nobody", "", "");
+                }
+            }
+        }
+    }
+
+    fn end(&mut self, net: &mut Net, fault: Fault, server: usize) {
+        net.note(&format!("end of {fault:?} of {server}"));
+        match fault {
+            Fault::Isolation => net.cut_off(server, false),
+            Fault::CutLink => net.transit().cuts.clear(),
+            Fault::LostMessages => net.transit().loss = 0,
+            Fault::SlowDisk => drop(net.transit().job_time.insert(server, USUAL_JOB)),
+            Fault::FullDisk => net.disk(server).set_capacity(None),
+            Fault::PowerLossInAWrite if net.disk(server).is_crashed() => net.kill(server, true),
+            Fault::PowerLossInAWrite => net.disk(server).clear_faults(),
+            _ => {}
+        }
+        // A server that lost its power with all others starts when its own fault is over too.
+        for server in 0..self.servers {
+            let is_held = self.lasting.iter().any(|(.., other)| *other == server);
+            if !net.runs(server) && !is_held {
+                net.disk(server).set_capacity(None);
+                net.disk(server).clear_faults();
+                net.start(server);
+            }
+        }
+    }
+
+    /// Ends all faults.
+    pub fn heal(&mut self, net: &mut Net) {
+        while let Some((_, fault, server)) = self.lasting.pop() {
+            self.end(net, fault, server);
+        }
+    }
+}

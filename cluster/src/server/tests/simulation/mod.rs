@@ -1,0 +1,127 @@
+//! Whole servers from one seed (CLUSTER.md §8): real engines and stores on simulated disks, clients whose histories
+//! are checked, and a random few of the faults. First safety under faults, then progress after healing.
+//!
+//! `SIMULATION_SEEDS=200..300` chooses the seeds. A failure prints its seed, and the end of the servers' logs.
+
+mod clients;
+mod faults;
+
+use super::net::Net;
+use crate::raft::Parameters;
+use crate::server::{Compaction, Scrub, Settings};
+use clients::Clients;
+use faults::Faults;
+use jetstream::random::Random;
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+use xxhash_rust::xxh64::xxh64;
+
+/// The time between two rounds of the clients.
+const ROUND: Duration = Duration::from_millis(25);
+/// Rounds with faults.
+const ROUNDS: u32 = 320;
+/// Within this time after healing, every client must have finished and all replicas must be equal.
+const HEALED_WITHIN: Duration = Duration::from_secs(60);
+
+/// Lines of the servers' logs that prove that a rare path was taken.
+const RARE_PATHS: [&str; 9] = [
+    "new stream leader",
+    "new consumer leader",
+    "lost quorum",
+    "Catchup for stream 'A > LOG' complete",
+    "the damage of the log is mended",
+    "has opened its log again",
+    "applies its log again",
+    "is damaged on this server",
+    "is repaired",
+];
+
+/// How often each rare event has happened.
+type Coverage = BTreeMap<&'static str, u64>;
+
+/// Small timers and thresholds, so that elections, snapshots and catch-ups happen within a simulated second.
+fn settings(random: &mut Random) -> Settings {
+    let ms = Duration::from_millis;
+    let raft = Parameters {
+        election_timeout: (ms(500), ms(1_100)),
+        campaign_timeout: (ms(20), ms(160)),
+        campaign_retry: ms(200),
+        vote_repeat: ms(50),
+        heartbeat: ms(150),
+        quorum_check: ms(1_200),
+        catch_up_stall: ms(300),
+        inquiry: ms(1_500),
+        // A batch may span entries.
+        batch: (256 << 10, [2, 512][random.below(2) as usize]),
+        ..Parameters::default()
+    };
+    let entries = [8, 40, 1_000][random.below(3) as usize];
+    let compaction = Compaction {
+        stream_entries: entries,
+        consumer_operations: entries as usize,
+        interval: Duration::from_secs(5),
+        ..Compaction::default()
+    };
+    let scrub = Scrub { first_after: ms(3_000), pause: ms(2_000), ..Scrub::default() };
+    Settings { raft, compaction, scrub, ..Settings::default() }
+}
+
+/// Runs one seed; returns a hash of all that the servers have logged and the clients have seen.
+fn run(seed: u64, coverage: &mut Coverage) -> u64 {
+    let mut random = Random::new(seed);
+    let servers = if random.below(6) == 0 { 5 } else { 3 };
+    let mut net = Net::with(servers, settings(&mut random), seed << 16);
+    let mut faults = Faults::choose(servers, Random::new(random.next()));
+    let mut clients = Clients::start(&mut net, faults.spares_memory(), Random::new(random.next()));
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        faults.begin(&mut net);
+        for _ in 0..ROUNDS {
+            clients.act(&mut net, true, coverage);
+            faults.strike(&mut net, coverage);
+            net.run_for(ROUND);
+        }
+        faults.heal(&mut net);
+        let until = net.now.saturating_add(HEALED_WITHIN);
+        while let Err(why) = clients.check_end(&mut net) {
+            assert!(net.now < until, "not healed: {why}");
+            for _ in 0..10 {
+                clients.act(&mut net, false, coverage);
+                net.run_for(ROUND);
+            }
+        }
+    }));
+    let log = net.log();
+    if outcome.is_err() {
+        let lines: Vec<&str> = log.lines().collect();
+        panic!("seed {seed} failed\n{}", lines[lines.len().saturating_sub(150)..].join("\n"));
+    }
+    for path in RARE_PATHS {
+        *coverage.entry(path).or_default() += log.matches(path).count() as u64;
+    }
+    xxh64(log.as_bytes(), clients.trace())
+}
+
+#[test]
+fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
+    let seeds = std::env::var("SIMULATION_SEEDS").unwrap_or_else(|_| "0..100".to_owned());
+    let (first, end) = seeds.split_once("..").expect("a range of seeds");
+    let seeds = first.parse::<u64>().expect("a seed")..end.parse().expect("a seed");
+    let mut coverage = Coverage::new();
+    let mut fails = |seed: &u64| catch_unwind(AssertUnwindSafe(|| run(*seed, &mut coverage))).is_err();
+    let failed: Vec<u64> = seeds.clone().filter(&mut fails).take(5).collect();
+    println!("{coverage:#?}");
+    assert!(failed.is_empty(), "failed seeds: {failed:?}");
+    if seeds.count() >= 100 {
+        let expected = RARE_PATHS.iter().chain(&faults::NAMES).chain(&clients::OUTCOMES);
+        let unseen: Vec<_> = expected.filter(|name| coverage.get(*name).is_none_or(|n| *n == 0)).collect();
+        assert!(unseen.is_empty(), "never seen: {unseen:?}");
+    }
+}
+
+#[test]
+fn a_seed_runs_the_same_way_twice() {
+    for seed in [1, 2] {
+        assert_eq!(run(seed, &mut Coverage::new()), run(seed, &mut Coverage::new()), "seed {seed}");
+    }
+}
