@@ -159,6 +159,11 @@ impl FileStore {
         if !recovered {
             store.recover_from_blocks(prior.as_deref(), &options.spread)?;
         }
+        if store.config.num_replicas > 1 && !store.lost.sequences.is_empty() {
+            // Recovery has cleared the damage away: the next opening would find no trace of it.
+            store.expect_repairs(true);
+            store.lost.come_back = false;
+        }
         store.after_recovery(now, convert_key)?;
         if !is_new
             && let Err(error) = store.sync_now()

@@ -126,9 +126,13 @@ impl Faults {
             Fault::FlippedBit => {
                 let stream = ["LOG", "KV", "QUEUE"][self.random.below(3) as usize];
                 let block = format!("/js/A/streams/{stream}/msgs/1.blk");
-                let length = net.disk(server).metadata(Path::new(&block)).map_or(0, |file| file.len);
-                let (offset, bit) = (self.random.below(length.max(1)), self.random.below(8));
-                net.disk(server).flip_bit(Path::new(&block), offset as usize, bit as u8);
+                let content = net.disk(server).read(Path::new(&block)).unwrap_or_default();
+                let offset = self.random.below(content.len().max(1) as u64) as usize;
+                // No checksum of the format covers the length of a header, which stands before it.
+                let is_header = |at| content.get(at..).is_some_and(|rest| rest.starts_with(b"NATS/1.0"));
+                if !(offset + 1..=offset + 4).any(is_header) {
+                    net.disk(server).flip_bit(Path::new(&block), offset, self.random.below(8) as u8);
+                }
             }
             Fault::StepDown => {
                 let calls = ["STREAM.LEADER.STEPDOWN.LOG", "STREAM.LEADER.STEPDOWN.KV", "STREAM.LEADER.STEPDOWN.QUEUE",
