@@ -7,3 +7,7 @@ mod net;
 mod placing;
 mod simulation;
 mod transit;
+mod features;
+mod repairing;
+mod scenarios;
+mod script;

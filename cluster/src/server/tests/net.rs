@@ -340,6 +340,15 @@ impl Net {
         self.members[server].is_some()
     }
 
+    /// Whether a server runs and is not cut off.
+    pub fn is_reachable(&self, server: usize) -> bool {
+        self.runs(server) && !self.router.cut_off.contains(&server)
+    }
+
+    pub fn running(&self, server: usize) -> &Member {
+        self.members[server].as_ref().expect("it runs")
+    }
+
     pub fn disk(&self, server: usize) -> &SimDisk {
         &self.disks[server]
     }
