@@ -5,4 +5,7 @@ mod support;
 
 mod harness;
 
+mod api;
 mod forming;
+mod members;
+mod peers;

@@ -225,6 +225,11 @@ impl StreamAssignment {
         }
     }
 
+    /// The same stream with another group, and no request to answer.
+    pub fn with_group(&self, group: Group) -> StreamAssignment {
+        StreamAssignment { group, reply: String::new(), restore_state: None, ..self.clone() }
+    }
+
     /// The account that the stream is in.
     pub fn account(&self) -> &str {
         self.client.owner()

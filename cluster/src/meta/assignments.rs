@@ -9,11 +9,11 @@
 use super::Malformed;
 use super::assignment::{ConsumerAssignment, StreamAssignment};
 use super::op::Op;
+use super::placement::Loads;
 use super::snapshot;
-use crate::raft::types::PeerId;
 use jetstream::config::{ConsumerConfig, StreamConfig};
 use jetstream::server::Catalogue;
-use jetstream::time::DateTime;
+use jetstream::time::{DateTime, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -24,6 +24,35 @@ pub struct Stream {
     pub assignment: Arc<StreamAssignment>,
     /// Its consumers by name.
     pub consumers: BTreeMap<String, Arc<ConsumerAssignment>>,
+}
+
+impl Stream {
+    /// Why the stream cannot run on a server of this version (spec 08b §19).
+    pub fn offline_reason(&self) -> Option<String> {
+        if let Some(reason) = self.assignment.stream.unsupported() {
+            return Some(reason.to_owned());
+        }
+        let consumer = self.consumers.values().find(|found| found.consumer.unsupported().is_some())?;
+        Some(format!("stopped - unsupported consumer {:?}", consumer.name))
+    }
+
+    /// The same for one of its consumers.
+    pub fn consumer_offline_reason(&self, consumer: &ConsumerAssignment) -> Option<String> {
+        let reason = consumer.consumer.unsupported().or(self.assignment.stream.unsupported());
+        reason.map(str::to_owned)
+    }
+
+    /// The changes that start the stream and its consumers on a server, and answer nobody.
+    pub fn as_changes(&self) -> Vec<Change> {
+        let mut stream = (*self.assignment).clone();
+        settle_stream(&mut stream);
+        let consumers = self.consumers.values().map(|consumer| {
+            let mut consumer = (**consumer).clone();
+            settle_consumer(&mut consumer);
+            Change::Consumer(Arc::new(consumer), None)
+        });
+        std::iter::once(Change::Stream(Arc::new(stream), None)).chain(consumers).collect()
+    }
 }
 
 type Streams = BTreeMap<String, Stream>;
@@ -61,24 +90,26 @@ impl Assignments {
         self.recovering.is_some()
     }
 
-    /// The log was read: tells what there is. What was removed comes first, in case this server still has
-    /// it; nobody waits for answers any more.
-    pub fn recovered(&mut self) -> Vec<Change> {
+    /// Ends the recovery and returns what exists. Removals come first, in case this server still has those
+    /// streams. Only requests for assets created after `started`, this server's start, are still answered.
+    pub fn recovered(&mut self, started: Timestamp) -> Vec<Change> {
         let Some(removed) = self.recovering.take() else { return Vec::new() };
         let mut changes: Vec<Change> =
             removed.into_values().map(|gone| Change::NoStream(gone, String::new())).collect();
-        let mut consumers = Vec::new();
         for streams in self.accounts.values_mut() {
             for stream in Arc::make_mut(streams).values_mut() {
-                settle_stream(Arc::make_mut(&mut stream.assignment));
+                if stream.assignment.created.to_timestamp() < started {
+                    settle_stream(Arc::make_mut(&mut stream.assignment));
+                }
                 changes.push(Change::Stream(stream.assignment.clone(), None));
                 for consumer in stream.consumers.values_mut() {
-                    settle_consumer(Arc::make_mut(consumer));
-                    consumers.push(Change::Consumer(consumer.clone(), None));
+                    if consumer.created.to_timestamp() < started {
+                        settle_consumer(Arc::make_mut(consumer));
+                    }
+                    changes.push(Change::Consumer(consumer.clone(), None));
                 }
             }
         }
-        changes.extend(consumers);
         changes
     }
 
@@ -107,15 +138,18 @@ impl Assignments {
         self.accounts.values().flat_map(|streams| streams.values())
     }
 
-    /// Streams on each server, and of these the ones with copies elsewhere.
-    pub fn loads(&self) -> BTreeMap<PeerId, (usize, usize)> {
-        let mut loads = BTreeMap::new();
+    /// What is assigned to each server. Consumers are many, and are counted only if `with_consumers` is set.
+    pub fn loads(&self, with_consumers: bool) -> Loads {
+        let mut loads = Loads::new();
         for stream in self.all().filter(|s| s.assignment.stream.unsupported().is_none()) {
-            let peers = &stream.assignment.group.peers;
-            for peer in peers {
-                let (streams, replicated) = loads.entry(*peer).or_insert((0, 0));
-                *streams += 1;
-                *replicated += usize::from(peers.len() > 1);
+            let (config, group) = (&stream.assignment.stream.config, &stream.assignment.group);
+            let joining = group.target(0).iter().filter(|peer| !group.has(**peer));
+            for peer in group.peers.iter().chain(joining) {
+                loads.entry(*peer).or_default().add_stream(config, group.is_replicated());
+            }
+            let groups = stream.consumers.values().map(|consumer| &consumer.group);
+            for group in groups.take_while(|_| with_consumers).filter(|group| group.is_replicated()) {
+                group.peers.iter().for_each(|peer| loads.entry(*peer).or_default().groups += 1);
             }
         }
         loads

@@ -30,8 +30,8 @@ pub struct Reconcile {
     pub matches: bool,
 }
 
-/// Whom a [`Reconcile`] is about.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// A stream or a consumer. A stream sorts before its consumers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Asset {
     /// The account.
     pub account: String,
@@ -39,6 +39,16 @@ pub struct Asset {
     pub stream: String,
     /// The consumer, if it is about one.
     pub consumer: Option<String>,
+}
+
+impl std::fmt::Display for Asset {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Asset { account, stream, consumer } = self;
+        match consumer {
+            None => write!(f, "stream '{account} > {stream}'"),
+            Some(name) => write!(f, "consumer '{account} > {stream} > {name}'"),
+        }
+    }
 }
 
 fn peers_of(fields: &mut Fields<'_>, name: &str) -> Result<Option<Vec<PeerId>>, Malformed> {
@@ -245,6 +255,8 @@ pub enum Step {
     StepDown(Option<PeerId>),
     /// Ask the meta leader.
     Ask(Reconcile),
+    /// Propose these peers as the assignment, as version 2.14 ends a move.
+    Finish(Vec<PeerId>),
 }
 
 impl View<'_> {
@@ -339,6 +351,39 @@ pub fn next(view: &View<'_>) -> Step {
         return leave_behind(view, desired, &unwanted);
     }
     Step::Ask(Reconcile { meta_peers: Some(members), matches, ..view.ask(desired) })
+}
+
+/// The next step where a server of version 2.14 takes part, which knows no desired state (spec 10a §12). The
+/// members follow the assignment; if that lists more peers than replicas, the last ones stay.
+pub fn next_without_desired_state(view: &View<'_>) -> Step {
+    let (peers, members) = (&view.group.peers, view.member_peers());
+    if is_same_set(peers, &members) && peers.len() <= view.replicas {
+        return Step::Done;
+    }
+    if !view.has_snapshot {
+        return Step::Snapshot;
+    }
+    if view.is_changing {
+        return Step::Wait("membership", "waiting for membership change to commit".to_owned());
+    }
+    let target = view.group.target(view.replicas);
+    let gone: Vec<PeerId> = members.iter().copied().filter(|peer| !peers.contains(peer)).collect();
+    let all = Desired { peers: peers.clone(), ..Desired::default() };
+    if let Some(step) = drop_one(view, &gone, target).or_else(|| add_one(view, &all)) {
+        return step;
+    }
+    if !view.majority_is_current(target) {
+        return Step::Wait("catchup", "waiting for desired peers to catch up".to_owned());
+    }
+    if !target.contains(&view.own) {
+        return Step::StepDown(view.successor(target));
+    }
+    if let Kind::Stream(consumers) = &view.kind
+        && let Some((name, _)) = consumers.iter().find(|(_, on)| on.iter().any(|p| !target.contains(p)))
+    {
+        return Step::Wait("blocked", format!("waiting for consumer '{name}' to migrate"));
+    }
+    Step::Finish(target.to_vec())
 }
 
 /// Removes one of these members, this server last.

@@ -141,6 +141,29 @@ impl Group {
     pub fn has(&self, peer: PeerId) -> bool {
         self.peers.contains(&peer)
     }
+
+    /// Whether a server runs the asset or is to run it.
+    pub fn involves(&self, peer: PeerId) -> bool {
+        self.has(peer) || self.desired.as_ref().is_some_and(|desired| desired.peers.contains(&peer))
+    }
+
+    /// Whether the asset needs a RAFT group. A single replica needs one while it gets or hands over peers.
+    pub fn is_replicated(&self) -> bool {
+        self.peers.len() > 1 || self.desired.is_some()
+    }
+
+    /// The peers when the current change is complete. Version 2.14 lists them last, behind those that leave.
+    pub fn target(&self, replicas: usize) -> &[PeerId] {
+        match &self.desired {
+            Some(desired) => &desired.peers,
+            None => self.peers.get(self.peers.len().saturating_sub(replicas)..).unwrap_or_default(),
+        }
+    }
+
+    /// The cluster when the current change is complete.
+    pub fn target_cluster(&self) -> &str {
+        self.desired.as_ref().map_or(&self.cluster, |desired| &desired.cluster)
+    }
 }
 
 impl Desired {

@@ -2,7 +2,8 @@
 //! servers hold them (spec 08b, spec 10a).
 //!
 //! All of it is agreed on in one RAFT group, whose log has the operations of [`op`]. [`Assignments`] is what
-//! they add up to, [`nodes`] what is known of the servers, [`placement`] chooses among them, and
+//! they add up to, [`nodes`] what is known of the servers, [`placement`] chooses among them, [`planner`]
+//! decides what an assignment becomes, and
 //! [`convergence`] brings groups from the servers they have to those they should have. Nothing here has a
 //! socket, a thread or a clock.
 
@@ -14,6 +15,7 @@ pub(crate) mod json;
 pub mod nodes;
 pub mod op;
 pub mod placement;
+pub mod planner;
 mod snapshot;
 
 #[cfg(test)]

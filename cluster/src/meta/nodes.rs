@@ -4,9 +4,10 @@ use super::Malformed;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use jetstream::config::StorageType;
+use jetstream::time::{DateTime, Timestamp};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A server that has said nothing for so long is taken for one that is gone.
@@ -70,24 +71,57 @@ pub struct Node {
     pub online: bool,
     /// When it was heard of last.
     pub seen: Time,
+    /// Its JetStream domain.
+    pub domain: String,
+    /// When its process started.
+    pub started: Timestamp,
+    /// How often this process has published its statistics.
+    pub reports: u32,
+    /// It has announced its shutdown or lame duck mode.
+    pub has_left: bool,
 }
 
 impl Node {
-    /// Bytes that another stream could take there.
-    pub fn available(&self, storage: StorageType) -> u64 {
+    /// A server as its statistics describe it (`$SYS.SERVER.<id>.STATSZ`).
+    ///
+    /// # Errors
+    /// When the message is no such JSON.
+    pub fn from_statsz(statistics: &[u8], now: Time) -> Result<Node, Malformed> {
+        let Heartbeat { server, statsz } =
+            serde_json::from_slice(statistics).map_err(|error| Malformed(error.to_string()))?;
+        let running = statsz.jetstream.unwrap_or_default();
+        Ok(Node {
+            name: server.name,
+            server_id: server.id,
+            version: server.ver,
+            cluster: server.cluster,
+            domain: server.domain,
+            tags: server.tags.into_iter().flatten().map(|tag| tag.to_lowercase()).collect(),
+            jetstream: server.jetstream || server.flags & RUNS_JETSTREAM != 0,
+            room: running.config.zip(running.stats),
+            online: true,
+            seen: now,
+            started: statsz.start.map(DateTime::to_timestamp).unwrap_or_default(),
+            reports: 1,
+            has_left: false,
+        })
+    }
+
+    /// Bytes that another stream could take there, when its streams may take `assigned` bytes.
+    pub fn available(&self, storage: StorageType, assigned: u64) -> u64 {
         let Some((capacity, usage)) = self.room else { return 0 };
         let (max, used, reserved) = match storage {
             StorageType::File => (capacity.max_storage, usage.storage, usage.reserved_storage),
             StorageType::Memory => (capacity.max_memory, usage.memory, usage.reserved_memory),
         };
-        u64::try_from(max).unwrap_or(0).saturating_sub(used.max(reserved))
+        u64::try_from(max).unwrap_or(0).saturating_sub(used.max(reserved).max(assigned))
     }
 
-    /// Whether its version is that one or a later one.
+    /// Whether its version is that one or a later one; an unknown version counts as the latest.
     pub fn is_at_least(&self, version: (u64, u64)) -> bool {
         let mut parts = self.version.trim_start_matches('v').split('.').map(str::parse::<u64>);
         let mut next = || parts.next().and_then(Result::ok).unwrap_or(0);
-        (next(), next()) >= version
+        self.version.is_empty() || (next(), next()) >= version
     }
 }
 
@@ -110,6 +144,7 @@ struct Server {
     name: String,
     id: String,
     cluster: String,
+    domain: String,
     ver: String,
     tags: Option<Vec<String>>,
     jetstream: bool,
@@ -119,6 +154,7 @@ struct Server {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Statistics {
+    start: Option<DateTime>,
     jetstream: Option<Running>,
 }
 
@@ -162,55 +198,67 @@ impl Nodes {
         self.nodes.insert(peer_id(&node.name), node);
     }
 
-    /// A server of this domain has published its statistics (`$SYS.SERVER.<id>.STATSZ`). Returns who it is, and
-    /// whether it was away until now.
-    ///
-    /// # Errors
-    /// When the message is no such JSON.
-    pub fn heard(&mut self, statistics: &[u8], now: Time) -> Result<(PeerId, bool), Malformed> {
-        let heartbeat: Heartbeat =
-            serde_json::from_slice(statistics).map_err(|error| Malformed(error.to_string()))?;
-        let Heartbeat { server, statsz } = heartbeat;
-        let running = statsz.jetstream.unwrap_or_default();
-        let peer = peer_id(&server.name);
-        let tags = server.tags.unwrap_or_default();
-        let node = Node {
-            name: server.name,
-            server_id: server.id,
-            version: server.ver,
-            cluster: server.cluster,
-            tags: tags.into_iter().map(|tag| tag.to_lowercase()).collect(),
-            jetstream: server.jetstream || server.flags & RUNS_JETSTREAM != 0,
-            room: running.config.zip(running.stats),
-            online: true,
-            seen: now,
-        };
-        let before = self.nodes.insert(peer, node);
-        Ok((peer, before.is_none_or(|before| !before.online)))
+    /// The names of servers, for the log.
+    pub fn names(&self, peers: &[PeerId]) -> String {
+        let name = |peer: &PeerId| self.get(*peer).map_or(peer.to_string(), |node| node.name.clone());
+        peers.iter().map(name).collect::<Vec<_>>().join(", ")
     }
 
-    /// A server goes, or has gone: what it has published last (`SHUTDOWN`, `LAMEDUCK`).
+    /// The clusters that have servers with JetStream, sorted.
+    pub fn clusters(&self) -> Vec<String> {
+        let with_jetstream = self.nodes.values().filter(|node| node.jetstream);
+        let names: BTreeSet<&String> = with_jetstream.map(|node| &node.cluster).collect();
+        names.into_iter().cloned().collect()
+    }
+
+    /// Adds a server that is known only by its name from an earlier run.
+    pub fn remember(&mut self, name: &str) {
+        let node = || Node { name: name.to_owned(), has_left: true, ..Node::default() };
+        self.nodes.entry(peer_id(name)).or_insert_with(node);
+    }
+
+    /// Takes in the statistics of a server. `false` if they are those of a second server with its name, which has
+    /// started later or has given JetStream up.
+    pub fn update(&mut self, mut node: Node) -> bool {
+        let peer = peer_id(&node.name);
+        if let Some(known) = self.nodes.get(&peer) {
+            if known.server_id == node.server_id {
+                node.reports = known.reports.saturating_add(1);
+                (node.has_left, node.online) = (known.has_left, !known.has_left);
+            } else if known.online && known.jetstream && (!node.jetstream || node.cluster != known.cluster) {
+                return false;
+            }
+        }
+        self.nodes.insert(peer, node);
+        true
+    }
+
+    /// A server has announced that it goes (`SHUTDOWN`, `LAMEDUCK`).
     ///
     /// # Errors
     /// When the message is no such JSON.
     pub fn gone_by(&mut self, event: &[u8]) -> Result<(), Malformed> {
-        let event: Heartbeat =
+        let server: Server =
             serde_json::from_slice(event).map_err(|error| Malformed(error.to_string()))?;
-        self.gone(&event.server.name);
+        if self.get(peer_id(&server.name)).is_some_and(|node| node.server_id == server.id) {
+            self.gone(&server.name);
+        }
         Ok(())
     }
 
-    /// A server goes, or has gone.
+    /// A server goes, or has gone. It is offline until it has started again.
     pub fn gone(&mut self, server_name: &str) {
         if let Some(node) = self.nodes.get_mut(&peer_id(server_name)) {
-            node.online = false;
+            (node.online, node.has_left) = (false, true);
         }
     }
 
-    /// Takes those for gone that have been silent for too long; `own` never is.
-    pub fn look(&mut self, own: PeerId, now: Time) {
-        for (peer, node) in &mut self.nodes {
-            node.online &= *peer == own || now.saturating_sub(node.seen) < SILENT;
+    /// Decides which of the other servers are online: those that have published statistics lately and that
+    /// `is_reachable` accepts.
+    pub fn check(&mut self, own: PeerId, now: Time, mut is_reachable: impl FnMut(PeerId, &Node) -> bool) {
+        for (peer, node) in self.nodes.iter_mut().filter(|(peer, _)| **peer != own) {
+            node.online =
+                !node.has_left && now.saturating_sub(node.seen) < SILENT && is_reachable(*peer, node);
         }
     }
 }
@@ -235,11 +283,12 @@ mod tests {
     fn a_server_is_there_as_long_as_it_is_heard_of() {
         let mut nodes = Nodes::default();
         let statistics = br#"{"server":{"name":"a","host":"h","id":"I","cluster":"C","ver":"2.15.0-dev","tags":["Az:1"],"flags":7,"seq":1},"statsz":{"jetstream":{"config":{"max_memory":10,"max_storage":100},"stats":{"memory":1,"storage":30,"reserved_storage":40,"ha_assets":3,"api":{}}}}}"#;
-        let (peer, is_new) = nodes.heard(statistics, Duration::ZERO).expect("statistics");
-        assert!(is_new);
+        let at = |now| Node::from_statsz(statistics, now).expect("statistics");
+        let peer = peer_id("a");
+        assert!(nodes.update(at(Duration::ZERO)));
         let node = nodes.get(peer).expect("known");
         assert_eq!(
-            (node.available(StorageType::File), node.available(StorageType::Memory)),
+            (node.available(StorageType::File, 0), node.available(StorageType::Memory, 0)),
             (60, 9)
         );
         assert!(
@@ -249,11 +298,13 @@ mod tests {
                 && !node.is_at_least((2, 16))
         );
         assert_eq!(node.tags, ["az:1"]);
-        nodes.look(PeerId([0; 8]), SILENT);
+        nodes.check(PeerId([0; 8]), SILENT, |_, _| true);
         assert!(!nodes.is_online(peer));
-        nodes.heard(statistics, SILENT).expect("statistics");
+        nodes.update(at(SILENT));
         assert!(nodes.is_online(peer));
-        nodes.gone("a");
+        nodes.gone_by(br#"{"name":"a","id":"I"}"#).expect("an event");
+        // A server in lame duck mode goes on publishing statistics.
+        nodes.update(at(SILENT));
         assert!(!nodes.is_online(peer));
     }
 }

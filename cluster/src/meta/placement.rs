@@ -2,9 +2,8 @@
 
 use super::nodes::{Node, Nodes};
 use crate::raft::types::PeerId;
-use jetstream::config::StorageType;
+use jetstream::config::{StorageType, StreamConfig};
 use jetstream::random::Random;
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -39,6 +38,37 @@ pub struct Rules {
     pub max_ha_assets: usize,
 }
 
+/// What is assigned to one server. Unlike its statistics, this is never out of date.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Load {
+    /// Its streams.
+    pub streams: usize,
+    /// Those of them that are replicated.
+    pub replicated: usize,
+    /// Its RAFT groups, without the meta group.
+    pub groups: usize,
+    /// The sum of `max_bytes` of its streams in memory.
+    pub reserved_memory: u64,
+    /// The same in files.
+    pub reserved_storage: u64,
+}
+
+/// The load of each server.
+pub type Loads = BTreeMap<PeerId, Load>;
+
+impl Load {
+    pub(super) fn add_stream(&mut self, config: &StreamConfig, is_replicated: bool) {
+        self.streams += 1;
+        self.replicated += usize::from(is_replicated);
+        self.groups += usize::from(is_replicated);
+        let reserved = match config.storage {
+            StorageType::File => &mut self.reserved_storage,
+            StorageType::Memory => &mut self.reserved_memory,
+        };
+        *reserved = reserved.saturating_add(u64::try_from(config.max_bytes).unwrap_or(0));
+    }
+}
+
 /// Why there is no place.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NoPlace {
@@ -50,6 +80,27 @@ pub struct NoPlace {
     no_jetstream: bool,
     missing_tags: Vec<String>,
     excluded_tags: Vec<String>,
+}
+
+impl NoPlace {
+    /// The reasons of two attempts.
+    #[must_use]
+    pub fn and(mut self, other: NoPlace) -> NoPlace {
+        self.offline |= other.offline;
+        self.excluded |= other.excluded;
+        self.storage |= other.storage;
+        self.not_unique |= other.not_unique;
+        self.other |= other.other;
+        self.no_jetstream |= other.no_jetstream;
+        for (own, others) in
+            [(&mut self.missing_tags, other.missing_tags), (&mut self.excluded_tags, other.excluded_tags)]
+        {
+            own.extend(others);
+            own.sort_unstable();
+            own.dedup();
+        }
+        self
+    }
 }
 
 impl fmt::Display for NoPlace {
@@ -99,7 +150,7 @@ pub struct Choice<'a> {
     /// What is known of servers.
     pub nodes: &'a Nodes,
     /// See [`Assignments::loads`](super::assignments::Assignments::loads).
-    pub loads: &'a BTreeMap<PeerId, (usize, usize)>,
+    pub loads: &'a Loads,
     /// What the configuration says.
     pub rules: &'a Rules,
 }
@@ -146,7 +197,7 @@ impl Choice<'_> {
             {
                 continue;
             }
-            if self.fits(node, wanted, &mut unique, reasons) {
+            if self.fits((peer, node), wanted, &mut unique, reasons) {
                 found.push((peer, node));
             }
         }
@@ -154,19 +205,41 @@ impl Choice<'_> {
         let online = found.iter().filter(|(_, node)| node.online).count() + wanted.present.len();
         let lacks_quorum = online < wanted.replicas / 2 + 1;
         if found.len() < missing || lacks_quorum {
-            reasons.no_jetstream |= self.members.is_empty();
+            let is_in_cluster = |peer: &PeerId| self.nodes.get(*peer).is_some_and(|n| n.cluster == cluster);
+            let has_servers = self.nodes.iter().any(|(_, node)| node.cluster == cluster);
+            reasons.no_jetstream |= has_servers && !self.members.iter().any(is_in_cluster);
             reasons.offline |= found.len() >= missing;
             return None;
         }
-        let load = |peer| self.loads.get(&peer).copied().unwrap_or_default();
-        found.sort_by_key(|(peer, node)| {
-            (!node.online, Reverse(node.available(wanted.storage)), load(*peer).0)
+        let room = |(peer, node): &(PeerId, &Node)| self.available(*peer, node, wanted.storage);
+        // Servers whose room differs by a few percent count as equal, or one of them would get every stream.
+        let most = found.iter().map(room).max().unwrap_or(0);
+        found.sort_by_key(|found @ (peer, node)| {
+            (!node.online, (most - room(found)) / (most / 32).max(1), self.load(*peer).streams)
         });
         if wanted.replicas > 1 {
-            found.sort_by_key(|(peer, node)| (!node.online, load(*peer).1));
+            found.sort_by_key(|(peer, node)| (!node.online, self.load(*peer).replicated));
         }
         let new = found.into_iter().map(|(peer, _)| peer).take(missing);
         Some(wanted.present.iter().copied().chain(new).collect())
+    }
+
+    fn load(&self, peer: PeerId) -> Load {
+        self.loads.get(&peer).copied().unwrap_or_default()
+    }
+
+    /// Bytes that another stream could take on a server.
+    fn available(&self, peer: PeerId, node: &Node, storage: StorageType) -> u64 {
+        let reserved = match storage {
+            StorageType::File => self.load(peer).reserved_storage,
+            StorageType::Memory => self.load(peer).reserved_memory,
+        };
+        node.available(storage, reserved)
+    }
+
+    /// Whether a server has as many replicated streams and consumers as `max_ha_assets` allows.
+    pub fn is_full(&self, peer: PeerId) -> bool {
+        self.rules.max_ha_assets > 0 && self.load(peer).groups >= self.rules.max_ha_assets
     }
 
     /// The beginning of tags that no two servers of the stream may share. Who asks for such a tag itself
@@ -179,15 +252,15 @@ impl Choice<'_> {
 
     fn fits<'n>(
         &self,
-        node: &'n Node,
+        (peer, node): (PeerId, &'n Node),
         wanted: &Wanted<'_>,
         unique: &mut Vec<&'n str>,
         reasons: &mut NoPlace,
     ) -> bool {
-        let Some((_, usage)) = node.room else {
+        if node.room.is_none() {
             reasons.offline = true;
             return false;
-        };
+        }
         if node.tags.iter().any(|tag| tag == EXCLUDED) {
             reasons.excluded = true;
             return false;
@@ -206,11 +279,11 @@ impl Choice<'_> {
             }
             return false;
         }
-        if wanted.max_bytes > node.available(wanted.storage) {
+        if wanted.max_bytes > self.available(peer, node, wanted.storage) {
             reasons.storage = true;
             return false;
         }
-        if self.rules.max_ha_assets > 0 && usage.ha_assets > self.rules.max_ha_assets {
+        if wanted.replicas > 1 && self.is_full(peer) {
             reasons.other = true;
             return false;
         }
@@ -241,7 +314,7 @@ fn tag_with<'n>(node: &'n Node, prefix: &str) -> Option<&'n str> {
 }
 
 /// Fisher and Yates.
-pub(super) fn shuffle<T>(items: &mut [T], random: &mut Random) {
+pub(crate) fn shuffle<T>(items: &mut [T], random: &mut Random) {
     for last in (1..items.len()).rev() {
         let other = usize::try_from(random.below(last as u64 + 1)).unwrap_or(0);
         items.swap(last, other);
@@ -271,7 +344,7 @@ mod tests {
     struct Servers {
         nodes: Nodes,
         members: Vec<PeerId>,
-        loads: BTreeMap<PeerId, (usize, usize)>,
+        loads: Loads,
         rules: Rules,
         random: Random,
     }
@@ -311,7 +384,7 @@ mod tests {
             node("e", "other", &[], 0),
         ]);
         assert_eq!(servers.place(&three(1)), Ok(vec!["b".to_owned()]));
-        servers.loads.insert(peer_id("b"), (9, 9));
+        servers.loads.insert(peer_id("b"), Load { streams: 9, replicated: 9, ..Load::default() });
         assert_eq!(servers.place(&three(3)), Ok(vec!["a".into(), "b".into(), "c".into()]));
         // A minority may be away.
         assert_eq!(servers.place(&three(4)).map(|all| all.len()), Ok(4));

@@ -27,6 +27,24 @@ impl Raft {
         self.election_due = self.election_due.min(soon);
     }
 
+    /// Campaigns as soon as a new group's other members have had time to open it. A candidate repeats its
+    /// request for those that are later.
+    pub fn campaign_now(&mut self, now: Time) {
+        self.election_due = self.election_due.min(now + self.parameters.transfer_timeout);
+    }
+
+    /// Changes how many members a group expects that has never had a leader.
+    pub fn expect_members(&mut self, count: u32, now: Time, effects: &mut Effects) {
+        if self.log.last() != Position::START || !self.members.incomplete() {
+            return;
+        }
+        let members = super::types::PeerState { cluster_size: count, ..self.members.current().clone() };
+        self.members.replace(members.clone());
+        self.log.write(super::types::LogWrite::Peers(members), effects);
+        self.check_recovery(now, effects);
+        self.campaign(now);
+    }
+
     /// Lowers the quorum for five minutes, for a group that has lost most of its members for good.
     /// What only those had is lost. Returns the quorum before and after.
     pub fn rescue(&mut self, quorum: usize, now: Time) -> Result<(usize, usize), Refused> {

@@ -69,6 +69,8 @@ pub struct Raft {
     pub(super) rescue: Option<(usize, Time)>,
     /// Members that were removed, and when. They are not added again by themselves for a while.
     pub(super) removed: BTreeMap<PeerId, Time>,
+    /// The servers that the meta group may add when they answer; all, as long as none is named.
+    pub(super) admitted: std::collections::BTreeSet<PeerId>,
     /// More is committed than is applied, by so much that nothing more is taken.
     pub(super) overrun: bool,
     pub(super) vote_inbox: Inbox,
@@ -132,6 +134,7 @@ impl Raft {
                 .map(|damage| Recovery::new(damage, recovered.hard_state.term, config.assigned)),
             rescue: None,
             removed: BTreeMap::new(),
+            admitted: std::collections::BTreeSet::new(),
             overrun: false,
             vote_inbox,
             append_inbox,
@@ -221,6 +224,12 @@ impl Raft {
         self.members.compact(index);
         self.check_in_debug_builds();
         Ok(())
+    }
+
+    /// Names a server that exists. Once one is named, the meta group adds no others: a peer id with a flipped bit
+    /// would raise its quorum for ever.
+    pub fn admit(&mut self, peer: PeerId) {
+        self.admitted.insert(peer);
     }
 
     /// Lets the member campaign, or not.

@@ -325,7 +325,8 @@ impl Raft {
 
     /// In `_meta_`, whoever answers becomes a member, unless it was removed lately.
     fn add_who_answered(&mut self, peer: PeerId, now: Time, effects: &mut Effects) {
-        if self.managed || self.members.contains(peer) {
+        let is_unknown = !self.admitted.is_empty() && !self.admitted.contains(&peer);
+        if self.managed || self.members.contains(peer) || is_unknown {
             return;
         }
         let removed = self.removed.get(&peer);

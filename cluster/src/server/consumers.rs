@@ -12,7 +12,7 @@ use crate::raft::types::{EntryKind, PeerId, Record, Term};
 use crate::replica::consumer;
 use bytes::Bytes;
 use jetstream::consumers::ConsumerOp;
-use jetstream::server::{Asked, Level};
+use jetstream::server::Level;
 use jetstream::stream::Stream;
 use std::sync::Arc;
 
@@ -28,16 +28,12 @@ pub(super) struct ConsumerCopy {
     pub group: String,
     pub leads: Option<Term>,
     pub leader: Option<PeerId>,
-    /// Who waits to hear that there is the consumer, and whether it is new.
-    asked: Option<(String, bool)>,
-    /// It leads first.
-    is_preferred: bool,
     /// Why nothing more is applied.
     pub failure: Option<String>,
     /// When this server was last elected.
     pub elected_at: Time,
     /// It leads and delivers: its replica of the stream was ready for that.
-    delivers: bool,
+    pub delivers: bool,
     /// The reply subjects of the pull requests that the leader holds.
     pub requests: Vec<Bytes>,
     /// Operations applied since the last snapshot.
@@ -50,17 +46,10 @@ impl Cluster {
         &mut self,
         id: u64,
         assignment: &ConsumerAssignment,
-        is_new: bool,
         turn: &mut Turn<'_>,
     ) {
-        let reply = assignment.reply.clone();
-        let asked = (!reply.is_empty()).then_some((reply, is_new));
         let (group, time) = (&assignment.group, turn.time);
         if let Some(known) = self.groups_of.get(&id).copied() {
-            if let Some(copy) = self.consumers.get_mut(&known) {
-                copy.asked = asked.filter(|_| copy.leads.is_some() || copy.leader.is_none());
-            }
-            self.announce(known, turn);
             let peers = group.peers.clone();
             self.groups.call(known, time, turn.out, |raft, effects| {
                 raft.assign(peers, time, effects);
@@ -78,8 +67,6 @@ impl Cluster {
             group: group.name.clone(),
             leads: None,
             leader: None,
-            asked,
-            is_preferred: group.preferred == Some(self.own),
             failure: None,
             elected_at: time,
             delivers: false,
@@ -99,20 +86,6 @@ impl Cluster {
         }
     }
 
-    /// Tells who asked for a consumer that there is one, if that is known and nobody else does.
-    fn announce(&mut self, number: u64, turn: &mut Turn<'_>) {
-        let system = self.settings.system_account.clone();
-        let Some(copy) = self.consumers.get_mut(&number) else { return };
-        let is_settled = turn.engine.knows_consumer(copy.consumer);
-        if copy.delivers
-            && is_settled
-            && let Some((reply, is_new)) = copy.asked.take()
-        {
-            let asked = Asked { account: &system, reply: &reply };
-            turn.engine.announce_consumer(copy.consumer, asked, is_new, turn.now, turn.out);
-        }
-    }
-
     pub(super) fn consumer_news(&mut self, number: u64, news: News, turn: &mut Turn<'_>) {
         let Some(copy) = self.consumers.get_mut(&number) else { return };
         let (id, time) = (copy.consumer, turn.time);
@@ -120,9 +93,6 @@ impl Cluster {
             News::Opened(snapshot) => {
                 if let Some(snapshot) = snapshot {
                     self.restore_consumer(number, &snapshot.data, turn);
-                }
-                if self.consumers.get(&number).is_some_and(|copy| copy.is_preferred) {
-                    self.groups.call(number, time, turn.out, |raft, _| raft.campaign(time));
                 }
             }
             News::Restore(snapshot) => {
@@ -142,13 +112,7 @@ impl Cluster {
                     self.fail_consumer(number, error.to_string(), turn);
                 }
             }
-            News::Leader(leader) => {
-                copy.leader = leader;
-                if leader.is_some_and(|leader| leader != self.own) {
-                    // It answers.
-                    copy.asked = None;
-                }
-            }
+            News::Leader(leader) => copy.leader = leader,
             // Its assignment says what becomes of it.
             News::Removed => {}
             News::Failed(error) => self.fail_consumer(number, error, turn),
@@ -178,7 +142,6 @@ impl Cluster {
         if !requests.is_empty() {
             self.note_new_requests(number, turn);
         }
-        self.announce(number, turn);
     }
 
     fn restore_consumer(&mut self, number: u64, state: &[u8], turn: &mut Turn<'_>) {
@@ -233,7 +196,6 @@ impl Cluster {
         }
         copy.operations += record.entry.entries.len();
         turn.engine.apply_to_consumer(id, &ops, turn.now, turn.out);
-        self.announce(number, turn);
     }
 
     /// Nobody uses a consumer any more: the leader of the meta group is asked to delete it.
@@ -243,12 +205,7 @@ impl Cluster {
         let found = self.meta.assignments().consumer(&account, &stream, &name);
         let Some(assignment) = found.map(|found| (**found).clone()) else { return };
         let op = Op::RemoveConsumer(ConsumerAssignment { reply: String::new(), ..assignment });
-        if self.meta.leads.is_some() {
-            self.propose(op, turn);
-        } else {
-            let subject = format!("$NRG.P.{}", super::meta::NAME);
-            turn.out.send_system(&subject, &op.encode());
-        }
+        self.forward_proposal(op, turn);
         // The leader may just be changing.
         self.unused.insert(id, turn.time + ASK_AGAIN);
     }

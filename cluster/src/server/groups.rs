@@ -100,6 +100,8 @@ pub(super) struct Groups {
     ready: BTreeSet<u64>,
     /// Directories of groups that were left while another thread had their files.
     leaving: BTreeMap<u64, (SharedDisk, PathBuf)>,
+    /// See [`Groups::keep_log`].
+    kept: Option<u64>,
     /// Directories that are to be removed.
     removals: VecDeque<(SharedDisk, PathBuf)>,
 }
@@ -129,6 +131,7 @@ impl Groups {
             news: VecDeque::new(),
             ready: BTreeSet::new(),
             leaving: BTreeMap::new(),
+            kept: None,
             removals: VecDeque::new(),
         }
     }
@@ -272,6 +275,16 @@ impl Groups {
         out.subscribe(&self.account, ClientId(id), subject, None, Target::Group(id));
     }
 
+    /// Makes the next [`Groups::leave`] of a group leave its log on the disk.
+    pub fn keep_log(&mut self, id: u64) {
+        self.kept = Some(id);
+    }
+
+    /// Has another thread remove a directory.
+    pub fn remove_dir(&mut self, disk: SharedDisk, dir: PathBuf) {
+        self.removals.push_back((disk, dir));
+    }
+
     /// Leaves a group, and removes the directory of its log.
     pub fn leave(&mut self, id: u64, disk: SharedDisk, dir: PathBuf, out: &mut dyn Outside) {
         let is_opening = self.opening.remove(&id).is_some() & self.reopening.remove(&id).is_none();
@@ -283,6 +296,9 @@ impl Groups {
         self.ready.remove(&id);
         self.news.retain(|(other, _)| *other != id);
         out.unsubscribe_all(Target::Group(id));
+        if self.kept.take() == Some(id) {
+            return;
+        }
         if is_out {
             // Another thread has its files.
             self.leaving.insert(id, (disk, dir));

@@ -3,17 +3,24 @@
 //! The leader of the meta group knows which there are, and asks whoever leads them. What does not come in time
 //! is named as missing.
 
-use super::requests::Request;
+use super::control::asset;
+use super::requests::{Request, RequestInfo};
 use super::{Cluster, Turn};
+use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use bytes::Bytes;
 use jetstream::api::requests::PageRequest;
-use jetstream::api::responses::{LIST_LIMIT, List, Nothing, Page, Response};
+use jetstream::api::responses::{ClusterInfo, ConsumerNames, LIST_LIMIT, List, NAMES_LIMIT, Nothing, Page, Response, StreamNames};
+use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::api_error::ApiError;
+use jetstream::api_error::{ApiError, ErrorKind};
 use jetstream::random::Random;
-use jetstream::server::{ClientId, Incoming, Level, Outgoing};
+use jetstream::server::{Answered, ClientId, Incoming, Level, Outgoing};
+use jetstream::time::Timestamp;
+use jetstream::types::StreamState;
 use serde::Deserialize;
+use serde_json::{Value, json};
+use sublist::subject::subjects_collide;
 use std::collections::BTreeMap;
 
 /// How long answers are waited for.
@@ -23,7 +30,12 @@ const MAX_LISTS: usize = 1_024;
 
 /// A list that waits for answers.
 struct Pending {
-    reply: Bytes,
+    request: Incoming,
+    client: Value,
+    /// Why assets do not run on servers of this version.
+    offline: BTreeMap<String, String>,
+    /// Assets whose peers are all offline; they are listed as they are assigned.
+    unreachable: Vec<String>,
     kind: String,
     /// `streams` or `consumers`.
     assets: &'static str,
@@ -81,23 +93,55 @@ impl Lists {
 }
 
 impl Cluster {
-    pub(super) fn list_streams(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) {
-        let named = self.named_streams(request, turn);
-        let subject = |name: &str| format!("$JSC.SI.{}.{name}", request.account);
-        self.list(Call::StreamList, "streams", named, request, &subject, turn);
+    /// The names of the streams that a request asks for, sorted.
+    fn stream_names(&self, request: &Request<'_>, turn: &mut Turn<'_>) -> Result<(Vec<String>, PageRequest), ApiError> {
+        request.admit(turn)?;
+        let asked: PageRequest = request.read_optional(&shapes::STREAM_NAMES_REQUEST, turn)?;
+        let collides = |own: &String| subjects_collide(own.as_bytes(), asked.subject.as_bytes());
+        let streams = self.meta.assignments().streams(&request.account);
+        let configs = streams.map(|stream| &stream.assignment.stream.config);
+        let wanted = configs.filter(|config| asked.subject.is_empty() || config.subjects.iter().any(collides));
+        Ok((wanted.map(|config| config.name.clone()).collect(), asked))
     }
 
-    pub(super) fn list_consumers(
-        &mut self,
-        stream: &str,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) {
-        let named = self.named_consumers(stream, request, turn);
+    /// The names of a stream's consumers, sorted, if the stream exists.
+    fn consumer_names(&self, stream: &str, request: &Request<'_>, turn: &mut Turn<'_>) -> Result<(Option<Vec<String>>, PageRequest), ApiError> {
+        request.admit(turn)?;
+        let asked = request.read_optional(&shapes::CONSUMERS_REQUEST, turn)?;
+        let found = self.meta.assignments().stream(&request.account, stream);
+        Ok((found.map(|found| found.consumers.keys().cloned().collect()), asked))
+    }
+
+    pub(super) fn name_streams(&self, request: &Request<'_>, turn: &mut Turn<'_>) {
+        let names = self.stream_names(request, turn).map(|(names, asked)| {
+            let (page, part) = Page::of(&names, asked.offset, NAMES_LIMIT);
+            StreamNames { page, streams: (!part.is_empty()).then(|| part.to_vec()) }
+        });
+        self.answer(&Call::StreamNames, request, names, StreamNames::default(), turn);
+    }
+
+    pub(super) fn name_consumers(&self, stream: &str, request: &Request<'_>, turn: &mut Turn<'_>) {
+        let names = self.consumer_names(stream, request, turn).and_then(|(names, asked)| {
+            let names = names.ok_or(ErrorKind::StreamNotFound)?;
+            let (page, part) = Page::of(&names, asked.offset, NAMES_LIMIT);
+            Ok(ConsumerNames { page, consumers: part.to_vec() })
+        });
+        let call = Call::Stream { stream, call: StreamCall::ConsumerNames };
+        self.answer(&call, request, names, ConsumerNames::default(), turn);
+    }
+
+    pub(super) fn list_streams(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) {
+        let named = self.stream_names(request, turn);
+        let asset = |name: &str| asset(&request.account, name, None);
+        self.list(Call::StreamList, "streams", named, request, &asset, turn);
+    }
+
+    pub(super) fn list_consumers(&mut self, stream: &str, request: &Request<'_>, turn: &mut Turn<'_>) {
+        let named = self.consumer_names(stream, request, turn);
         let named = named.map(|(names, asked)| (names.unwrap_or_default(), asked));
-        let subject = |name: &str| format!("$JSC.CI.{}.{stream}.{name}", request.account);
+        let asset = |name: &str| asset(&request.account, stream, Some(name));
         let call = Call::Stream { stream, call: StreamCall::ConsumerList };
-        self.list(call, "consumers", named, request, &subject, turn);
+        self.list(call, "consumers", named, request, &asset, turn);
     }
 
     fn list(
@@ -106,7 +150,7 @@ impl Cluster {
         assets: &'static str,
         named: Result<(Vec<String>, PageRequest), ApiError>,
         request: &Request<'_>,
-        subject: &dyn Fn(&str) -> String,
+        asset: &dyn Fn(&str) -> Asset,
         turn: &mut Turn<'_>,
     ) {
         let (names, asked) = match named {
@@ -123,7 +167,10 @@ impl Cluster {
         self.lists.last += 1;
         let id = self.lists.last;
         let mut list = Pending {
-            reply: request.message.reply.clone(),
+            request: request.message.clone(),
+            client: request.info.clone(),
+            offline: BTreeMap::new(),
+            unreachable: Vec::new(),
             kind: call.response_type(),
             assets,
             page,
@@ -135,10 +182,24 @@ impl Cluster {
         let inbox = format!("{}{id}", self.lists.prefix);
         let system = self.settings.system_account.clone();
         for name in part {
-            let subject = subject(name);
-            let own = self.info_of(&subject, turn).map(Bytes::from);
+            let asset = asset(name);
+            if let Some(reason) = self.offline_reason(&asset) {
+                list.offline.insert(name.clone(), reason);
+                list.found.insert(name.clone(), None);
+                continue;
+            }
+            let mut own = self.info_of(&asset, turn).map(Bytes::from);
+            if own.is_none() && self.check_available(&asset).is_err() {
+                list.unreachable.push(name.clone());
+                own = self.assigned_info(&asset, turn.now).map(Bytes::from);
+            }
             if own.is_none() {
                 list.missing += 1;
+                let Asset { account, stream, consumer } = &asset;
+                let subject = match consumer {
+                    None => format!("$JSC.SI.{account}.{stream}"),
+                    Some(name) => format!("$JSC.CI.{account}.{stream}.{name}"),
+                };
                 let message = Outgoing {
                     reply: inbox.as_bytes(),
                     ..Outgoing::plain(subject.as_bytes(), b"")
@@ -153,34 +214,69 @@ impl Cluster {
         self.lists.pending.insert(id, list);
     }
 
-    /// A stream or consumer that this server answers for, by the subject on which others ask for it.
-    fn info_of(&mut self, subject: &str, turn: &mut Turn<'_>) -> Option<Vec<u8>> {
-        let tokens: Vec<&str> = subject.split('.').collect();
-        let assignments = self.meta.assignments();
-        match *tokens.as_slice() {
-            ["$JSC", "SI", account, name] => {
-                let group = assignments.stream(account, name)?.assignment.group.clone();
-                let id = turn.engine.hosted(account, name).filter(|_| self.leads(&group))?;
-                turn.engine.listed_stream(id, turn.now)
-            }
-            ["$JSC", "CI", account, stream, name] => {
-                let group = assignments.consumer(account, stream, name)?.group.clone();
-                let stream = turn.engine.hosted(account, stream).filter(|_| self.leads(&group))?;
-                let id = turn.engine.hosted_consumer(stream, name)?;
-                turn.engine.listed_consumer(id, turn.now, turn.out)
-            }
-            _ => None,
+    fn offline_reason(&self, asset: &Asset) -> Option<String> {
+        let stream = self.meta.assignments().stream(&asset.account, &asset.stream)?;
+        match &asset.consumer {
+            None => stream.offline_reason(),
+            Some(name) => stream.consumer_offline_reason(stream.consumers.get(name)?),
         }
     }
 
-    /// Another server makes a list.
-    pub(super) fn asked_for_info(
-        &mut self,
-        subject: &str,
-        message: &Incoming,
-        turn: &mut Turn<'_>,
-    ) {
-        if let Some(json) = self.info_of(subject, turn) {
+    /// The info of an asset that no server can answer for: its assignment, and no state.
+    fn assigned_info(&self, asset: &Asset, now: Timestamp) -> Option<Vec<u8>> {
+        let stream = self.meta.assignments().stream(&asset.account, &asset.stream)?;
+        let (mut info, group) = match &asset.consumer {
+            None => {
+                let state = StreamState { consumers: stream.consumers.len() as u64, ..StreamState::default() };
+                let found = &stream.assignment;
+                (json!({ "config": found.stream.config, "created": found.created, "state": state }), &found.group)
+            }
+            Some(name) => {
+                let found = stream.consumers.get(name)?;
+                let start = json!({ "consumer_seq": 0, "stream_seq": 0 });
+                let info = json!({
+                    "stream_name": asset.stream, "name": name, "created": found.created,
+                    "config": found.consumer.config, "delivered": start, "ack_floor": start,
+                    "num_ack_pending": 0, "num_redelivered": 0, "num_waiting": 0, "num_pending": 0,
+                });
+                (info, &found.group)
+            }
+        };
+        info["ts"] = json!(now);
+        info["cluster"] = json!(ClusterInfo {
+            name: group.cluster.clone(),
+            raft_group: group.name.clone(),
+            replicas: group.peers.iter().map(|peer| self.peer_info(*peer)).collect(),
+            ..ClusterInfo::default()
+        });
+        Some(info.to_string().into_bytes())
+    }
+
+    /// The info of an asset, if this server leads it or its stream has no leader.
+    fn info_of(&mut self, asset: &Asset, turn: &mut Turn<'_>) -> Option<Vec<u8>> {
+        let stands_in = asset.consumer.is_none() && self.is_leaderless_member(asset, turn);
+        if !self.leads_asset(asset, turn.engine) && !stands_in {
+            return None;
+        }
+        self.show_asset(asset, "", turn);
+        let stream = turn.engine.hosted(&asset.account, &asset.stream)?;
+        match &asset.consumer {
+            None => turn.engine.listed_stream(stream, turn.now),
+            Some(name) => {
+                let id = turn.engine.hosted_consumer(stream, name)?;
+                turn.engine.listed_consumer(id, turn.now, turn.out)
+            }
+        }
+    }
+
+    /// The meta leader is making a list.
+    pub(super) fn asked_for_info(&mut self, subject: &str, message: &Incoming, turn: &mut Turn<'_>) {
+        let asset = match *subject.split('.').collect::<Vec<_>>() {
+            ["$JSC", "SI", account, stream] => asset(account, stream, None),
+            ["$JSC", "CI", account, stream, name] => asset(account, stream, Some(name)),
+            _ => return,
+        };
+        if let Some(json) = self.info_of(&asset, turn) {
             self.send_answer(&message.reply, &json, turn);
         }
     }
@@ -193,7 +289,7 @@ impl Cluster {
         let Some(list) = self.lists.pending.get_mut(&id) else { return };
         let Ok(named) = serde_json::from_slice::<Named>(&message.payload) else { return };
         let name = if list.assets == "streams" { &named.config.name } else { &named.name };
-        if let Some(found @ None) = list.found.get_mut(name) {
+        if let Some(found @ None) = list.found.get_mut(name).filter(|_| !list.offline.contains_key(name)) {
             *found = Some(message.payload.clone());
             list.missing -= 1;
             if list.missing == 0
@@ -220,14 +316,24 @@ impl Cluster {
     }
 
     fn end_list(&mut self, list: Pending, turn: &mut Turn<'_>) {
-        let Pending { reply, kind, assets, page, found, .. } = list;
+        let Pending { request, client, kind, assets, page, found, offline, unreachable, account, .. } = list;
         let is_missing =
             |(name, found): (&String, &Option<Bytes>)| found.is_none().then(|| name.clone());
-        let missing: Vec<String> = found.iter().filter_map(is_missing).collect();
+        let missing: Vec<String> = found.iter().filter_map(is_missing).chain(unreachable).collect();
         let empty: List<Nothing> = List::empty(assets);
-        let json = Response { kind, error: None, body: List { page, missing, ..empty } }.to_json();
+        let json = Response { kind, error: None, body: List { page, missing, offline, ..empty } }.to_json();
         let found: Vec<Bytes> = found.into_values().flatten().collect();
-        self.send_answer(&reply, &with_assets(&json, assets, &found), turn);
+        let json = with_assets(&json, assets, &found);
+        self.send_answer(&request.reply, &json, turn);
+        let answered = Answered {
+            account: &account,
+            subject: &String::from_utf8_lossy(&request.subject),
+            request: &request.payload,
+            response: &json,
+            is_error: false,
+            requester: &RequestInfo(&client),
+        };
+        turn.engine.record_answer(&answered, turn.now, turn.out);
     }
 }
 

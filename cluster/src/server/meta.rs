@@ -1,23 +1,24 @@
-//! The meta group: which streams and consumers there are, and which of them this server has (spec 08b §2, §5,
-//! §14).
+//! The meta group on this server: its log, the assignments that it adds up to, and the start (spec 08b §2, §5).
+//!
+//! After a start the assignments are *recovering*: the log may be out of date, so nothing is created or removed
+//! until a leader has confirmed it. If no leader shows up, the server runs the assets whose files agree with its
+//! last snapshot, so that streams with their own quorum go on.
 
+use super::control::Origin;
 use super::groups::{Groups, News};
 use super::work::Opening;
 use super::{Cluster, Settings, Turn};
-use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
+use crate::meta::Assignments;
 use crate::meta::op::Op;
-use crate::meta::{Assignments, Change};
 use crate::raft::storage::LogOptions;
 use crate::raft::types::{EntryKind, Index, PeerId, Record, Term};
 use crate::raft::{Config, Time};
 use bytes::Bytes;
-use jetstream::api_error::ApiError;
 use jetstream::config::StorageType;
 use jetstream::metadata::Metadata;
 use jetstream::random::Random;
-use jetstream::server::{Asked, ClientId, JetStream, Level, Target};
+use jetstream::server::{ClientId, JetStream, Level, Target};
 use jetstream::time::Timestamp;
-use serde_json::Value;
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,34 +26,39 @@ use xxhash_rust::xxh64::xxh64;
 
 /// The name of the meta group.
 pub(super) const NAME: &str = "_meta_";
-/// On these, servers tell the leader that they could not make what was assigned to them.
-const RESULTS: [&str; 2] =
-    ["$SYS.JSC.STREAM.ASSIGNMENT.RESULT", "$SYS.JSC.CONSUMER.ASSIGNMENT.RESULT"];
-/// A server that hears of no leader runs after so long what it knows to be there.
-const START_ALONE: Time = Time::from_secs(10);
-/// A stream that cannot be made within this time is given up.
-const NEW: Time = Time::from_secs(5);
-/// How often the log is replaced by a snapshot, if anything has changed.
-const BETWEEN_SNAPSHOTS: Time = Time::from_secs(60);
-/// Entries of the log after which a snapshot takes their place at once.
-const MANY_ENTRIES: u64 = 10_000;
+/// The subjects on which other servers report to the meta leader.
+const LEADER_SUBJECTS: &str = "$SYS.JSC.*.ASSIGNMENT.*";
+/// A server that has heard of no meta leader for so long starts from its last snapshot.
+const START_WITHOUT_LEADER: Time = Time::from_secs(5);
+/// Requests are refused for want of a leader only when the server has run for so long.
+const LEADERLESS_AFTER: Time = Time::from_secs(10);
+/// How long after a change a snapshot is taken, for a few assignments and for very many.
+const SNAPSHOT_DELAY: (Time, Time) = (Time::from_secs(2), Time::from_secs(60));
+/// What each byte of the last snapshot adds to that delay.
+const SNAPSHOT_DELAY_PER_BYTE: Time = Time::from_micros(100);
 
 /// The meta group as this server sees it.
 pub(super) struct Meta {
     /// The number of its RAFT group.
     pub id: u64,
     assignments: Assignments,
-    /// The same with everything that was proposed and is not agreed on yet; only its leader has it.
+    /// The assignments with the proposals in flight; only the leader has them.
     proposed: Option<Assignments>,
-    /// Where these stand in the log.
+    /// The log entries of those proposals.
     in_flight: VecDeque<Index>,
+    /// A forwarded proposal was applied to `proposed` out of order.
+    is_proposed_stale: bool,
     /// The term in which this server leads.
     pub leads: Option<Term>,
     pub leader: Option<PeerId>,
     /// When the log was opened.
     opened: Option<Time>,
-    snapshot_due: Time,
-    /// What is told now was there when the server started.
+    /// The entry of the current leader that ends the recovery when it is applied.
+    recovered_at: Option<(Term, Index)>,
+    has_started_alone: bool,
+    snapshot_due: Option<Time>,
+    snapshot_bytes: usize,
+    /// The asset that is being started was assigned before this server started.
     pub is_starting: bool,
     /// Why nothing is applied any more.
     pub failure: Option<String>,
@@ -78,12 +84,12 @@ impl Meta {
             metadata: Metadata::default(),
             secrets: engine.secrets().clone(),
             bootstrap: Some(settings.first_members(own)),
-            // Whether an empty directory is a new server or a lost disk, nobody can tell.
+            // An empty directory may be a new server or a lost disk.
             was_member: true,
         };
         let mut config = Config::new(own, xxh64(NAME.as_bytes(), 0), random.next());
-        config.managed = false;
         config.parameters = settings.raft.clone();
+        config.managed = false;
         groups.open(id, config, Opening::new(id, options, now));
         let mut assignments = Assignments::default();
         assignments.recover();
@@ -92,137 +98,156 @@ impl Meta {
             assignments,
             proposed: None,
             in_flight: VecDeque::new(),
+            is_proposed_stale: false,
             leads: None,
             leader: None,
             opened: None,
-            snapshot_due: BETWEEN_SNAPSHOTS,
+            recovered_at: None,
+            has_started_alone: false,
+            snapshot_due: None,
+            snapshot_bytes: 0,
             is_starting: false,
             failure: None,
         }
     }
 
-    /// What there is.
+    /// The committed assignments.
     pub fn assignments(&self) -> &Assignments {
         &self.assignments
     }
 
-    /// What there is and what was proposed: new requests are judged by it.
+    /// The assignments with the proposals in flight: new requests are judged by them.
     pub fn planned(&self) -> &Assignments {
         self.proposed.as_ref().unwrap_or(&self.assignments)
     }
 
-    /// When this server stops waiting for a leader.
-    pub fn deadline(&self) -> Option<Time> {
-        let waits = self.opened.filter(|_| self.assignments.is_recovering());
-        Some(waits.map_or(self.snapshot_due, |opened| opened + START_ALONE))
+    /// Whether there is no leader although the server has run for a while.
+    pub fn is_leaderless(&self, now: Time) -> bool {
+        self.leader.is_none() && self.opened.is_some_and(|opened| opened + LEADERLESS_AFTER < now)
     }
 
-    /// Whether there is no leader, and there should have been one for a while.
-    pub fn is_leaderless(&self, now: Time) -> bool {
-        self.leader.is_none() && self.opened.is_some_and(|opened| opened + START_ALONE < now)
+    fn note_change(&mut self, now: Time) {
+        let bytes = u32::try_from(self.snapshot_bytes).unwrap_or(u32::MAX);
+        let delay = (SNAPSHOT_DELAY_PER_BYTE * bytes).clamp(SNAPSHOT_DELAY.0, SNAPSHOT_DELAY.1);
+        self.snapshot_due.get_or_insert(now + delay);
     }
 }
 
 impl Cluster {
-    /// Proposes a change of what there is. Only the leader can; nobody is answered if it cannot.
-    pub(super) fn propose(&mut self, op: Op, turn: &mut Turn<'_>) -> bool {
-        let Some(term) = self.meta.leads else { return false };
-        let operations = vec![Bytes::from(op.encode())];
-        let id = self.meta.id;
-        let proposed = self.groups.propose(id, term, operations, turn.time, turn.out);
-        if proposed.is_err() {
-            return false;
+    /// Proposes a change of the assignments. Only the leader can; nobody is answered if it cannot.
+    pub(super) fn propose(&mut self, op: Op, turn: &mut Turn<'_>) {
+        self.propose_ops(vec![op], turn);
+    }
+
+    /// Proposes changes that are applied in this order.
+    pub(super) fn propose_ops(&mut self, ops: Vec<Op>, turn: &mut Turn<'_>) {
+        let (Some(term), id) = (self.meta.leads, self.meta.id) else { return };
+        let last = |groups: &Groups| groups.raft(id).map_or(0, |raft| raft.last().index.0);
+        let before = last(&self.groups);
+        let encoded = ops.iter().map(|op| Bytes::from(op.encode())).collect();
+        if ops.is_empty() || self.groups.propose(id, term, encoded, turn.time, turn.out).is_err() {
+            return;
         }
         let meta = &mut self.meta;
+        meta.in_flight.extend((before + 1..=last(&self.groups)).map(Index));
         let planned = meta.proposed.get_or_insert_with(|| meta.assignments.clone());
-        planned.apply(op);
-        meta.in_flight.extend(self.groups.raft(id).map(|raft| raft.last().index));
-        true
+        for op in ops {
+            planned.apply(op);
+        }
+    }
+
+    /// Has the meta leader propose a change, wherever it is. The proposal is lost if the leader changes.
+    pub(super) fn forward_proposal(&mut self, op: Op, turn: &mut Turn<'_>) {
+        if self.meta.leads.is_some() {
+            return self.propose(op, turn);
+        }
+        turn.out.send_system(&format!("$NRG.P.{NAME}"), &op.encode());
     }
 
     pub(super) fn news(&mut self, id: u64, news: News, turn: &mut Turn<'_>) {
-        if id != self.meta.id {
-            return if self.consumers.contains_key(&id) {
-                self.consumer_news(id, news, turn)
-            } else {
-                self.stream_news(id, news, turn)
-            };
+        if id == self.meta.id {
+            return self.meta_news(news, turn);
         }
+        if self.consumers.contains_key(&id) {
+            self.consumer_news(id, news.clone(), turn);
+        } else {
+            self.stream_news(id, news.clone(), turn);
+        }
+        self.asset_news(id, &news, turn);
+    }
+
+    fn meta_news(&mut self, news: News, turn: &mut Turn<'_>) {
+        let id = self.meta.id;
         match news {
             News::Opened(snapshot) => {
                 self.meta.opened = Some(turn.time);
                 if let Some(snapshot) = snapshot {
                     self.restore(&snapshot.data, turn);
                 }
+                self.meta_opened(turn);
             }
             News::Restore(snapshot) => {
                 self.restore(&snapshot.data, turn);
                 self.groups.applied(id, turn.time, turn.out);
-                self.check_recovered(turn);
+                let is_member = snapshot.peers.peers.contains(&self.own);
+                if !is_member && !self.meta.assignments.is_recovering() {
+                    self.removed_from_cluster(turn);
+                }
             }
             News::Leads(term) => {
-                self.meta.leads = Some(term);
-                self.meta.leader = Some(self.own);
+                (self.meta.leads, self.meta.leader) = (Some(term), Some(self.own));
                 turn.out.log(Level::Info, "Self is new JetStream cluster metadata leader");
-                self.check_recovered(turn);
-                let (system, id) = (&self.settings.system_account, self.meta.id);
-                for subject in RESULTS {
-                    turn.out.subscribe(system, ClientId(id), subject, None, Target::Cluster);
-                }
+                let system = &self.settings.system_account;
+                turn.out.subscribe(system, ClientId(id), LEADER_SUBJECTS, None, Target::Cluster);
                 turn.out.send_system("$SYS.REQ.SERVER.PING", b"");
+                self.check_recovered(turn);
+                self.advise_meta_leader(turn);
+                self.heal_streams(None, turn);
             }
-            News::Follows => {
-                self.meta.leads = None;
-                for subject in RESULTS {
-                    turn.out.unsubscribe(&self.settings.system_account, subject, Target::Cluster);
-                }
-                self.meta.proposed = None;
-                self.meta.in_flight.clear();
-            }
+            News::Follows => self.stop_leading_meta(turn),
             News::Leader(leader) => {
                 self.meta.leader = leader;
-                match leader {
-                    Some(leader) if leader != self.own => {
-                        let name = self.nodes.name(leader);
-                        let text = format!("JetStream cluster new metadata leader: {name}");
-                        turn.out.log(Level::Info, &text);
+                let text = match leader.map(|leader| (leader, self.nodes.get(leader))) {
+                    Some((leader, _)) if leader == self.own => return,
+                    Some((_, Some(node))) => {
+                        format!("new metadata leader: {}/{}", node.name, node.cluster)
                     }
-                    Some(_) => {}
-                    None => turn.out.log(Level::Info, "JetStream cluster no metadata leader"),
-                }
-                self.check_recovered(turn);
+                    Some((_, None)) => "new remote metadata leader".to_owned(),
+                    None => "no metadata leader".to_owned(),
+                };
+                turn.out.log(Level::Info, &format!("JetStream cluster {text}"));
             }
-            News::Removed => {
-                let text = "JetStream being DISABLED, our server was removed from the cluster";
-                turn.out.log(Level::Warn, text);
-                self.fail("this server was removed from the cluster".to_owned(), turn);
-            }
-            News::Failed(error) => self.fail(error, turn),
+            // It follows when the entry is applied.
+            News::Removed => {}
+            News::Failed(error) => self.fail_meta(error, turn),
         }
     }
 
-    /// Nothing more is applied: what would come next may build on what is missing.
-    fn fail(&mut self, error: String, turn: &mut Turn<'_>) {
+    pub(super) fn stop_leading_meta(&mut self, turn: &mut Turn<'_>) {
+        self.meta.leads = None;
+        self.meta.proposed = None;
+        self.meta.in_flight.clear();
+        turn.out.unsubscribe(&self.settings.system_account, LEADER_SUBJECTS, Target::Cluster);
+    }
+
+    /// Nothing more is applied: what comes next may build on what is missing.
+    fn fail_meta(&mut self, error: String, turn: &mut Turn<'_>) {
         let text = format!("JetStream cluster meta group critical write error: {error}");
         turn.out.log(Level::Error, &text);
         self.meta.failure.get_or_insert(error);
-        (self.meta.leads, self.meta.leader) = (None, None);
-        let (id, time) = (self.meta.id, turn.time);
-        self.groups.call(id, time, turn.out, |raft, effects| {
-            // Who does not lead need not hand over.
-            let _refused = raft.step_down(None, time, effects);
-            raft.set_observer(true, time);
-        });
+        self.stop_leading_meta(turn);
+        self.withdraw(self.meta.id, turn);
     }
 
-    /// A snapshot that cannot be read says nothing about what there is.
+    /// A snapshot that cannot be read says nothing about what exists.
     fn restore(&mut self, snapshot: &[u8], turn: &mut Turn<'_>) {
+        self.meta.snapshot_bytes = snapshot.len();
         match self.meta.assignments.restore(snapshot) {
-            Ok(changes) => changes.into_iter().for_each(|change| self.follow(change, turn)),
+            Ok(changes) => self.queue_changes(changes, Origin::Log),
             Err(error) => {
                 let text = format!("Error applying JetStream cluster entries: {error}");
                 turn.out.log(Level::Error, &text);
-                self.fail(error.to_string(), turn);
+                self.fail_meta(error.to_string(), turn);
             }
         }
     }
@@ -244,254 +269,87 @@ impl Cluster {
         if self.meta.failure.is_some() {
             return;
         }
-        let is_own = self.meta.in_flight.front() == Some(&record.entry.position().index);
-        for entry in record.entry.entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
-            let op = match Op::decode(&entry.data) {
-                Ok(op) => op,
-                Err(error) => return self.fail(error.to_string(), turn),
-            };
-            if let Some(planned) = self.meta.proposed.as_mut().filter(|_| !is_own) {
-                planned.apply(op.clone());
-            }
-            for change in self.meta.assignments.apply(op) {
-                self.follow(change, turn);
+        let index = record.entry.position().index;
+        let is_own = self.meta.in_flight.pop_front_if(|first| *first == index).is_some();
+        for entry in &record.entry.entries {
+            let peer = <[u8; 8]>::try_from(&*entry.data).ok().map(PeerId);
+            match (entry.kind, peer) {
+                (EntryKind::Normal, _) => match Op::decode(&entry.data) {
+                    Ok(op) => self.apply_op(op, is_own),
+                    Err(error) => return self.fail_meta(error.to_string(), turn),
+                },
+                _ if self.meta.assignments.is_recovering() => {}
+                (EntryKind::AddPeer, Some(peer)) => self.server_added(peer, turn),
+                (EntryKind::RemovePeer, Some(peer)) => {
+                    self.server_removed(peer, turn);
+                    if peer == self.own {
+                        return self.removed_from_cluster(turn);
+                    }
+                }
+                _ => {}
             }
         }
-        if is_own {
-            self.meta.in_flight.pop_front();
-            if self.meta.in_flight.is_empty() {
-                self.meta.proposed = None;
-            }
+        if self.meta.in_flight.is_empty() && std::mem::take(&mut self.meta.is_proposed_stale) {
+            self.meta.proposed = None;
         }
-        self.check_recovered(turn);
+        self.meta.note_change(turn.time);
     }
 
-    /// Begins to run what is assigned to this server, once it is known from the leader that it still is.
-    fn check_recovered(&mut self, turn: &mut Turn<'_>) {
-        let meta = &self.meta;
-        let Some(opened) = meta.opened.filter(|_| meta.assignments.is_recovering()) else { return };
-        let Some(raft) = self.groups.raft(meta.id) else { return };
-        let is_current = meta.leader.is_some() && raft.current(turn.time);
-        if is_current || opened + START_ALONE <= turn.time {
-            self.meta.is_starting = true;
-            for change in self.meta.assignments.recovered() {
-                self.follow(change, turn);
+    fn apply_op(&mut self, op: Op, is_own: bool) {
+        if let Some(planned) = self.meta.proposed.as_mut().filter(|_| !is_own) {
+            planned.apply(op.clone());
+            self.meta.is_proposed_stale |= !self.meta.in_flight.is_empty();
+        }
+        let changes = self.meta.assignments.apply(op);
+        self.queue_changes(changes, Origin::Log);
+    }
+
+    /// Ends the recovery once this server has applied an entry of the current leader's own term: everything that
+    /// was ever committed comes before it. The leader's commit index alone proves nothing; it lags after an
+    /// election.
+    pub(super) fn check_recovered(&mut self, turn: &mut Turn<'_>) {
+        let meta = &mut self.meta;
+        if !meta.assignments.is_recovering() || meta.failure.is_some() {
+            return;
+        }
+        let (Some(opened), Some(raft)) = (meta.opened, self.groups.raft(meta.id)) else { return };
+        let (term, last) = (raft.hard_state().term, raft.last());
+        if meta.leader.is_some() && last.term == term && raft.current(turn.time) {
+            meta.recovered_at = meta.recovered_at.filter(|(of, _)| *of == term);
+            let (_, index) = *meta.recovered_at.get_or_insert((term, last.index));
+            if raft.progress().1 >= index {
+                let changes = meta.assignments.recovered(self.since);
+                self.queue_changes(changes, Origin::Recovery);
+                return self.check_orphans(turn);
             }
-            self.meta.is_starting = false;
+        }
+        if meta.leader.is_none()
+            && opened + START_WITHOUT_LEADER <= turn.time
+            && !std::mem::replace(&mut meta.has_started_alone, true)
+        {
+            let changes = meta.assignments.all().flat_map(|stream| stream.as_changes()).collect();
+            self.queue_changes(changes, Origin::Unconfirmed);
         }
     }
 
+    /// Replaces the log by a snapshot, if that is due.
     pub(super) fn tick_meta(&mut self, turn: &mut Turn<'_>) {
-        self.check_recovered(turn);
-        self.nodes.look(self.own, turn.time);
-        let Some(raft) = self.groups.raft(self.meta.id) else { return };
-        let entries = raft.progress().1.0.saturating_sub(raft.log_start().index.0);
-        let is_due = self.meta.snapshot_due <= turn.time;
-        if is_due {
-            self.meta.snapshot_due = turn.time + BETWEEN_SNAPSHOTS;
-        }
-        if entries >= MANY_ENTRIES || (is_due && entries > 0) {
+        if self.meta.snapshot_due.take_if(|due| *due <= turn.time).is_some() {
             self.snapshot_meta(turn);
         }
     }
 
-    fn snapshot_meta(&mut self, turn: &mut Turn<'_>) {
-        if self.meta.failure.is_some() || self.meta.opened.is_none() {
+    pub(super) fn snapshot_meta(&mut self, turn: &mut Turn<'_>) {
+        let Some(raft) = self.groups.raft(self.meta.id) else { return };
+        let applied = raft.progress().1;
+        if self.meta.failure.is_some() || applied <= raft.log_start().index {
             return;
         }
         let data = Bytes::from(self.meta.assignments.snapshot());
+        self.meta.snapshot_bytes = data.len();
         self.groups.call(self.meta.id, turn.time, turn.out, |raft, effects| {
-            let applied: Index = raft.progress().1;
-            // There may be nothing new.
+            // The group may have been closed.
             let _refused = raft.snapshot(applied, data, effects);
         });
     }
-
-    /// Hands over, and keeps what it knows.
-    pub(super) fn stop_meta(&mut self, turn: &mut Turn<'_>) {
-        self.snapshot_meta(turn);
-        let time = turn.time;
-        self.groups.call(self.meta.id, time, turn.out, |raft, effects| {
-            // Who does not lead need not hand over.
-            let _refused = raft.step_down(None, time, effects);
-        });
-    }
-
-    /// Makes what this server has like what it should have.
-    fn follow(&mut self, change: Change, turn: &mut Turn<'_>) {
-        match change {
-            Change::Stream(new, old) => self.follow_stream(&new, old.as_deref(), turn),
-            Change::NoStream(gone, reply) => {
-                let Some(id) = turn.engine.hosted(gone.account(), gone.name()) else { return };
-                let system = self.settings.system_account.clone();
-                // Whoever leads answers; where nobody does, all do.
-                let answers = self.groups_of.get(&id).and_then(|group| self.copies.get(group));
-                let answers =
-                    answers.is_none_or(|copy| copy.leads.is_some() || copy.leader.is_none());
-                let asked = asked(&system, &reply).filter(|_| answers);
-                self.leave_group(id, turn);
-                turn.engine.remove_hosted_stream(id, asked, turn.now, turn.out);
-            }
-            Change::Consumer(new, old) => self.follow_consumer(&new, old.as_deref(), turn),
-            Change::NoConsumer(gone, reply) => {
-                let stream = turn.engine.hosted(gone.account(), &gone.stream);
-                let id = stream.and_then(|id| turn.engine.hosted_consumer(id, &gone.name));
-                let Some(id) = id else { return };
-                let system = self.settings.system_account.clone();
-                let answers = self.groups_of.get(&id).and_then(|group| self.consumers.get(group));
-                let answers =
-                    answers.is_none_or(|copy| copy.leads.is_some() || copy.leader.is_none());
-                let asked = asked(&system, &reply).filter(|_| answers);
-                self.leave_consumer_group(id, turn);
-                turn.engine.remove_hosted_consumer(id, asked, turn.now, turn.out);
-            }
-        }
-    }
-
-    fn follow_stream(
-        &mut self,
-        new: &Arc<StreamAssignment>,
-        old: Option<&StreamAssignment>,
-        turn: &mut Turn<'_>,
-    ) {
-        let (account, name) = (new.account().to_owned(), new.name().to_owned());
-        let hosted = turn.engine.hosted(&account, &name);
-        if !new.group.has(self.own) || new.stream.unsupported().is_some() {
-            if let Some(id) = hosted {
-                self.leave_group(id, turn);
-                turn.engine.remove_hosted_stream(id, None, turn.now, turn.out);
-            }
-            return;
-        }
-        let is_copy = new.group.peers.len() > 1;
-        let config = new.stream.config.clone();
-        let made = match hosted {
-            Some(id) => {
-                let changed = turn.engine.change_hosted_stream(id, config, turn.now, turn.out);
-                changed.map(|()| id)
-            }
-            None => {
-                let (created, now) = (new.created, turn.now);
-                let made =
-                    turn.engine.host_stream(&account, config, created, is_copy, now, turn.out);
-                made.map(|(id, _)| id)
-            }
-        };
-        match made {
-            Ok(id) if is_copy => {
-                let asked = (!new.reply.is_empty()).then(|| (new.reply.clone(), old.is_some()));
-                if self.groups_of.contains_key(&id) {
-                    self.follow_group(id, new, asked, turn);
-                } else {
-                    self.join_group(id, new, asked, turn);
-                }
-            }
-            Ok(id) => {
-                let system = self.settings.system_account.clone();
-                if let Some(asked) = asked(&system, &new.reply) {
-                    let is_update = old.is_some();
-                    turn.engine.announce_stream(id, asked, is_update, turn.now, turn.out);
-                }
-            }
-            Err(error) => self.report_stream(new, error, old.is_some(), turn),
-        }
-    }
-
-    fn follow_consumer(
-        &mut self,
-        new: &Arc<ConsumerAssignment>,
-        _old: Option<&ConsumerAssignment>,
-        turn: &mut Turn<'_>,
-    ) {
-        let Some(stream) = turn.engine.hosted(new.account(), &new.stream) else { return };
-        let hosted = turn.engine.hosted_consumer(stream, &new.name);
-        if !new.group.has(self.own) || new.consumer.unsupported().is_some() {
-            if let Some(id) = hosted {
-                self.leave_consumer_group(id, turn);
-                turn.engine.remove_hosted_consumer(id, None, turn.now, turn.out);
-            }
-            return;
-        }
-        let is_copy = new.group.peers.len() > 1;
-        let (config, created, now) = (new.consumer.config.clone(), new.created, turn.now);
-        let name = &new.name;
-        let made = turn.engine.host_consumer(stream, name, config, created, is_copy, now, turn.out);
-        match made {
-            Ok((id, is_new)) if is_copy => self.follow_consumer_group(id, new, is_new, turn),
-            Ok((id, is_new)) => {
-                let system = self.settings.system_account.clone();
-                if let Some(asked) = asked(&system, &new.reply) {
-                    turn.engine.announce_consumer(id, asked, is_new, turn.now, turn.out);
-                }
-            }
-            Err(error) => self.report_consumer(new, error, turn),
-        }
-    }
-
-    /// A server could not make what was assigned to it: who asked for that is told, and a new stream goes.
-    pub(super) fn not_made(&mut self, result: &[u8], turn: &mut Turn<'_>) {
-        let Ok(result) = serde_json::from_slice::<Value>(result) else { return };
-        let text = |name: &str| result.get(name).and_then(Value::as_str).unwrap_or_default();
-        let (account, stream, consumer) = (text("account"), text("stream"), text("consumer"));
-        let response = ["response", "create_response", "restore_response"];
-        let response = response.iter().find_map(|name| result.get(name));
-        let Some(found) = self.meta.assignments().stream(account, stream) else { return };
-        let assignment = (*found.assignment).clone();
-        let reply = match found.consumers.get(consumer) {
-            Some(consumer) => consumer.reply.clone(),
-            None => assignment.reply.clone(),
-        };
-        if let Some(response) = response {
-            let json = response.to_string();
-            self.send_answer(&Bytes::from(reply), json.as_bytes(), turn);
-        }
-        let is_update = result.get("is_update").and_then(Value::as_bool).unwrap_or(false);
-        let age = turn.now.saturating_since(assignment.created.to_timestamp());
-        if consumer.is_empty() && !is_update && age < NEW {
-            let removal = StreamAssignment { reply: String::new(), ..assignment };
-            self.propose(Op::RemoveStream(removal), turn);
-        }
-    }
-
-    /// Tells the leader that a stream could not be made here.
-    fn report_stream(
-        &mut self,
-        stream: &StreamAssignment,
-        error: ApiError,
-        is_update: bool,
-        turn: &mut Turn<'_>,
-    ) {
-        let (account, name) = (stream.account(), stream.name());
-        let text = format!("JetStream cluster failed to make stream '{account} > {name}': {error}");
-        turn.out.log(Level::Warn, &text);
-        let kind = "io.nats.jetstream.api.v1.stream_create_response";
-        let result = serde_json::json!({
-            "account": account, "stream": name, "is_update": is_update,
-            "create_response": { "type": kind, "error": error },
-        });
-        turn.out.send_system("$SYS.JSC.STREAM.ASSIGNMENT.RESULT", result.to_string().as_bytes());
-    }
-
-    fn report_consumer(
-        &mut self,
-        consumer: &ConsumerAssignment,
-        error: ApiError,
-        turn: &mut Turn<'_>,
-    ) {
-        let (account, stream, name) = (consumer.account(), &consumer.stream, &consumer.name);
-        let text = format!(
-            "JetStream cluster failed to make consumer '{account} > {stream} > {name}': {error}"
-        );
-        turn.out.log(Level::Warn, &text);
-        let kind = "io.nats.jetstream.api.v1.consumer_create_response";
-        let result = serde_json::json!({
-            "account": account, "stream": stream, "consumer": name,
-            "response": { "type": kind, "error": error },
-        });
-        turn.out.send_system("$SYS.JSC.CONSUMER.ASSIGNMENT.RESULT", result.to_string().as_bytes());
-    }
-}
-
-fn asked<'a>(account: &'a str, reply: &'a str) -> Option<Asked<'a>> {
-    (!reply.is_empty()).then_some(Asked { account, reply })
 }

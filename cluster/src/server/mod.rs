@@ -5,7 +5,8 @@
 //! which servers have them, and this server runs those that it was given.
 //!
 //! - [`groups`]: the RAFT groups that the server is in;
-//! - [`meta`]: what is there in the cluster, and what of it is here;
+//! - [`meta`]: the meta group, which agrees on the assignments;
+//! - [`control`]: requests that change assignments, and what follows from these on each server;
 //! - [`streams`]: streams that have copies on several servers;
 //! - [`consumers`]: consumers whose state several servers have;
 //! - [`proposing`], [`applying`]: the way of their changes into the log, and out of it;
@@ -13,7 +14,7 @@
 //! - [`catching_up`]: messages that a replica fetches from its leader's store;
 //! - [`pull_requests`]: pull requests over a change of leader;
 //! - [`watching`]: periodic checks of all replicas;
-//! - [`requests`]: which server answers what, and what the leader of the meta group makes of requests;
+//! - [`requests`]: which server answers which request;
 //! - [`relay`]: how requests of clients reach the other servers, and answers come back;
 //! - [`lists`]: what the others are asked when streams or consumers are listed.
 //!
@@ -24,6 +25,7 @@ mod applying;
 mod catching_up;
 mod compaction;
 mod consumers;
+mod control;
 mod groups;
 mod lists;
 mod meta;
@@ -48,6 +50,7 @@ use crate::raft::Time;
 use crate::raft::storage::{Journal, JournalOptions};
 use crate::raft::types::PeerId;
 use consumers::ConsumerCopy;
+use control::Control;
 use groups::Groups;
 use jetstream::clock::ClockStep;
 use jetstream::error::StoreResult;
@@ -79,6 +82,7 @@ struct Cluster {
     random: Random,
     groups: Groups,
     meta: Meta,
+    control: Control,
     nodes: Nodes,
     relay: Relay,
     lists: Lists,
@@ -155,13 +159,11 @@ impl Member {
         let meta = Meta::start(engine, &mut groups, &settings, dir, &mut random, now);
         let relay = Relay::new(&settings, &mut random);
         let lists = Lists::new(&mut random);
+        let control = Control::new(&settings, &mut random);
         let mut nodes = Nodes::default();
         nodes.insert(settings.own_node());
         let system = &settings.system_account;
         let subjects = [
-            "$SYS.SERVER.*.STATSZ",
-            "$SYS.SERVER.*.SHUTDOWN",
-            "$SYS.SERVER.*.LAMEDUCK",
             "$JSC.SI.>",
             "$JSC.CI.>",
             relay.subject(),
@@ -170,7 +172,7 @@ impl Member {
         ];
         // Nobody gets messages of his own, but a server has answers for its own clients.
         let client = ClientId(engine.next_id());
-        for subject in subjects {
+        for subject in control.subjects(own).iter().map(String::as_str).chain(subjects) {
             out.subscribe(system, client, subject, None, Target::Cluster);
         }
         let cluster = Cluster {
@@ -180,6 +182,7 @@ impl Member {
             random,
             groups,
             meta,
+            control,
             nodes,
             relay,
             lists,
@@ -190,7 +193,42 @@ impl Member {
             unused: BTreeMap::new(),
         };
         self.cluster = Some(Box::new(cluster));
+        if let Some((cluster, mut turn)) = self.split(now, out) {
+            cluster.start_control(&mut turn);
+        }
         Ok(())
+    }
+
+    /// Hands over everything that this server leads, for a shutdown or lame duck mode. Its replicas go on.
+    pub fn enter_lame_duck(&mut self, now: Timestamp, out: &mut dyn Outside) {
+        if let Some((cluster, mut turn)) = self.split(now, out) {
+            cluster.enter_lame_duck(&mut turn);
+        }
+    }
+
+    /// A leafnode connection of the system account has shown whether this server extends the domain of its hub.
+    pub fn set_extends_domain(&mut self, extends: bool, now: Timestamp, out: &mut dyn Outside) {
+        if let Some((cluster, mut turn)) = self.split(now, out) {
+            cluster.observe_meta(extends, &mut turn);
+        }
+    }
+
+    /// Keeps this server from leading the streams and consumers of an account, or lets it lead them again.
+    pub fn observe_account(&mut self, account: &str, observes: bool, now: Timestamp, out: &mut dyn Outside) {
+        if let Some((cluster, mut turn)) = self.split(now, out) {
+            cluster.observe_account(account, observes, &mut turn);
+        }
+    }
+
+    /// Why this server has left the cluster's JetStream: it was removed, or another one has its name.
+    pub fn disabled_reason(&self) -> Option<&str> {
+        self.cluster.as_ref()?.disabled_reason()
+    }
+
+    /// Which members of the meta group are missing and what to do about it, while there is no meta leader.
+    pub fn quorum_report(&self) -> Option<String> {
+        let cluster = self.cluster.as_ref().filter(|cluster| cluster.meta.leader.is_none())?;
+        Some(cluster.quorum_report())
     }
 
     fn split<'a>(
@@ -319,7 +357,8 @@ impl Member {
     /// As [`JetStream::stop`].
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
-            cluster.hand_over(&mut turn);
+            cluster.enter_lame_duck(&mut turn);
+            cluster.snapshot_meta(&mut turn);
             // What the files of streams have need not be read from logs at the next start.
             cluster.compact_all(&mut turn);
             turn.engine.commit(now, turn.out);
@@ -361,6 +400,7 @@ impl Cluster {
         self.end_snapshots(turn);
         self.go_on(turn);
         self.resume_stalled(turn);
+        self.run_control(turn);
         self.propose_changes(turn);
     }
 
@@ -370,6 +410,7 @@ impl Cluster {
 
     fn has_news(&self, engine: &JetStream) -> bool {
         self.groups.has_news()
+            || self.control.has_work()
             || engine.has_news_for_cluster()
             || !self.replication.reviewing.is_empty()
             || self.next_ready(engine).is_some()
@@ -380,7 +421,8 @@ impl Cluster {
     fn next_deadline(&self) -> Option<Timestamp> {
         let steady = [
             self.groups.deadline(),
-            self.meta.deadline(),
+            Some(self.control.deadline()),
+            self.relay.deadline(),
             self.lists.deadline(),
             Some(self.replication.deadline()),
             self.unused.values().min().copied(),
@@ -396,64 +438,27 @@ impl Cluster {
         self.groups.tick(turn.time, turn.now, turn.out);
         self.go_on(turn);
         self.tick_meta(turn);
+        self.tick_control(turn);
         self.tick_lists(turn);
         self.watch_replicas(turn);
         self.tick_unused(turn);
-        self.relay.forget_old(turn.time);
+        self.relay.tick(turn.time, turn.out);
     }
 
     /// What other servers say of themselves, ask of this one, or answer.
     fn heard(&mut self, message: &Incoming, turn: &mut Turn<'_>) {
         let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
-        if let Some((account, reply)) = self.relay.answered(&message.subject, turn.time) {
-            return relay::deliver(&account, &reply, message, turn.out);
+        if self.relay.pass_answer(message, turn.time, turn.out) || self.control_message(subject, message, turn) {
+            return;
         }
         if self.lists.is_for(subject) {
             return self.listed(message, turn);
         }
-        if subject.starts_with("$SYS.JSC.") {
-            return self.not_made(&message.payload, turn);
-        }
         if subject.starts_with(pull_requests::PREFIX) {
             return self.requests_shared(&message.payload);
         }
-        if subject.starts_with("$JSC.") {
-            if !self.catch_up_message(subject, message, turn) {
-                self.asked_for_info(subject, message, turn);
-            }
-            return;
-        }
-        let is_gone = subject.ends_with(".SHUTDOWN") || subject.ends_with(".LAMEDUCK");
-        let heard = if is_gone {
-            self.nodes.gone_by(&message.payload).map(|_| ())
-        } else {
-            self.nodes.heard(&message.payload, turn.time).map(|(_, is_new)| {
-                if is_new {
-                    let (id, time) = (self.meta.id, turn.time);
-                    self.groups.call(id, time, turn.out, |raft, effects| {
-                        raft.peer_came(time, effects);
-                    });
-                }
-            })
-        };
-        if let Err(error) = heard {
-            turn.out.log(Level::Warn, &format!("A message on {subject} cannot be read: {error}"));
-        }
-    }
-
-    /// Has others lead what this server leads.
-    fn hand_over(&mut self, turn: &mut Turn<'_>) {
-        self.stop_meta(turn);
-        let time = turn.time;
-        let streams = self.copies.iter().filter(|(_, copy)| copy.leads.is_some());
-        let consumers = self.consumers.iter().filter(|(_, copy)| copy.leads.is_some());
-        let led: Vec<u64> =
-            streams.map(|(id, _)| *id).chain(consumers.map(|(id, _)| *id)).collect();
-        for id in led {
-            self.groups.call(id, time, turn.out, |raft, effects| {
-                // It may have lost its lead just now.
-                let _refused = raft.step_down(None, time, effects);
-            });
+        if !self.catch_up_message(subject, message, turn) {
+            self.asked_for_info(subject, message, turn);
         }
     }
 }

@@ -2,13 +2,19 @@
 //!
 //! Requests go out in the system account, with a header that says whose they are and a reply subject of this
 //! server's own. Answers to it are passed on to the client.
+//!
+//! The answer to a creation travels in the system account and the interest of the new stream or consumer in the
+//! client's, over another connection. The answer waits here for that interest, or the client's first publish would
+//! find no responders (CLUSTER.md §6).
 
 use super::Settings;
 use crate::raft::Time;
 use bytes::Bytes;
+use jetstream::api::subjects::PREFIX;
 use jetstream::headers;
 use jetstream::random::Random;
 use jetstream::server::{ClientId, Incoming, Outgoing, Outside};
+use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 
 /// How long an answer is waited for. Some come when a restore or a move is done.
@@ -16,13 +22,35 @@ const PATIENCE: Time = Time::from_secs(120);
 /// Requests that wait for answers; more than so many make the oldest give up.
 const MAX_WAITING: usize = 65_536;
 
+/// The longest that an answer waits for interest, and how often it looks.
+const INTEREST_WAIT: (Time, Time) = (Time::from_millis(100), Time::from_millis(1));
+
+/// A client that waits for an answer.
+#[derive(Clone)]
+struct Waiting {
+    account: String,
+    reply: Bytes,
+    /// It creates or updates a stream or consumer.
+    creates: bool,
+}
+
+/// An answer that waits for interest in `subject`.
+struct Held {
+    client: Waiting,
+    answer: Incoming,
+    subject: String,
+    until: Time,
+}
+
 /// See the module.
 pub(super) struct Relay {
     /// What its reply subjects begin with.
     prefix: String,
     subject: String,
     last: u64,
-    waiting: BTreeMap<u64, (String, Bytes)>,
+    waiting: BTreeMap<u64, Waiting>,
+    held: Vec<Held>,
+    next_look: Time,
     /// When each was sent.
     sent: VecDeque<(Time, u64)>,
 }
@@ -34,7 +62,7 @@ impl Relay {
         random.append_name(8, &mut prefix);
         prefix.push('.');
         let subject = format!("{prefix}*");
-        Relay { prefix, subject, last: 0, waiting: BTreeMap::new(), sent: VecDeque::new() }
+        Relay { prefix, subject, last: 0, waiting: BTreeMap::new(), held: Vec::new(), next_look: Time::ZERO, sent: VecDeque::new() }
     }
 
     /// The subject of all answers.
@@ -43,12 +71,16 @@ impl Relay {
     }
 
     /// Where the answer to a request is to go that came with this reply subject in an account.
-    pub fn expect(&mut self, account: &str, reply: &Bytes, now: Time) -> Bytes {
-        if reply.is_empty() {
+    pub fn expect(&mut self, account: &str, request: &Incoming, now: Time) -> Bytes {
+        if request.reply.is_empty() {
             return Bytes::new();
         }
         self.last += 1;
-        self.waiting.insert(self.last, (account.to_owned(), reply.clone()));
+        let verbs = ["STREAM.CREATE.", "STREAM.UPDATE.", "CONSUMER.CREATE.", "CONSUMER.DURABLE."];
+        let call = request.subject.strip_prefix(PREFIX.as_bytes()).unwrap_or_default();
+        let creates = verbs.iter().any(|verb| call.starts_with(verb.as_bytes()));
+        let (account, reply) = (account.to_owned(), request.reply.clone());
+        self.waiting.insert(self.last, Waiting { account, reply, creates });
         self.sent.push_back((now, self.last));
         if self.sent.len() > MAX_WAITING
             && let Some((_, oldest)) = self.sent.pop_front()
@@ -58,15 +90,38 @@ impl Relay {
         format!("{}{}", self.prefix, self.last).into()
     }
 
-    /// Whom an answer is for.
-    pub fn answered(&mut self, subject: &Bytes, _now: Time) -> Option<(String, Bytes)> {
-        let number = subject.strip_prefix(self.prefix.as_bytes())?;
-        let number = std::str::from_utf8(number).ok()?.parse().ok()?;
-        self.waiting.get(&number).cloned()
+    /// Passes an answer on to its client; `false` if the message is none.
+    pub fn pass_answer(&mut self, answer: &Incoming, now: Time, out: &mut dyn Outside) -> bool {
+        let Some(number) = answer.subject.strip_prefix(self.prefix.as_bytes()) else { return false };
+        let number = std::str::from_utf8(number).ok().and_then(|number| number.parse().ok());
+        let Some(client) = number.and_then(|number| self.waiting.get(&number)) else { return true };
+        let subject = client.creates.then(|| first_subject(&answer.payload)).flatten();
+        match subject.filter(|subject| !out.has_interest(&client.account, subject.as_bytes())) {
+            Some(subject) => {
+                let (client, answer) = (client.clone(), answer.clone());
+                self.held.push(Held { client, answer, subject, until: now + INTEREST_WAIT.0 });
+                self.next_look = now + INTEREST_WAIT.1;
+            }
+            None => deliver(client, answer, out),
+        }
+        true
     }
 
-    /// Forgets requests that nobody answers any more.
-    pub fn forget_old(&mut self, now: Time) {
+    /// When [`Relay::tick`] has answers to look after.
+    pub fn deadline(&self) -> Option<Time> {
+        (!self.held.is_empty()).then_some(self.next_look)
+    }
+
+    /// Passes on the answers whose interest has come, and forgets requests that nobody answers any more.
+    pub fn tick(&mut self, now: Time, out: &mut dyn Outside) {
+        self.next_look = now + INTEREST_WAIT.1;
+        self.held.retain(|Held { client, answer, subject, until }| {
+            let waits = now < *until && !out.has_interest(&client.account, subject.as_bytes());
+            if !waits {
+                deliver(client, answer, out);
+            }
+            waits
+        });
         while let Some((sent, number)) = self.sent.front().copied()
             && sent + PATIENCE < now
         {
@@ -90,8 +145,21 @@ pub(super) fn publish(system: &str, message: &Incoming, out: &mut dyn Outside) {
     out.send(system, ClientId::API, message);
 }
 
-/// Passes an answer on.
-pub(super) fn deliver(account: &str, reply: &Bytes, answer: &Incoming, out: &mut dyn Outside) {
-    let message = Outgoing { header: &answer.header, ..Outgoing::plain(reply, &answer.payload) };
-    out.send(account, ClientId::API, message);
+fn deliver(client: &Waiting, answer: &Incoming, out: &mut dyn Outside) {
+    let message = Outgoing::plain(&client.reply, &answer.payload);
+    out.send(&client.account, ClientId::API, Outgoing { header: &answer.header, ..message });
+}
+
+/// A subject that the client may publish to as soon as it has this info of a stream or consumer.
+fn first_subject(info: &[u8]) -> Option<String> {
+    let info: Value = serde_json::from_slice(info).ok()?;
+    let config = info.get("config")?;
+    if let Some(stream) = info.get("stream_name").and_then(Value::as_str) {
+        let name = info.get("name")?.as_str().filter(|_| config.get("deliver_subject").is_none())?;
+        return Some(format!("{PREFIX}CONSUMER.MSG.NEXT.{stream}.{name}"));
+    }
+    // The leader subscribes to the subjects in their order.
+    let subject = config.get("subjects")?.as_array()?.last()?.as_str()?;
+    let literal = |token| if matches!(token, "*" | ">") { "_" } else { token };
+    Some(subject.split('.').map(literal).collect::<Vec<_>>().join("."))
 }

@@ -1,56 +1,54 @@
-//! Which server answers what, and what the leader of the meta group makes of requests (spec 08b §11, §12).
+//! Which server answers which request to the API (spec 08b §11).
 //!
-//! Every server gets every request. What is there and what there is to be, the leader of the meta group says;
-//! what is in a stream, the server that leads it. Proposals of the leader are answered by whoever has made what
-//! was proposed.
+//! Every server gets every request. The meta leader answers for what exists and plans changes; the leader of a
+//! stream or consumer answers for its state. A change that the meta leader has proposed is answered by the server
+//! that carries it out.
 
+use super::control::asset;
 use super::{Cluster, Turn, relay};
-use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
+use crate::meta::assignment::Requester;
+use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
-use crate::meta::nodes::peer_id;
-use crate::meta::op::Op;
-use crate::meta::placement::{Choice, Wanted};
-use crate::raft::types::PeerId;
+use crate::raft::Time;
 use bytes::Bytes;
-use jetstream::api::requests::{
-    CreateConsumerRequest, PageRequest, PauseRequest, StreamConfigRequest,
-};
-use jetstream::api::responses::{
-    ConsumerNames, NAMES_LIMIT, Nothing, Page, Paused, Response, StreamNames, Success,
-};
-use jetstream::api::shapes;
-use jetstream::api::subjects::{Call, ConsumerCall, StreamCall};
+use jetstream::api::decode::{Object, looks_like_json};
+use jetstream::api::responses::{Nothing, Response, Success};
+use jetstream::api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster};
 use jetstream::api_error::{ApiError, ErrorKind};
-use jetstream::api_level;
-use jetstream::config::{StorageType, StreamConfig};
-use jetstream::consumers::config::request;
 use jetstream::headers;
-use jetstream::server::{
-    ClientId, Incoming, Outgoing, Planned, PlannedConsumer, Requester as Sender, Scope, Target,
-};
-use jetstream::time::DateTime;
+use jetstream::server::{Answered, ClientId, Incoming, Outgoing, Requester as Sender, Target};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::time::Duration;
-use sublist::subject::subjects_collide;
 
-/// What requests are told that this version cannot serve.
-const NOT_THERE: &str = "this request is not there yet in a cluster";
+/// How long a request waits for the claims of its account.
+const ACCOUNT_WAIT: Time = Time::from_secs(2);
+/// Requests that wait for accounts; further ones are refused at once.
+const MAX_WAITING: usize = 1_024;
 
-/// A request that came in, from a client of this server or of another one.
+/// A request from a client of this server or of another one.
 pub(super) struct Request<'a> {
+    /// The account whose streams are meant.
     pub account: String,
     pub subject: &'a str,
     pub message: &'a Incoming,
     pub client: Requester,
-    /// The same as it came.
+    /// The header `Nats-Request-Info`, from which `client` was read.
     pub info: Value,
 }
 
-/// Who asks, as another server tells it.
-struct Told<'a>(&'a Value);
+/// A request whose account this server has not loaded yet.
+pub(super) struct WaitingRequest {
+    account: String,
+    message: Incoming,
+    info: Value,
+    until: Time,
+}
 
-impl Sender for Told<'_> {
+/// The client of a request, as the header `Nats-Request-Info` describes it.
+pub(super) struct RequestInfo<'a>(pub &'a Value);
+
+impl Sender for RequestInfo<'_> {
     fn info(&self) -> Value {
         let mut info = self.0.clone();
         if let Some(members) = info.as_object_mut() {
@@ -62,15 +60,51 @@ impl Sender for Told<'_> {
 }
 
 impl Request<'_> {
-    /// The clusters where something of the client may be placed, the closest first.
-    fn clusters(&self, own: &str) -> Vec<String> {
-        let alternates = self.info.get("alts").and_then(Value::as_array).into_iter().flatten();
-        let alternates = alternates.filter_map(Value::as_str).map(str::to_owned);
-        let first = match self.client.cluster.as_str() {
-            "" => own.to_owned(),
-            cluster => cluster.to_owned(),
-        };
-        std::iter::once(first).chain(alternates).collect()
+    /// The reply subject, as assignments carry it.
+    pub fn reply(&self) -> String {
+        String::from_utf8_lossy(&self.message.reply).into_owned()
+    }
+
+    /// Checks the API level that the request requires, and that its account may use JetStream.
+    pub fn admit(&self, turn: &Turn<'_>) -> Result<(), ApiError> {
+        turn.engine.admit_request(&self.account, &self.message.header)
+    }
+
+    /// The same for a request that must have no body.
+    pub fn admit_empty(&self, turn: &Turn<'_>) -> Result<(), ApiError> {
+        self.admit(turn)?;
+        let body = self.message.payload.trim_ascii();
+        if body.is_empty() || body == b"{}" { Ok(()) } else { Err(ErrorKind::NotEmptyRequest.into()) }
+    }
+
+    /// Decodes the body.
+    pub fn read<T: DeserializeOwned + Default>(
+        &self,
+        shape: &'static Object,
+        turn: &mut Turn<'_>,
+    ) -> Result<T, ApiError> {
+        turn.engine.read_request(self.subject, &self.message.payload, shape, turn.out)
+    }
+
+    /// Decodes a body that may be missing.
+    pub fn read_optional<T: DeserializeOwned + Default>(
+        &self,
+        shape: &'static Object,
+        turn: &mut Turn<'_>,
+    ) -> Result<T, ApiError> {
+        if looks_like_json(&self.message.payload) { self.read(shape, turn) } else { Ok(T::default()) }
+    }
+
+    /// Decodes a body that must be there.
+    pub fn read_required<T: DeserializeOwned + Default>(
+        &self,
+        shape: &'static Object,
+        turn: &mut Turn<'_>,
+    ) -> Result<T, ApiError> {
+        if self.message.payload.trim_ascii().is_empty() {
+            return Err(ErrorKind::BadRequest.into());
+        }
+        self.read(shape, turn)
     }
 }
 
@@ -83,671 +117,351 @@ impl Cluster {
         sender: &dyn Sender,
         turn: &mut Turn<'_>,
     ) {
-        let system = self.settings.system_account.clone();
-        let value = headers::value(&message.header, headers::REQUEST_INFO);
-        let told = value.and_then(|value| serde_json::from_slice::<Value>(value).ok());
-        if account != system {
-            // What a client says of itself does not count.
-            let mut header = message.header.to_vec();
-            if told.is_some() {
-                headers::remove(&mut header, headers::REQUEST_INFO);
-            }
-            let message = Incoming { header: header.into(), ..message };
-            let mut info = sender.info();
-            if let Some(members) = info.as_object_mut() {
-                members.entry("acc").or_insert_with(|| account.into());
-                members.insert("cluster".to_owned(), self.settings.cluster.clone().into());
-            } else {
-                info = serde_json::json!({ "acc": account, "cluster": self.settings.cluster });
-            }
-            let reply = self.relay.expect(account, &message.reply, turn.time);
-            let outbound = relay::outbound(message, reply, &info);
-            relay::publish(&system, &outbound, turn.out);
-            return self.serve(&outbound, info, turn);
+        if account != self.settings.system_account {
+            return self.relay_request(account, message, sender, turn);
         }
-        match told {
-            Some(info) => self.serve(&message, info, turn),
-            None if self.administer(&message, turn) => {}
-            None => turn.engine.received(Target::Api, account, message, sender, turn.now, turn.out),
+        let header = headers::value(&message.header, headers::REQUEST_INFO);
+        let is_administration = std::str::from_utf8(&message.subject).is_ok_and(is_for_cluster);
+        match header.and_then(|value| serde_json::from_slice::<Value>(value).ok()) {
+            Some(info) => self.serve(&message, info, true, turn),
+            None if is_administration => {
+                self.serve(&message, serde_json::json!({ "acc": account }), false, turn);
+            }
+            // The system account has no streams; one server says so.
+            None if self.meta.leads.is_some() => {
+                turn.engine.received(Target::Api, account, message, sender, turn.now, turn.out);
+            }
+            None => {}
         }
     }
 
-    fn serve(&mut self, message: &Incoming, info: Value, turn: &mut Turn<'_>) {
+    /// Sends the request of a local client to all servers, this one included.
+    fn relay_request(
+        &mut self,
+        account: &str,
+        message: Incoming,
+        sender: &dyn Sender,
+        turn: &mut Turn<'_>,
+    ) {
+        // What a client says of itself does not count.
+        let mut header = message.header.to_vec();
+        while headers::value(&header, headers::REQUEST_INFO).is_some() {
+            let before = header.len();
+            headers::remove(&mut header, headers::REQUEST_INFO);
+            if header.len() == before {
+                return;
+            }
+        }
+        let mut members = match sender.info() {
+            Value::Object(members) => members,
+            _ => serde_json::Map::new(),
+        };
+        members.remove("svc");
+        if *members.entry("acc").or_insert_with(|| account.into()) != *account {
+            // The client's account imports the API of this one.
+            members.insert("svc".to_owned(), account.into());
+        }
+        let own = &self.settings.cluster;
+        members.insert("cluster".to_owned(), own.clone().into());
+        let mut alternates = self.nodes.clusters();
+        alternates.retain(|cluster| cluster != own);
+        if !alternates.is_empty() {
+            members.insert("alts".to_owned(), alternates.into());
+        }
+        let info = Value::Object(members);
+        let reply = self.relay.expect(account, &message, turn.time);
+        let outbound = relay::outbound(Incoming { header: header.into(), ..message }, reply, &info);
+        relay::publish(&self.settings.system_account, &outbound, turn.out);
+        self.serve(&outbound, info, true, turn);
+    }
+
+    fn serve(&mut self, message: &Incoming, info: Value, may_wait: bool, turn: &mut Turn<'_>) {
         let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
         let Ok(client) = Requester::decode(info.to_string().as_bytes()) else { return };
+        if self.control.is_disabled() {
+            return;
+        }
         let account = client.owner().to_owned();
+        if may_wait
+            && self.meta.leads.is_some()
+            && !turn.engine.is_enabled(&account)
+            && self.control.requests.len() < MAX_WAITING
+            && turn.out.load_account(&account)
+        {
+            let (message, until) = (message.clone(), turn.time + ACCOUNT_WAIT);
+            return self.control.requests.push(WaitingRequest { account, message, info, until });
+        }
         let request = Request { account, subject, message, client, info };
-        let Some(call) = Call::parse(subject) else {
-            // Only who has the consumer can reset it.
-            return self.pass_on(&request, turn);
-        };
-        let is_leaderless = self.meta.is_leaderless(turn.time);
+        if is_for_cluster(subject) {
+            return self.administer(&request, turn);
+        }
+        let Some(call) = Call::parse(subject) else { return self.reset_consumer(&request, turn) };
         match call {
-            Call::Stream { stream, call: what } => match what {
-                StreamCall::Info
-                | StreamCall::Purge
-                | StreamCall::MessageGet
-                | StreamCall::MessageDelete
-                | StreamCall::LeaderStepdown
-                | StreamCall::Snapshot => self.ask_stream(stream, &call, &request, turn),
-                _ if is_leaderless => self.answer_leaderless(&call, &request, turn),
-                _ if self.meta.leads.is_none() => {}
-                _ => self.plan_for_stream(stream, what, &call, &request, turn),
-            },
+            Call::Stream {
+                stream,
+                call:
+                    StreamCall::Info
+                    | StreamCall::Purge
+                    | StreamCall::MessageGet
+                    | StreamCall::MessageDelete
+                    | StreamCall::LeaderStepdown
+                    | StreamCall::Snapshot,
+            } => self.ask_asset(&asset(&request.account, stream, None), &call, &request, turn),
             Call::Consumer {
                 stream,
                 consumer,
                 call: ConsumerCall::Info | ConsumerCall::Unpin | ConsumerCall::LeaderStepdown,
             } => {
-                self.ask_consumer(stream, consumer, &call, &request, turn);
+                let consumer = asset(&request.account, stream, Some(consumer));
+                self.ask_asset(&consumer, &call, &request, turn);
             }
+            // The consumer of a mirror or source exists only on the leader of the stream that it reads.
             Call::ConsumerCreate { stream } if is_direct(&message.payload) => {
-                // What mirrors and sources read with is known to nobody but the server that they read from.
-                let found = self.meta.planned().stream(&request.account, stream);
-                if found.is_some_and(|found| self.leads(&found.assignment.group)) {
-                    self.pass_on(&request, turn);
+                self.ask_asset(&asset(&request.account, stream, None), &call, &request, turn);
+            }
+            _ if self.meta.is_leaderless(turn.time) => {
+                self.refuse(&call, &request, ErrorKind::ClusterNotAvail.into(), turn);
+            }
+            _ if self.meta.leads.is_some() && turn.engine.takes_request(&call, turn.now) => {
+                self.serve_as_meta_leader(&call, &request, turn);
+            }
+            _ => {}
+        }
+    }
+
+    /// Serves the requests whose accounts have been loaded, or have not come in time.
+    pub(super) fn serve_waiting_requests(&mut self, turn: &mut Turn<'_>) {
+        let is_due = |request: &mut WaitingRequest| {
+            request.until <= turn.time || turn.engine.is_enabled(&request.account)
+        };
+        for request in self.control.requests.extract_if(.., is_due).collect::<Vec<_>>() {
+            self.serve(&request.message, request.info, false, turn);
+        }
+    }
+
+    fn serve_as_meta_leader(&mut self, call: &Call<'_>, request: &Request<'_>, turn: &mut Turn<'_>) {
+        let outcome = match *call {
+            Call::AccountInfo => self.account_info(call, request, turn),
+            Call::StreamNames => return self.name_streams(request, turn),
+            Call::StreamList => return self.list_streams(request, turn),
+            Call::Stream { stream, call: what } => match what {
+                StreamCall::Create => self.create_stream(stream, request, turn),
+                StreamCall::Update => self.update_stream(stream, request, turn),
+                StreamCall::Delete => self.delete_stream(stream, request, turn),
+                StreamCall::CancelMove => request
+                    .admit(turn)
+                    .and_then(|()| self.cancel_move(&request.account, stream, request, turn)),
+                StreamCall::PeerRemove | StreamCall::PeerEvacuate => {
+                    self.remove_stream_peer(stream, call, request, turn)
                 }
-            }
-            _ if is_leaderless => self.answer_leaderless(&call, &request, turn),
-            _ if self.meta.leads.is_none() => {}
-            Call::AccountInfo => self.account_info(&call, &request, turn),
-            Call::StreamNames => {
-                let names = self.stream_names(&request, turn);
-                self.answer(&call, &request, names, StreamNames::default(), turn);
-            }
-            Call::StreamList => self.list_streams(&request, turn),
+                StreamCall::ConsumerNames => return self.name_consumers(stream, request, turn),
+                StreamCall::ConsumerList => return self.list_consumers(stream, request, turn),
+                StreamCall::Restore => {
+                    Err(ErrorKind::StreamRestore.with("restore is not supported in a cluster"))
+                }
+                StreamCall::Info
+                | StreamCall::Purge
+                | StreamCall::MessageGet
+                | StreamCall::MessageDelete
+                | StreamCall::LeaderStepdown
+                | StreamCall::Snapshot => Ok(()),
+            },
             Call::ConsumerCreate { stream } | Call::ConsumerDurableCreate { stream } => {
-                if let Err(error) = self.create_consumer(stream, &request, turn) {
-                    self.refuse(&call, &request, error, turn);
+                self.create_consumer(stream, request, turn)
+            }
+            Call::Consumer { stream, consumer, call: what } => match what {
+                ConsumerCall::Delete => self.delete_consumer(stream, consumer, request, turn),
+                ConsumerCall::Pause => return self.pause_consumer(stream, consumer, request, turn),
+                ConsumerCall::PeerEvacuate => {
+                    self.evacuate_consumer(stream, consumer, call, request, turn)
                 }
-            }
-            Call::Consumer { stream, consumer, call: ConsumerCall::Pause } => {
-                let paused = self.pause_consumer(stream, consumer, &request, turn);
-                let nothing =
-                    Paused { paused: false, pause_until: DateTime::ZERO, pause_remaining: 0 };
-                self.answer(&call, &request, paused, nothing, turn);
-            }
-            Call::Consumer { call: ConsumerCall::PeerEvacuate, .. } => {
-                let error = ErrorKind::StreamGeneral.with(NOT_THERE);
-                self.refuse(&call, &request, error, turn);
-            }
-            Call::Consumer { stream, consumer, .. } => {
-                let removed = self.delete_consumer(stream, consumer, &request, turn);
-                if let Err(error) = removed {
-                    self.answer(&call, &request, Err(error), Success::default(), turn);
-                }
-            }
-            Call::AccountPurge { .. } | Call::System => {}
-        }
-    }
-
-    /// Lets the engine of this server's streams answer.
-    fn pass_on(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) {
-        let (message, sender) = (request.message.clone(), Told(&request.info));
-        let account = &request.account;
-        turn.engine.received(Target::Api, account, message, &sender, turn.now, turn.out);
-    }
-
-    /// A question about a stream, or what is in it: whoever leads it answers. That there is none, the leader of
-    /// the meta group says.
-    fn ask_stream(
-        &mut self,
-        stream: &str,
-        call: &Call<'_>,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) {
-        let found = self.meta.planned().stream(&request.account, stream);
-        let found = found.map(|stream| stream.assignment.group.clone());
-        match found {
-            Some(group) if self.leads(&group) => {
-                if let Some(id) = turn.engine.hosted(&request.account, stream) {
-                    self.show_copies(id, turn);
-                }
-                if let Call::Stream { call: StreamCall::LeaderStepdown, .. } = call {
-                    self.step_down(&group, call, request, turn);
-                } else if !self.change_stream(stream, call, request, turn) {
-                    self.pass_on(request, turn);
-                }
-            }
-            Some(group) => {
-                let is_gone = group.peers.iter().all(|peer| !self.nodes.is_online(*peer));
-                if is_gone && self.meta.leads.is_some() {
-                    self.refuse(call, request, ErrorKind::StreamOffline.into(), turn);
-                }
-            }
-            None if self.meta.leads.is_some() => self.pass_on(request, turn),
-            None if self.meta.is_leaderless(turn.time) => {
-                self.answer_leaderless(call, request, turn);
-            }
-            None => {}
-        }
-    }
-
-    /// The same for a consumer.
-    fn ask_consumer(
-        &mut self,
-        stream: &str,
-        consumer: &str,
-        call: &Call<'_>,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) {
-        let found = self.meta.planned().consumer(&request.account, stream, consumer);
-        match found.map(|found| found.group.clone()) {
-            Some(group) if self.leads(&group) => {
-                if let Call::Consumer { call: ConsumerCall::LeaderStepdown, .. } = call {
-                    self.step_down(&group, call, request, turn);
-                } else {
-                    self.pass_on(request, turn);
-                }
-            }
-            Some(_) => {}
-            None if self.meta.leads.is_some() => {
-                let has_stream = self.meta.planned().stream(&request.account, stream).is_some();
-                let error = if has_stream {
-                    ErrorKind::ConsumerNotFound
-                } else {
-                    ErrorKind::StreamNotFound
-                };
-                self.refuse(call, request, error.into(), turn);
-            }
-            None if self.meta.is_leaderless(turn.time) => {
-                self.answer_leaderless(call, request, turn);
-            }
-            None => {}
-        }
-    }
-
-    /// Has another server lead a group. One that has only this server goes on as it is.
-    fn step_down(
-        &mut self,
-        group: &Group,
-        call: &Call<'_>,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) {
-        let streams = self.copies.iter().map(|(id, copy)| (*id, &copy.group));
-        let consumers = self.consumers.iter().map(|(id, copy)| (*id, &copy.group));
-        let found = streams.chain(consumers).find(|(_, name)| **name == group.name);
-        if let Some(id) = found.map(|(id, _)| id) {
-            self.hand_over_group(id, &request.message.payload, turn);
-        }
-        self.answer(call, request, Ok(Success { success: true }), Success::default(), turn);
-    }
-
-    /// Has another server lead a group, the one that a request prefers if it names one.
-    fn hand_over_group(&mut self, id: u64, body: &[u8], turn: &mut Turn<'_>) {
-        let wanted = serde_json::from_slice::<Value>(body).unwrap_or_default();
-        let preferred = wanted.pointer("/placement/preferred").and_then(Value::as_str);
-        let (preferred, time) = (preferred.map(peer_id), turn.time);
-        self.groups.call(id, time, turn.out, |raft, effects| {
-            // It may have lost its lead just now.
-            let _refused = raft.step_down(preferred, time, effects);
-        });
-    }
-
-    /// Requests of the system account about the cluster itself. Whether it was one.
-    fn administer(&mut self, message: &Incoming, turn: &mut Turn<'_>) -> bool {
-        if &*message.subject != b"$JS.API.META.LEADER.STEPDOWN" {
-            return false;
-        }
-        if self.meta.leads.is_some() {
-            self.hand_over_group(self.meta.id, &message.payload, turn);
-            let kind = "io.nats.jetstream.api.v1.meta_leader_stepdown_response".to_owned();
-            let body = Success { success: true };
-            let json = Response { kind, error: None, body }.to_json();
-            self.send_answer(&message.reply, &json, turn);
-        }
-        true
-    }
-
-    /// Lets a consumer rest until a moment, or wakes it.
-    fn pause_consumer(
-        &mut self,
-        stream: &str,
-        consumer: &str,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) -> Result<Paused, ApiError> {
-        turn.engine.admit_request(&request.account, &request.message.header)?;
-        let asked: PauseRequest = match &*request.message.payload {
-            body if body.trim_ascii().is_empty() => PauseRequest::default(),
-            body => {
-                let shape = &shapes::CONSUMER_PAUSE_REQUEST;
-                turn.engine.read_request(request.subject, body, shape, turn.out)?
-            }
-        };
-        let found = self.meta.planned().consumer(&request.account, stream, consumer);
-        let assignment = (**found.ok_or(ErrorKind::ConsumerNotFound)?).clone();
-        let mut config = assignment.consumer.config.clone();
-        config.pause_until =
-            asked.pause_until.filter(|until| !until.is_zero()).map(DateTime::to_utc);
-        let level = config.required_api_level();
-        api_level::set_required(&mut config.metadata, level);
-        let until = config.pause_until.map(DateTime::to_timestamp);
-        let left = until.map_or(Duration::ZERO, |until| until.saturating_since(turn.now));
-        let paused = Paused {
-            paused: !left.is_zero(),
-            pause_until: config.pause_until.unwrap_or(DateTime::ZERO),
-            pause_remaining: i64::try_from(left.as_nanos()).unwrap_or(i64::MAX),
-        };
-        let assignment = ConsumerAssignment {
-            consumer: crate::meta::assignment::Proposed::new(config),
-            reply: String::new(),
-            ..assignment
-        };
-        self.propose(Op::AssignConsumer(assignment), turn);
-        Ok(paused)
-    }
-
-    /// Whether this server answers for a group.
-    pub(super) fn leads(&self, group: &Group) -> bool {
-        let leads_stream =
-            self.copies.values().any(|copy| copy.group == group.name && copy.leads.is_some());
-        let mut consumers = self.consumers.values();
-        group.peers == [self.own]
-            || leads_stream
-            || consumers.any(|copy| copy.group == group.name && copy.leads.is_some())
-    }
-
-    fn answer_leaderless(&mut self, call: &Call<'_>, request: &Request<'_>, turn: &mut Turn<'_>) {
-        self.refuse(call, request, ErrorKind::ClusterNotAvail.into(), turn);
-    }
-
-    fn refuse(
-        &mut self,
-        call: &Call<'_>,
-        request: &Request<'_>,
-        error: ApiError,
-        turn: &mut Turn<'_>,
-    ) {
-        self.answer(call, request, Err(error), Nothing {}, turn);
-    }
-
-    /// Answers a request; `empty` stands beside an error.
-    pub(super) fn answer<T: Serialize>(
-        &mut self,
-        call: &Call<'_>,
-        request: &Request<'_>,
-        outcome: Result<T, ApiError>,
-        empty: T,
-        turn: &mut Turn<'_>,
-    ) {
-        let (body, error) = match outcome {
-            Ok(body) => (body, None),
-            Err(error) => (empty, Some(error)),
-        };
-        let json = Response { kind: call.response_type(), error, body }.to_json();
-        self.send_answer(&request.message.reply, &json, turn);
-    }
-
-    pub(super) fn send_answer(&self, reply: &Bytes, json: &[u8], turn: &mut Turn<'_>) {
-        if !reply.is_empty() {
-            let system = &self.settings.system_account;
-            turn.out.send(system, ClientId::API, Outgoing::plain(reply, json));
-        }
-    }
-
-    fn stream_names(
-        &mut self,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) -> Result<StreamNames, ApiError> {
-        let (names, asked) = self.named_streams(request, turn)?;
-        let (page, part) = Page::of(&names, asked.offset, NAMES_LIMIT);
-        Ok(StreamNames { page, streams: (!part.is_empty()).then(|| part.to_vec()) })
-    }
-
-    /// The account's streams that a request asks for, by name.
-    pub(super) fn named_streams(
-        &mut self,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) -> Result<(Vec<String>, PageRequest), ApiError> {
-        turn.engine.admit_request(&request.account, &request.message.header)?;
-        let asked: PageRequest = match &*request.message.payload {
-            body if body.trim_ascii().is_empty() => PageRequest::default(),
-            body => {
-                let shape = &shapes::STREAM_NAMES_REQUEST;
-                turn.engine.read_request(request.subject, body, shape, turn.out)?
-            }
-        };
-        let collides = |own: &String| subjects_collide(own.as_bytes(), asked.subject.as_bytes());
-        let wanted = |config: &&StreamConfig| {
-            asked.subject.is_empty() || config.subjects.iter().any(collides)
-        };
-        let streams = self.meta.assignments().streams(&request.account);
-        let configs = streams.map(|stream| &stream.assignment.stream.config);
-        let names = configs.filter(wanted).map(|config| config.name.clone()).collect();
-        Ok((names, asked))
-    }
-
-    /// Everything about one stream that has to be agreed on.
-    fn plan_for_stream(
-        &mut self,
-        stream: &str,
-        what: StreamCall,
-        call: &Call<'_>,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) {
-        let outcome = match what {
-            StreamCall::Create => self.create_stream(stream, request, turn),
-            StreamCall::Update => self.update_stream(stream, request, turn),
-            StreamCall::Delete => {
-                let deleted = self.delete_stream(stream, request, turn);
-                if let Err(error) = deleted {
-                    self.answer(call, request, Err(error), Success::default(), turn);
-                }
-                return;
-            }
-            StreamCall::ConsumerNames => {
-                let names = self.consumer_names(stream, request, turn);
-                return self.answer(call, request, names, ConsumerNames::default(), turn);
-            }
-            StreamCall::ConsumerList => return self.list_consumers(stream, request, turn),
-            _ => Err(ErrorKind::StreamGeneral.with(NOT_THERE)),
+                ConsumerCall::Info | ConsumerCall::Unpin | ConsumerCall::LeaderStepdown => Ok(()),
+            },
+            Call::AccountPurge { .. } | Call::System => Ok(()),
         };
         if let Err(error) = outcome {
             self.refuse(call, request, error, turn);
         }
     }
 
-    fn read_stream(
-        &mut self,
-        stream: &str,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) -> Result<StreamConfigRequest, ApiError> {
-        turn.engine.admit_request(&request.account, &request.message.header)?;
-        let (body, shape) = (&request.message.payload, &shapes::STREAM_CONFIG_REQUEST);
-        let asked: StreamConfigRequest =
-            turn.engine.read_request(request.subject, body, shape, turn.out)?;
-        if asked.config.name != stream {
-            return Err(ErrorKind::StreamMismatch.into());
+    /// `CONSUMER.RESET` is for the leader of the consumer.
+    fn reset_consumer(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) {
+        let names = request.subject.strip_prefix("$JS.API.CONSUMER.RESET.");
+        let Some((stream, consumer)) = names.and_then(|names| names.split_once('.')) else { return };
+        if self.leads_asset(&asset(&request.account, stream, Some(consumer)), turn.engine) {
+            self.pass_on(request, turn);
         }
-        Ok(asked)
     }
 
-    fn create_stream(
-        &mut self,
-        stream: &str,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) -> Result<(), ApiError> {
-        let asked = self.read_stream(stream, request, turn)?;
-        if stream.contains(['/', '\\']) {
-            return Err(ErrorKind::StreamNameContainsPathSeparators.into());
+    /// Lets the local engine answer.
+    fn pass_on(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) {
+        let (message, sender) = (request.message.clone(), RequestInfo(&request.info));
+        turn.engine.received(Target::Api, &request.account, message, &sender, turn.now, turn.out);
+    }
+
+    /// A request for the leader of a stream or consumer. Other servers answer only when the leader cannot.
+    fn ask_asset(&mut self, asset: &Asset, call: &Call<'_>, request: &Request<'_>, turn: &mut Turn<'_>) {
+        if self.leads_asset(asset, turn.engine) {
+            return self.serve_as_leader(asset, call, request, turn);
         }
-        let planned = self.meta.planned();
-        let scope = Scope::Cluster(planned);
-        let account = &request.account;
-        let assignment =
-            match turn.engine.plan_stream(scope, account, &asked.config, asked.pedantic)? {
-                Planned::There(config) => {
-                    let found = planned.stream(account, &config.name);
-                    (*found.ok_or(ErrorKind::StreamNotFound)?.assignment).clone()
-                }
-                Planned::New(config) => {
-                    let group = self.place(&config, request)?;
-                    let mut sync = "$JSC.SYNC.".to_owned();
-                    self.random.append_name(8, &mut sync);
-                    let created = turn.now.to_date_time();
-                    StreamAssignment::new(request.client.clone(), created, config, group, sync)
-                }
+        if self.is_leaderless_member(asset, turn) {
+            if matches!(call, Call::Stream { call: StreamCall::Info, .. }) {
+                // Operators need to see the peers of a stream that has lost its quorum.
+                self.show_asset(asset, &request.client.cluster, turn);
+                return self.pass_on(request, turn);
+            }
+            return self.refuse(call, request, ErrorKind::ClusterNotAvail.into(), turn);
+        }
+        if self.meta.leads.is_some() {
+            if let Err(error) = request.admit(turn).and_then(|()| self.check_available(asset)) {
+                self.refuse(call, request, error, turn);
+            }
+        } else if self.meta.is_leaderless(turn.time) {
+            // The asset may have a leader all the same, whose answer must come first.
+            let (kind, error) = (call.response_type(), Some(ErrorKind::ClusterNotAvail.into()));
+            let json = Response { kind, error, body: Nothing {} }.to_json();
+            turn.engine.answer_later(&request.message.reply, json, turn.now);
+        }
+    }
+
+    /// Why no server can answer for an asset, as far as the meta leader knows.
+    pub(super) fn check_available(&self, asset: &Asset) -> Result<(), ApiError> {
+        let stream = self.meta.planned().stream(&asset.account, &asset.stream);
+        let stream = stream.ok_or(ErrorKind::StreamNotFound)?;
+        let is_offline = |group: &Group| !group.peers.iter().any(|p| self.nodes.is_online(*p));
+        let Some(name) = &asset.consumer else {
+            return match stream.offline_reason() {
+                Some(reason) => Err(ErrorKind::StreamOfflineReason.with(reason)),
+                None if is_offline(&stream.assignment.group) => Err(ErrorKind::StreamOffline.into()),
+                None => Ok(()),
             };
-        self.propose(Op::AssignStream(asked_by(assignment, request)), turn);
-        Ok(())
-    }
-
-    /// Chooses the servers of a new stream.
-    fn place(&mut self, config: &StreamConfig, request: &Request<'_>) -> Result<Group, ApiError> {
-        let replicas = usize::try_from(config.num_replicas).unwrap_or(1).max(1);
-        let placement = config.placement.clone().unwrap_or_default();
-        let clusters = match placement.cluster.as_str() {
-            "" => request.clusters(&self.settings.cluster),
-            cluster => vec![cluster.to_owned()],
         };
-        let members = self.groups.raft(self.meta.id).map(|raft| raft.members().peers.clone());
-        let members = members.unwrap_or_default();
-        let loads = self.meta.planned().loads();
-        let choice = Choice {
-            members: &members,
-            nodes: &self.nodes,
-            loads: &loads,
-            rules: &self.settings.rules,
-        };
-        let wanted = Wanted {
-            replicas,
-            clusters: &clusters,
-            storage: config.storage,
-            max_bytes: u64::try_from(config.max_bytes).unwrap_or(0),
-            tags: &placement.tags,
-            present: &[],
-            ignored: &[],
-        };
-        let place = choice.place(&wanted, &mut self.random);
-        let place = place.map_err(|error| ErrorKind::ClusterNoPeers.with(error))?;
-        Ok(Group {
-            name: self.group_name('S', place.peers.len(), config.storage),
-            peers: place.peers,
-            storage: config.storage,
-            cluster: place.cluster,
-            preferred: place.preferred,
-            ..Group::default()
-        })
-    }
-
-    fn group_name(&mut self, kind: char, peers: usize, storage: StorageType) -> String {
-        let letter = match storage {
-            StorageType::File => 'F',
-            StorageType::Memory => 'M',
-        };
-        let mut name = format!("{kind}-R{peers}{letter}-");
-        self.random.append_name(8, &mut name);
-        name
-    }
-
-    fn update_stream(
-        &mut self,
-        stream: &str,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) -> Result<(), ApiError> {
-        let asked = self.read_stream(stream, request, turn)?;
-        let planned = self.meta.planned();
-        let (scope, account) = (Scope::Cluster(planned), &request.account);
-        let config =
-            turn.engine.plan_stream_update(scope, account, &asked.config, asked.pedantic)?;
-        let found = planned.stream(account, stream).ok_or(ErrorKind::StreamNotFound)?;
-        let before = &found.assignment;
-        if before.stream.config.num_replicas != config.num_replicas
-            || before.stream.config.placement != config.placement
-        {
-            let text = "changing replicas or placement of a stream is not there yet";
-            return Err(ErrorKind::StreamUpdate.with(text));
-        }
-        let assignment = StreamAssignment {
-            stream: crate::meta::assignment::Proposed::new(config),
-            ..(**before).clone()
-        };
-        self.propose(Op::UpdateStream(asked_by(assignment, request)), turn);
-        Ok(())
-    }
-
-    fn delete_stream(
-        &mut self,
-        stream: &str,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) -> Result<(), ApiError> {
-        self.admit_empty(request, turn)?;
-        let found = self.meta.planned().stream(&request.account, stream);
-        let assignment = (*found.ok_or(ErrorKind::StreamNotFound)?.assignment).clone();
-        self.propose(Op::RemoveStream(asked_by(assignment, request)), turn);
-        Ok(())
-    }
-
-    fn admit_empty(&self, request: &Request<'_>, turn: &mut Turn<'_>) -> Result<(), ApiError> {
-        turn.engine.admit_request(&request.account, &request.message.header)?;
-        if request.message.payload.trim_ascii().is_empty() {
-            Ok(())
-        } else {
-            Err(ErrorKind::NotEmptyRequest.into())
+        let consumer = stream.consumers.get(name).ok_or(ErrorKind::ConsumerNotFound)?;
+        match stream.consumer_offline_reason(consumer) {
+            Some(reason) => Err(ErrorKind::ConsumerOfflineReason.with(reason)),
+            None if is_offline(&consumer.group) => Err(ErrorKind::ConsumerOffline.into()),
+            None => Ok(()),
         }
     }
 
-    fn consumer_names(
+    fn serve_as_leader(
         &mut self,
-        stream: &str,
+        asset: &Asset,
+        call: &Call<'_>,
         request: &Request<'_>,
         turn: &mut Turn<'_>,
-    ) -> Result<ConsumerNames, ApiError> {
-        let (names, asked) = self.named_consumers(stream, request, turn)?;
-        let names = names.ok_or(ErrorKind::StreamNotFound)?;
-        let (page, part) = Page::of(&names, asked.offset, NAMES_LIMIT);
-        Ok(ConsumerNames { page, consumers: part.to_vec() })
-    }
-
-    /// The consumers of a stream by name, if there is the stream.
-    pub(super) fn named_consumers(
-        &mut self,
-        stream: &str,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) -> Result<(Option<Vec<String>>, PageRequest), ApiError> {
-        turn.engine.admit_request(&request.account, &request.message.header)?;
-        let asked: PageRequest = match &*request.message.payload {
-            body if body.trim_ascii().is_empty() => PageRequest::default(),
-            body => {
-                let shape = &shapes::CONSUMERS_REQUEST;
-                turn.engine.read_request(request.subject, body, shape, turn.out)?
+    ) {
+        match call {
+            Call::Stream { call: StreamCall::LeaderStepdown, .. }
+            | Call::Consumer { call: ConsumerCall::LeaderStepdown, .. } => {
+                let group = self.group_of(asset, turn.engine);
+                let outcome = request.admit(turn).and_then(|()| self.step_down(group, request, turn));
+                self.answer_success(call, request, outcome, turn);
             }
-        };
-        let found = self.meta.assignments().stream(&request.account, stream);
-        Ok((found.map(|found| found.consumers.keys().cloned().collect()), asked))
-    }
-
-    fn create_consumer(
-        &mut self,
-        stream: &str,
-        request: &Request<'_>,
-        turn: &mut Turn<'_>,
-    ) -> Result<(), ApiError> {
-        let (body, shape) = (&request.message.payload, &shapes::CREATE_CONSUMER_REQUEST);
-        let mut asked: CreateConsumerRequest =
-            turn.engine.read_request(request.subject, body, shape, turn.out)?;
-        turn.engine.admit_request(&request.account, &request.message.header)?;
-        match request::check(request.subject, &asked.stream_name, &mut asked.config) {
-            Ok(()) => {}
-            Err(Some(error)) => return Err(error),
-            Err(None) => return Ok(()),
-        }
-        let account = &request.account;
-        let planned = self.meta.planned();
-        let found = planned.stream(account, stream).ok_or(ErrorKind::StreamNotFound)?;
-        let (hosts, storage) = (found.assignment.group.clone(), found.assignment.group.storage);
-        let (found, existing) = (found.clone(), found.consumers.clone());
-        let assignment = match turn.engine.plan_consumer(planned, account, asked)? {
-            PlannedConsumer::There(name) => {
-                (**existing.get(&name).ok_or(ErrorKind::ConsumerNotFound)?).clone()
+            Call::Stream { call: StreamCall::Info, .. }
+            | Call::Consumer { call: ConsumerCall::Info, .. } => {
+                self.show_asset(asset, &request.client.cluster, turn);
+                self.pass_on(request, turn);
             }
-            PlannedConsumer::Wanted(name, config) => match existing.get(&name) {
-                Some(before) => ConsumerAssignment {
-                    consumer: crate::meta::assignment::Proposed::new(*config),
-                    ..(**before).clone()
-                },
-                None => {
-                    let storage = if config.mem_storage { StorageType::Memory } else { storage };
-                    let stream_config = &found.assignment.stream.config;
-                    let replicas = usize::try_from(config.replicas(stream_config)).unwrap_or(1);
-                    let group = self.place_consumer(hosts, replicas.max(1), storage)?;
-                    let (client, created) = (request.client.clone(), turn.now.to_date_time());
-                    ConsumerAssignment::new(client, created, stream, &name, *config, group)
+            _ => {
+                if !self.change_stream(&asset.stream, call, request, turn) {
+                    self.pass_on(request, turn);
                 }
-            },
-        };
-        let assignment = ConsumerAssignment {
-            subject: request.subject.to_owned(),
-            reply: text(&request.message.reply),
-            ..assignment
-        };
-        self.propose(Op::AssignConsumer(assignment), turn);
-        Ok(())
+            }
+        }
     }
 
-    /// Chooses among the servers of a stream those of a new consumer (spec 08b §13).
-    fn place_consumer(
+    fn account_info(
         &mut self,
-        hosts: Group,
-        replicas: usize,
-        storage: StorageType,
-    ) -> Result<Group, ApiError> {
-        let mut peers = hosts.peers;
-        let online = peers.iter().filter(|peer| self.nodes.is_online(**peer)).count();
-        if online < replicas / 2 + 1 {
-            return Err(ErrorKind::InsufficientResources.into());
-        }
-        // Those that are there come first, in any order.
-        let mut key = |peer: &PeerId| (!self.nodes.is_online(*peer), self.random.next());
-        peers.sort_by_cached_key(&mut key);
-        let preferred = peers.first().copied();
-        if replicas < peers.len() {
-            peers.truncate(replicas);
-        }
-        Ok(Group {
-            name: self.group_name('C', peers.len(), storage),
-            storage,
-            preferred,
-            peers,
-            cluster: hosts.cluster,
-            ..Group::default()
-        })
-    }
-
-    fn delete_consumer(
-        &mut self,
-        stream: &str,
-        consumer: &str,
+        call: &Call<'_>,
         request: &Request<'_>,
         turn: &mut Turn<'_>,
     ) -> Result<(), ApiError> {
-        self.admit_empty(request, turn)?;
-        let found = self.meta.assignments().stream(&request.account, stream);
-        let found = found.ok_or(ErrorKind::StreamNotFound)?.consumers.get(consumer);
-        let assignment = ConsumerAssignment {
-            subject: request.subject.to_owned(),
-            reply: text(&request.message.reply),
-            ..(**found.ok_or(ErrorKind::ConsumerNotFound)?).clone()
-        };
-        self.propose(Op::RemoveConsumer(assignment), turn);
+        request.admit(turn)?;
+        let info = turn.engine.account_info_of(self.meta.assignments(), &request.account);
+        let mut info = info.ok_or(ErrorKind::NotEnabledForAccount)?;
+        let (total, errors) = self.control.usage.remote_api_counts(&request.account);
+        info.api.total = info.api.total.saturating_add(total);
+        info.api.errors = info.api.errors.saturating_add(errors);
+        self.respond(call.response_type(), request, None, info, turn);
         Ok(())
     }
 
-    fn account_info(&mut self, call: &Call<'_>, request: &Request<'_>, turn: &mut Turn<'_>) {
-        let account = &request.account;
-        let admitted = turn.engine.admit_request(account, &request.message.header);
-        let outcome = admitted.and_then(|()| {
-            let info = turn.engine.account_info_of(self.meta.assignments(), account);
-            info.ok_or_else(|| ErrorKind::NotEnabledForAccount.into())
-        });
+    /// Answers a request with an error and no body.
+    pub(super) fn refuse(
+        &self,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        error: ApiError,
+        turn: &mut Turn<'_>,
+    ) {
+        self.respond(call.response_type(), request, Some(error), Nothing {}, turn);
+    }
+
+    /// Answers a request with `success` or an error.
+    pub(super) fn answer_success(
+        &self,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        outcome: Result<(), ApiError>,
+        turn: &mut Turn<'_>,
+    ) {
+        let body = Success { success: outcome.is_ok() };
+        self.respond(call.response_type(), request, outcome.err(), body, turn);
+    }
+
+    /// Answers a request; `empty` is the body beside an error.
+    pub(super) fn answer<T: Serialize>(
+        &self,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        outcome: Result<T, ApiError>,
+        empty: T,
+        turn: &mut Turn<'_>,
+    ) {
         match outcome {
-            Ok(info) => {
-                let json =
-                    Response { kind: call.response_type(), error: None, body: info }.to_json();
-                self.send_answer(&request.message.reply, &json, turn);
-            }
-            Err(error) => self.refuse(call, request, error, turn),
+            Ok(body) => self.respond(call.response_type(), request, None, body, turn),
+            Err(error) => self.respond(call.response_type(), request, Some(error), empty, turn),
+        }
+    }
+
+    /// Sends a response of that type, counts it and publishes its audit advisory.
+    pub(super) fn respond(
+        &self,
+        kind: String,
+        request: &Request<'_>,
+        error: Option<ApiError>,
+        body: impl Serialize,
+        turn: &mut Turn<'_>,
+    ) {
+        let is_error = error.is_some();
+        let json = Response { kind, error, body }.to_json();
+        self.send_answer(&request.message.reply, &json, turn);
+        let answered = Answered {
+            account: &request.account,
+            subject: request.subject,
+            request: &request.message.payload,
+            response: &json,
+            is_error,
+            requester: &RequestInfo(&request.info),
+        };
+        turn.engine.record_answer(&answered, turn.now, turn.out);
+    }
+
+    /// Sends a reply in the system account, if there is a reply subject.
+    pub(super) fn send_answer(&self, reply: &Bytes, json: &[u8], turn: &mut Turn<'_>) {
+        if !reply.is_empty() {
+            let system = &self.settings.system_account;
+            turn.out.send(system, ClientId::API, Outgoing::plain(reply, json));
         }
     }
 }
 
-/// Whether a request is for a consumer of a mirror or source.
+/// Whether a request to create a consumer comes from a mirror or source.
 fn is_direct(request: &[u8]) -> bool {
     #[derive(Default, Deserialize)]
     #[serde(default)]
-    struct Asked {
+    struct Body {
         config: Config,
     }
     #[derive(Default, Deserialize)]
@@ -755,20 +469,7 @@ fn is_direct(request: &[u8]) -> bool {
     struct Config {
         direct: bool,
     }
-    // Most are not, and need not be read twice.
+    // Most are not, and need not be decoded twice.
     memchr::memmem::find(request, b"\"direct\"").is_some()
-        && serde_json::from_slice::<Asked>(request).is_ok_and(|asked| asked.config.direct)
-}
-
-fn text(subject: &Bytes) -> String {
-    String::from_utf8_lossy(subject).into_owned()
-}
-
-/// An assignment whose outcome a client waits for.
-fn asked_by(assignment: StreamAssignment, request: &Request<'_>) -> StreamAssignment {
-    StreamAssignment {
-        subject: request.subject.to_owned(),
-        reply: text(&request.message.reply),
-        ..assignment
-    }
+        && serde_json::from_slice::<Body>(request).is_ok_and(|body| body.config.direct)
 }

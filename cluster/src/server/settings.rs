@@ -4,7 +4,7 @@ use super::Compaction;
 use crate::meta::nodes::Node;
 use crate::meta::placement::Rules;
 use crate::raft::types::PeerState;
-use crate::raft::{Parameters, Time};
+use crate::raft::Parameters;
 
 /// What the configuration says.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +17,10 @@ pub struct Settings {
     pub version: String,
     /// The cluster's name.
     pub cluster: String,
+    /// JetStream's domain; may be empty.
+    pub domain: String,
+    /// The server expects to extend the domain of its leafnode hub, and so does not lead the meta group.
+    pub is_observer: bool,
     /// The server's tags.
     pub tags: Vec<String>,
     /// The account in which servers talk to each other.
@@ -42,9 +46,9 @@ impl Settings {
             cluster: self.cluster.clone(),
             tags: self.tags.iter().map(|tag| tag.to_lowercase()).collect(),
             jetstream: true,
-            room: None,
+            domain: self.domain.clone(),
             online: true,
-            seen: Time::ZERO,
+            ..Node::default()
         }
     }
 

@@ -13,10 +13,8 @@ use crate::meta::group::Group;
 use crate::raft::Config;
 use crate::raft::storage::LogOptions;
 use crate::raft::types::{Entry, EntryKind, PeerId, PeerState, Term};
-use jetstream::api::responses::{ClusterInfo, ReplicaInfo};
 use jetstream::metadata::Metadata;
 use jetstream::server::Level;
-use jetstream::time::Timestamp;
 use std::path::PathBuf;
 use xxhash_rust::xxh64::xxh64;
 
@@ -31,12 +29,7 @@ pub(super) struct Copy {
     /// The subject on which its leader is asked for what a copy lacks.
     pub sync: String,
     pub leads: Option<Term>,
-    leads_since: Timestamp,
     pub leader: Option<PeerId>,
-    /// Who waits to hear that there is the stream, and whether it was there before.
-    asked: Option<(String, bool)>,
-    /// It leads first.
-    is_preferred: bool,
     pub progress: Progress,
     /// Why nothing more is applied.
     pub failure: Option<String>,
@@ -50,12 +43,6 @@ impl Copy {
 }
 
 impl Cluster {
-    /// The copy that this server has of a stream.
-    fn copy_of(&mut self, stream: u64) -> Option<(u64, &mut Copy)> {
-        let group = *self.groups_of.get(&stream)?;
-        self.copies.get_mut(&group).map(|copy| (group, copy))
-    }
-
     /// Opens the group of a stream or consumer; returns its number.
     pub(super) fn open_group(
         &mut self,
@@ -85,7 +72,7 @@ impl Cluster {
         config.parameters = self.settings.raft.clone();
         config.assigned.clone_from(&group.peers);
         config.initializing = !self.meta.is_starting;
-        config.joining = group.scale_up && !self.meta.is_starting;
+        config.joining = group.scale_up && !self.meta.is_starting && group.preferred != Some(self.own);
         self.groups.open(id, config, Opening::new(id, options, turn.now));
         id
     }
@@ -106,7 +93,6 @@ impl Cluster {
         &mut self,
         stream: u64,
         assignment: &StreamAssignment,
-        asked: Option<(String, bool)>,
         turn: &mut Turn<'_>,
     ) {
         let group = &assignment.group;
@@ -121,10 +107,7 @@ impl Cluster {
             group: group.name.clone(),
             sync: assignment.sync.clone(),
             leads: None,
-            leads_since: turn.now,
             leader: None,
-            asked,
-            is_preferred: group.preferred == Some(self.own),
             progress: Progress::default(),
             failure: None,
         };
@@ -150,19 +133,9 @@ impl Cluster {
         &mut self,
         stream: u64,
         assignment: &StreamAssignment,
-        asked: Option<(String, bool)>,
         turn: &mut Turn<'_>,
     ) {
-        let (time, system) = (turn.time, self.settings.system_account.clone());
-        let Some((group, copy)) = self.copy_of(stream) else { return };
-        if copy.leads.is_some() {
-            if let Some((reply, is_update)) = asked {
-                let asked = jetstream::server::Asked { account: &system, reply: &reply };
-                turn.engine.announce_stream(stream, asked, is_update, turn.now, turn.out);
-            }
-        } else {
-            copy.asked = asked.filter(|_| copy.leader.is_none());
-        }
+        let (Some(group), time) = (self.groups_of.get(&stream).copied(), turn.time) else { return };
         let peers = assignment.group.peers.clone();
         self.groups.call(group, time, turn.out, |raft, effects| raft.assign(peers, time, effects));
     }
@@ -170,7 +143,7 @@ impl Cluster {
     pub(super) fn stream_news(&mut self, id: u64, news: News, turn: &mut Turn<'_>) {
         let system = self.settings.system_account.clone();
         let Some(copy) = self.copies.get_mut(&id) else { return };
-        let (stream, time) = (copy.stream, turn.time);
+        let stream = copy.stream;
         let label = format!("'{} > {}'", copy.account, copy.name);
         match news {
             News::Opened(snapshot) => {
@@ -178,9 +151,6 @@ impl Cluster {
                     return self.fail_copy(id, error.to_string(), turn);
                 }
                 copy.progress.is_open = true;
-                if copy.is_preferred {
-                    self.groups.call(id, time, turn.out, |raft, _| raft.campaign(time));
-                }
                 if let Some(snapshot) = snapshot {
                     self.restore_stream(id, &snapshot.data, turn);
                 }
@@ -188,19 +158,14 @@ impl Cluster {
             }
             News::Restore(snapshot) => self.restore_stream(id, &snapshot.data, turn),
             News::Leads(term) => {
-                (copy.leads, copy.leader, copy.leads_since) =
-                    (Some(term), Some(self.own), turn.now);
-                let (sync, asked) = (copy.sync.clone(), copy.asked.take());
+                (copy.leads, copy.leader) = (Some(term), Some(self.own));
+                let sync = copy.sync.clone();
                 self.start_leading_stream(id, term, turn);
                 let client = jetstream::server::ClientId(id);
                 let target = jetstream::server::Target::Cluster;
                 turn.out.subscribe(&system, client, &sync, None, target);
                 let text = format!("JetStream cluster new stream leader for {label}");
                 turn.out.log(Level::Info, &text);
-                if let Some((reply, is_update)) = asked {
-                    let asked = jetstream::server::Asked { account: &system, reply: &reply };
-                    turn.engine.announce_stream(stream, asked, is_update, turn.now, turn.out);
-                }
             }
             News::Follows => {
                 copy.leads = None;
@@ -211,8 +176,6 @@ impl Cluster {
             News::Leader(leader) => {
                 copy.leader = leader;
                 if leader.is_some_and(|leader| leader != self.own) {
-                    // It answers.
-                    copy.asked = None;
                     self.request_catch_up(id, turn);
                 }
             }
@@ -239,43 +202,4 @@ impl Cluster {
         self.update_standing(id, turn);
     }
 
-    /// Which servers have copies of a stream, for whoever asks about it.
-    pub(super) fn show_copies(&mut self, stream: u64, turn: &mut Turn<'_>) {
-        let Some((group, _)) = self.copy_of(stream) else { return };
-        if let Some(info) = self.cluster_info(group, turn) {
-            turn.engine.show_cluster(stream, info);
-        }
-    }
-
-    fn cluster_info(&self, id: u64, turn: &Turn<'_>) -> Option<ClusterInfo> {
-        let (copy, raft) = (self.copies.get(&id)?, self.groups.raft(id)?);
-        let progress = raft.replicas();
-        let replica = |peer: &PeerId| {
-            let found = progress.iter().find(|replica| replica.peer == *peer);
-            let heard = found.map(|found| turn.time.saturating_sub(found.heard));
-            let fetched = self.catch_up_lag(id, &peer.to_string());
-            let lag = fetched.unwrap_or_else(|| found.map_or(0, |found| found.lag));
-            let is_recent = heard.is_some_and(|ago| ago.as_secs() < 10);
-            ReplicaInfo {
-                name: self.nodes.name(*peer),
-                current: lag == 0 && (is_recent || copy.leader == Some(*peer)),
-                offline: !self.nodes.is_online(*peer),
-                active: heard.map_or(0, |ago| u64::try_from(ago.as_nanos()).unwrap_or(u64::MAX)),
-                lag,
-                peer: peer.to_string(),
-            }
-        };
-        let others = raft.members().peers.iter().filter(|peer| **peer != self.own);
-        let mut replicas: Vec<ReplicaInfo> = others.map(replica).collect();
-        replicas.sort_by(|a, b| a.name.cmp(&b.name));
-        Some(ClusterInfo {
-            name: self.settings.cluster.clone(),
-            raft_group: copy.group.clone(),
-            leader: copy.leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
-            leader_since: copy.leads.map(|_| copy.leads_since),
-            system_account: true,
-            traffic_account: self.settings.system_account.clone(),
-            replicas,
-        })
-    }
 }

@@ -1,6 +1,6 @@
 //! Requests of the API as they are acted upon.
 
-use crate::config::{ConsumerConfig, StreamConfig};
+use crate::config::{ConsumerConfig, Placement, StreamConfig};
 use crate::time::DateTime;
 use serde::Deserialize;
 
@@ -128,4 +128,44 @@ pub struct SnapshotRequest {
 pub struct RestoreRequest {
     /// The configuration it gets.
     pub config: StreamConfig,
+}
+
+/// A peer of a stream or consumer, or a server of the cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct PeerRequest {
+    /// The server's name; for streams and consumers also its peer id.
+    pub peer: String,
+    /// The server's peer id, which counts instead of the name.
+    pub peer_id: String,
+}
+
+/// A request to a leader to step down.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct StepdownRequest {
+    /// What the successor must be.
+    pub placement: Option<Placement>,
+}
+
+/// A request to move a stream.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct MoveRequest {
+    /// The server that it is to leave; empty for any.
+    pub server: String,
+    /// That server's cluster, if it is to be checked.
+    pub cluster: String,
+    /// That server's domain, if it is to be checked.
+    pub domain: String,
+    /// Tags that the new servers must have.
+    pub tags: Vec<String>,
+}
+
+/// A request to lower the quorum of the meta group.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct RescueRequest {
+    /// The new quorum.
+    pub quorum_needed: i64,
 }

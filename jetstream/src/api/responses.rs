@@ -1,7 +1,7 @@
 //! Answers of the API; the order of fields is that of the JSON (spec 07c §C1.5).
 
 use crate::api_error::ApiError;
-use crate::config::StreamConfig;
+use crate::config::{Placement, RetentionPolicy, StreamConfig};
 use crate::gojson;
 use crate::time::Timestamp;
 use crate::types::StreamState;
@@ -154,7 +154,7 @@ impl<T: Serialize> List<T> {
 }
 
 /// The servers that an asset is on.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ClusterInfo {
     /// The cluster's name.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -177,10 +177,65 @@ pub struct ClusterInfo {
     /// The other servers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replicas: Vec<ReplicaInfo>,
+    /// The change of peers that is under way.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub desired: Option<Box<DesiredInfo>>,
+}
+
+/// The peers that an asset is on its way to (spec 10a §8).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct DesiredInfo {
+    /// Their cluster.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    /// The peers; none while those that stay have not been chosen.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<ReplicaInfo>,
+    /// What a cancellation returns to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origin: Option<DesiredOrigin>,
+    /// What the leader does or waits for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status: Option<MigrationStatus>,
+}
+
+/// The configuration of a stream before its change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct DesiredOrigin {
+    /// `num_replicas`.
+    pub replicas: i64,
+    /// `placement`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub placement: Option<Placement>,
+    /// `retention`, if that changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retention: Option<RetentionPolicy>,
+}
+
+/// The current step of a change of peers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct MigrationStatus {
+    /// For people.
+    pub description: String,
+    /// For programs: `meta`, `membership`, `snapshot`, `catchup`, `quorum` or `blocked`.
+    #[serde(rename = "type")]
+    pub kind: &'static str,
+}
+
+/// A stream or one of its mirrors, which clients may read instead.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Alternate {
+    /// Its name.
+    pub name: String,
+    /// Its domain.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub domain: String,
+    /// Its cluster.
+    pub cluster: String,
 }
 
 /// A server that has a copy.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ReplicaInfo {
     /// Its name.
     pub name: String,
@@ -196,6 +251,9 @@ pub struct ReplicaInfo {
     pub lag: u64,
     /// Its id.
     pub peer: String,
+    /// It is assigned, and has not joined the RAFT group yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub pending: bool,
 }
 
 fn is_none_behind(entries: &u64) -> bool {
@@ -223,6 +281,9 @@ pub struct StreamInfo<S: Serialize> {
     /// The streams it takes messages from.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<S>,
+    /// The stream and its mirrors, the nearest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub alternates: Vec<Alternate>,
     /// When this was said.
     pub ts: Timestamp,
     /// It was created just now.

@@ -14,6 +14,22 @@ const fn object(name: &'static str, fields: &'static [(&'static str, Shape)]) ->
 static PLACEMENT: Object =
     object("Placement", &[("cluster", Shape::Text), ("tags", TEXTS), ("preferred", Shape::Text)]);
 
+/// Removal or evacuation of a peer of a stream or consumer.
+pub static STREAM_PEER_REQUEST: Object = object("JSApiStreamRemovePeerRequest", &[("peer", Shape::Text)]);
+/// Removal or evacuation of a server.
+pub static SERVER_PEER_REQUEST: Object =
+    object("JSApiMetaServerRemoveRequest", &[("peer", Shape::Text), ("peer_id", Shape::Text)]);
+/// The step-down of a leader.
+pub static STEPDOWN_REQUEST: Object =
+    object("JSApiLeaderStepdownRequest", &[("placement", Shape::Pointer(&PLACEMENT))]);
+/// The move of a stream.
+pub static STREAM_MOVE_REQUEST: Object = object(
+    "JSApiMetaServerStreamMoveRequest",
+    &[("server", Shape::Text), ("cluster", Shape::Text), ("domain", Shape::Text), ("tags", TEXTS)],
+);
+/// The rescue of the meta group.
+pub static META_RESCUE_REQUEST: Object = object("JSApiMetaRescueRequest", &[("quorum_needed", INT)]);
+
 static SUBJECT_TRANSFORM: Object =
     object("SubjectTransformConfig", &[("src", Shape::Text), ("dest", Shape::Text)]);
 

@@ -1,6 +1,7 @@
 //! What a consumer tells about itself (spec 07b §B1.3).
 
 use super::{Consumer, Mode, Turn};
+use crate::api::responses::ClusterInfo;
 use crate::api_error::ApiError;
 use crate::config::ConsumerConfig;
 use crate::time::{DateTime, Timestamp};
@@ -39,6 +40,9 @@ pub struct ConsumerInfo {
     pub num_waiting: usize,
     /// Messages to be delivered.
     pub num_pending: u64,
+    /// The servers that have it, in a cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<Box<ClusterInfo>>,
     /// Whether anybody listens on its deliver subject.
     #[serde(skip_serializing_if = "is_false")]
     pub push_bound: bool,
@@ -152,6 +156,7 @@ impl Consumer {
             self.progress.redelivered.values().filter(is_redelivered).count()
         };
         ConsumerInfo {
+            cluster: None,
             stream_name: self.stream().to_owned(),
             name: self.name().to_owned(),
             created: self.created,

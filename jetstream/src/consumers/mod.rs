@@ -553,6 +553,10 @@ impl Consumer {
     }
 
     fn advise(&mut self, event: Event, now: Timestamp) {
+        if self.is_asleep() {
+            // Its leader does.
+            return;
+        }
         let (stream, consumer) = (self.stream().to_owned(), self.name().to_owned());
         let advisory = Advisory { time: now, stream, consumer, event };
         self.effect(ConsumerEffect::Advisory(Box::new(advisory)));

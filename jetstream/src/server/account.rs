@@ -2,7 +2,7 @@
 
 use super::offline::OfflineStream;
 use super::planning::{Catalogue, Scope};
-use super::usage::{self, AccountUsage, Tier, Tiers};
+use super::usage::{self, AccountUsage, LocalUsage, Tier, TierBytes, Tiers};
 use super::{ClientId, Commit, JetStream, Level, Outside, Target};
 use crate::api::responses::{AccountInfo, AccountLimits, ApiUsage, TierUsage};
 use crate::api::subjects::PREFIX;
@@ -327,8 +327,8 @@ impl JetStream {
         let mut tiers = BTreeMap::new();
         for Tier { name, limits, used } in state.usage.tiers() {
             let mut tier = TierUsage {
-                memory: positive(used.get(StorageType::Memory)),
-                storage: positive(used.get(StorageType::File)),
+                memory: positive(used.everywhere(StorageType::Memory)),
+                storage: positive(used.everywhere(StorageType::File)),
                 reserved_memory: 0,
                 reserved_storage: 0,
                 streams: 0,
@@ -380,6 +380,36 @@ impl JetStream {
             },
             tiers,
         })
+    }
+
+    /// What this server holds for the accounts that have used JetStream here, and for those that `also` names.
+    pub fn local_usage(&self, also: impl Fn(&str) -> bool) -> Vec<(&str, LocalUsage)> {
+        let in_use = self.accounts.iter().filter(|(name, account)| {
+            account.enabled && (account.api_total > 0 || !account.streams.is_empty() || also(name))
+        });
+        let bytes = |Tier { name, used, .. }| TierBytes {
+            name,
+            memory: used.get(StorageType::Memory),
+            storage: used.get(StorageType::File),
+        };
+        let usage = in_use.map(|(name, account)| {
+            let tiers = account.usage.tiers().into_iter().map(bytes).collect();
+            let Account { api_total, api_errors, .. } = *account;
+            (name.as_str(), LocalUsage { tiers, api_total, api_errors })
+        });
+        usage.filter(|(_, usage)| !usage.tiers.is_empty()).collect()
+    }
+
+    /// Sets what the other servers hold for an account; its limits count that too.
+    pub fn set_remote_usage<'a>(&self, account: &str, servers: impl Iterator<Item = &'a LocalUsage> + Clone) {
+        for tier in self.accounts.get(account).into_iter().flat_map(|found| found.usage.tiers()) {
+            let all = servers.clone().flat_map(|server| &server.tiers);
+            let same = all.filter(|other| tier.name == usage::UNTIERED || other.name == tier.name);
+            let (memory, files) = same.fold((0_i64, 0_i64), |(memory, files), other| {
+                (memory.saturating_add(other.memory.max(0)), files.saturating_add(other.storage.max(0)))
+            });
+            tier.used.set_remote(memory, files);
+        }
     }
 
     /// Changes what the server has promised to streams.

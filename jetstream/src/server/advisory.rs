@@ -1,7 +1,7 @@
 //! Advisories that are about no single stream or consumer (spec 07c §C8).
 
-use super::api::{Answer, Requester};
-use super::{ClientId, Incoming, JetStream, Outgoing, Outside};
+use super::api::Answered;
+use super::{ClientId, JetStream, Outgoing, Outside};
 use crate::gojson;
 use crate::time::Timestamp;
 use crate::types::StreamState;
@@ -149,15 +149,8 @@ impl JetStream {
     }
 
     /// Tells who listens what was asked and answered.
-    pub(super) fn audit(
-        &mut self,
-        account: &str,
-        message: &Incoming,
-        answer: &Answer,
-        requester: &dyn Requester,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) {
+    pub(super) fn audit(&mut self, answered: &Answered<'_>, now: Timestamp, out: &mut dyn Outside) {
+        let Answered { account, subject, request, response, requester, .. } = *answered;
         if !out.has_interest(account, AUDIT_SUBJECT.as_bytes()) {
             return;
         }
@@ -168,9 +161,9 @@ impl JetStream {
             timestamp: now,
             server: &self.settings.server_name,
             client: requester.info(),
-            subject: String::from_utf8_lossy(&message.subject).into_owned(),
-            request: &String::from_utf8_lossy(&message.payload),
-            response: &String::from_utf8_lossy(&answer.json),
+            subject: subject.to_owned(),
+            request: &String::from_utf8_lossy(request),
+            response: &String::from_utf8_lossy(response),
             domain: self.settings.domain.as_deref(),
         };
         let json = gojson::to_vec(&audit).unwrap_or_default();

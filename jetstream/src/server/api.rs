@@ -31,6 +31,22 @@ impl Requester for NoRequester {
     }
 }
 
+/// A request that was answered, for counters and the audit advisory.
+pub struct Answered<'a> {
+    /// The account whose API was used.
+    pub account: &'a str,
+    /// The subject of the request.
+    pub subject: &'a str,
+    /// Its body.
+    pub request: &'a [u8],
+    /// The body of the answer.
+    pub response: &'a [u8],
+    /// Whether that is an error.
+    pub is_error: bool,
+    /// Who asked.
+    pub requester: &'a dyn Requester,
+}
+
 /// The answer to a request.
 pub(super) struct Answer {
     /// The header block; mostly there is none.
@@ -160,9 +176,6 @@ impl JetStream {
         }
         self.drop_beside(account, request.beside);
         let Some(answer) = answer else { return };
-        if answer.is_counted {
-            self.count_answer(account, answer.is_error);
-        }
         if answer.is_delayed && self.delayed.len() < MAX_DELAYED {
             self.delayed.push_back(Delayed {
                 at: now.saturating_add(OFFLINE_DELAY),
@@ -185,7 +198,23 @@ impl JetStream {
             }
         }
         if answer.is_counted {
-            self.audit(account, message, &answer, requester, now, out);
+            let (request, response, is_error) = (&message.payload, &answer.json, answer.is_error);
+            self.record_answer(&Answered { account, subject, request, response, is_error, requester }, now, out);
+        }
+    }
+
+    /// Counts an answer and publishes its audit advisory.
+    pub fn record_answer(&mut self, answered: &Answered<'_>, now: Timestamp, out: &mut dyn Outside) {
+        self.count_answer(answered.account, answered.is_error);
+        self.audit(answered, now, out);
+    }
+
+    /// Sends an answer for a cluster half a second later, so that a better one from another server comes first.
+    pub fn answer_later(&mut self, reply: &Bytes, json: Vec<u8>, now: Timestamp) {
+        if self.delayed.len() < MAX_DELAYED {
+            let account = self.settings.answers_in("").to_owned();
+            let at = now.saturating_add(OFFLINE_DELAY);
+            self.delayed.push_back(Delayed { at, account, reply: reply.clone(), json });
         }
     }
 
@@ -269,7 +298,8 @@ impl JetStream {
         }
     }
 
-    pub(super) fn is_enabled(&self, account: &str) -> bool {
+    /// Whether an account is known and may use JetStream.
+    pub fn is_enabled(&self, account: &str) -> bool {
         self.accounts.get(account).is_some_and(|account| account.enabled)
     }
 

@@ -346,6 +346,7 @@ impl JetStream {
         stream.filters.insert(id, consumer.config());
         let (is_asleep, config) = (consumer.is_asleep(), consumer.config().clone());
         let entry = ConsumerEntry {
+            cluster: None,
             stream: stream_id,
             consumer,
             queued: false,

@@ -230,7 +230,7 @@ impl Files<'_> {
     }
 
     /// What the directory of a stream holds, but for its consumers.
-    fn find_stream(&self, account: &str, dir: &Path) -> Result<FoundStream, String> {
+    pub fn find_stream(&self, account: &str, dir: &Path) -> Result<FoundStream, String> {
         let name = dir.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
         let content = self.read_meta(account, dir, &name, true)?;
         let meta: StreamMeta = serde_json::from_slice(&content).map_err(|error| {
@@ -247,7 +247,7 @@ impl Files<'_> {
         entries.into_iter().filter(|entry| entry.is_dir).map(|entry| dir.join(entry.name)).collect()
     }
 
-    fn find_consumer(
+    pub fn find_consumer(
         &self,
         account: &str,
         stream: &str,

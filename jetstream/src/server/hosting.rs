@@ -1,7 +1,7 @@
 //! Streams and consumers that a cluster has assigned to this server: it was judged and agreed on elsewhere
 //! that there are to be, and how they are configured.
 
-use super::api::Answer;
+use super::api::{Answer, Answered, Requester, answer_or_error};
 use super::files::open_consumer;
 use super::held::{Awaited, HeldAnswer};
 use super::info::Shown;
@@ -9,11 +9,12 @@ use super::{JetStream, Level, Outside, layout};
 use crate::api::responses::Response;
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
-use crate::config::{ConsumerConfig, StorageType, StreamConfig};
+use crate::config::{ConsumerConfig, StreamConfig};
 use crate::consumer::ConsumerStore;
 use crate::consumers::AlwaysInterested;
 use crate::disk::remove_dir_if_exists;
-use crate::error::StoreError;
+use crate::error::{StoreError, StoreResult};
+use crate::stream::Action;
 use crate::time::{DateTime, Timestamp};
 use bytes::Bytes;
 
@@ -26,7 +27,36 @@ pub struct Asked<'a> {
     pub reply: &'a str,
 }
 
+/// What the answer to a request for a stream or consumer says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Announcement {
+    /// It was created.
+    Created,
+    /// It was there already, as it was requested.
+    Exists,
+    /// It was updated.
+    Updated,
+}
+
 impl JetStream {
+    /// The accounts and names of the streams that run here.
+    pub fn hosted_streams(&self) -> Vec<(String, String)> {
+        let of_account = |(account, state): (&String, &super::Account)| {
+            state.streams.keys().map(|name| (account.clone(), name.clone())).collect::<Vec<_>>()
+        };
+        self.accounts.iter().flat_map(of_account).collect()
+    }
+
+    /// Whether streams of an account run here.
+    pub fn has_streams(&self, account: &str) -> bool {
+        self.accounts.get(account).is_some_and(|state| !state.streams.is_empty())
+    }
+
+    /// When a consumer was created.
+    pub fn consumer_created(&self, id: u64) -> Option<Timestamp> {
+        Some(self.consumers.get(&id)?.consumer.created().to_timestamp())
+    }
+
     /// The id of a stream that this server has.
     pub fn hosted(&self, account: &str, stream: &str) -> Option<u64> {
         self.stream_id(account, stream)
@@ -53,12 +83,12 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> Result<(u64, bool), ApiError> {
         let dir = layout::stream(&self.settings.store_dir, account, &config.name);
-        let path = [dir.clone()];
-        let found = if config.storage == StorageType::File && self.disk.exists(&dir) {
-            let (mut found, _) = self.files().open_together(account, &path, now);
-            found.pop().and_then(Result::ok)
-        } else {
-            None
+        let found = self.disk.exists(&dir).then(|| self.files().find_stream(account, &dir));
+        // Files that cannot be read may be this stream's, and must not be replaced.
+        let has_messages = || self.disk.list(&dir.join("msgs")).is_ok_and(|blocks| !blocks.is_empty());
+        let found = match found {
+            Some(Err(error)) if has_messages() => return Err(ErrorKind::StreamCreate.with(error.trim())),
+            found => found.and_then(Result::ok),
         };
         let is_same = |meta: &crate::config::StreamMeta| {
             meta.created.to_timestamp() == created.to_timestamp()
@@ -88,9 +118,15 @@ impl JetStream {
         let created = created.to_timestamp();
         let id = self.add_copy(account, config, created, store, is_copy, now, out);
         if !is_copy {
-            self.begin_stream(id, now, out);
+            self.finish_batches(id, &dir, now, out);
         }
         Ok((id, false))
+    }
+
+    /// Lets an unreplicated stream that was opened from its files start its work, once its consumers run: an
+    /// interest stream removes what no consumer needs.
+    pub fn begin_hosted_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
+        self.begin_stream(id, now, out);
     }
 
     /// Changes a stream as it was decided.
@@ -114,8 +150,7 @@ impl JetStream {
     }
 
     /// Makes a consumer, opens the one that is there from an earlier start, or changes the one that runs. One
-    /// whose state other servers have too does nothing before it is told to. Returns its id, and whether it is
-    /// new.
+    /// whose state other servers have too does nothing before it is told to. Returns its id.
     ///
     /// # Errors
     /// When its files cannot be made or read, or it cannot be changed so.
@@ -129,32 +164,111 @@ impl JetStream {
         is_copy: bool,
         now: Timestamp,
         out: &mut dyn Outside,
-    ) -> Result<(u64, bool), ApiError> {
+    ) -> Result<u64, ApiError> {
         if let Some(id) = self.hosted_consumer(stream, name) {
-            self.change_consumer(id, config, now, out)?;
-            return Ok((id, false));
+            if self.consumers.get(&id).is_some_and(|entry| *entry.consumer.config() != config) {
+                self.change_consumer(id, config, now, out)?;
+            }
+            return Ok(id);
         }
         let not_found = || ApiError::from(ErrorKind::StreamNotFound);
-        let storage = self.streams.get(&stream).ok_or_else(not_found)?.stream.config().storage;
+        let entry = self.streams.get(&stream).ok_or_else(not_found)?;
+        let (account, parent) = (entry.account.clone(), entry.name.clone());
+        let storage = entry.stream.config().storage;
+        let stored = self.stored_consumer(&account, &parent, name);
+        // The reference writes no time for some consumers.
+        let is_same = |at: DateTime| at.is_zero() || at.to_timestamp() == created.to_timestamp();
+        let is_there = stored.as_ref().is_some_and(|stored| is_same(stored.created));
+        if stored.is_some() && !is_there {
+            self.remove_stored_consumer(&account, &parent, name, out);
+        }
         let directory = self.consumer_directory(stream).ok_or_else(not_found)?;
-        let is_there = !is_copy && self.disk.exists(&directory.path.join(name));
         let mut found = self.new_consumer(stream, name, created, now).ok_or_else(not_found)?;
-        (found.recovering, found.asleep) = (is_there, is_copy);
+        (found.recovering, found.asleep) = (is_there && !is_copy, is_copy);
+        let open = || open_consumer(&directory, storage, name, created, config.clone());
+        // A replica's state is in its log. Its files are from the time before there was one.
+        let earlier = (is_copy && is_there).then(open).and_then(Result::ok);
+        let earlier = earlier.filter(ConsumerStore::has_state).and_then(|store| store.state().ok().cloned());
+        let opened = if is_copy { ConsumerStore::in_memory(name, config.clone()) } else { open() };
         let store = &mut self.streams.get_mut(&stream).ok_or_else(not_found)?.stream;
-        let opened = if is_copy {
-            // The log that the servers share has its state.
-            ConsumerStore::in_memory(name, config)
-        } else {
-            open_consumer(&directory, storage, name, created, config)
-        };
-        let made = opened
-            .and_then(|own| found.start(store.store(), own, &AlwaysInterested))
-            .and_then(|made| self.add_consumer(stream, made, now, out));
-        let id = made.map_err(|error: StoreError| {
+        let made = opened.and_then(|own| {
+            let mut made = found.start(store.store(), own, &AlwaysInterested)?;
+            earlier.map_or(Ok(()), |state| made.restore_agreement(state))?;
+            Ok(made)
+        });
+        made.and_then(|made| self.add_consumer(stream, made, now, out)).map_err(|error: StoreError| {
             out.log(Level::Error, &format!("Error creating consumer '{name}': {error}"));
             ErrorKind::ConsumerCreate.with("error creating store for consumer")
-        })?;
-        Ok((id, !is_there))
+        })
+    }
+
+    /// Opens the files of a consumer that is a replica, with the state that its group has committed.
+    fn consumer_files(&mut self, id: u64, now: Timestamp) -> StoreResult<ConsumerStore> {
+        let stream = self.consumers.get(&id).ok_or(StoreError::Closed)?.stream;
+        let directory = self.consumer_directory(stream).ok_or(StoreError::Closed)?;
+        let storage = self.stream(stream).ok_or(StoreError::Closed)?.config().storage;
+        let consumer = &self.consumers.get(&id).ok_or(StoreError::Closed)?.consumer;
+        let (name, config) = (consumer.name(), consumer.config().clone());
+        let mut store = open_consumer(&directory, storage, name, consumer.created(), config.clone())?;
+        store.update_config(config)?;
+        if let Some(state) = consumer.agreed_state() {
+            store.force_update(state.clone(), now)?;
+        }
+        Ok(store)
+    }
+
+    /// Writes the state of a replica to the consumer's own files, and waits for the disk.
+    ///
+    /// # Errors
+    /// Those of its files.
+    pub fn save_consumer(&mut self, id: u64, now: Timestamp) -> StoreResult<()> {
+        self.consumer_files(id, now)?.stop(now)
+    }
+
+    /// Makes a consumer a replica that does not lead yet, or an unreplicated consumer. It keeps its state, which
+    /// is durable when this returns; clients with pull requests are told to ask again.
+    ///
+    /// # Errors
+    /// Those of its files.
+    pub fn convert_consumer(&mut self, id: u64, is_replica: bool, now: Timestamp, out: &mut dyn Outside) -> StoreResult<()> {
+        if self.consumers.get(&id).is_some_and(|entry| entry.unsent.is_some()) {
+            self.lead_consumer(id, false, now, out)?;
+        }
+        let entry = self.consumers.get_mut(&id).ok_or(StoreError::Closed)?;
+        if entry.consumer.is_asleep() == is_replica {
+            return Ok(());
+        }
+        let (stream, name) = (entry.stream, entry.consumer.name().to_owned());
+        let (config, created) = (entry.consumer.config().clone(), entry.consumer.created());
+        let requests = entry.consumer.waiting_requests();
+        let (store, state) = if is_replica {
+            let state = entry.consumer.store().state()?.clone();
+            if let Some(job) = entry.consumer.start_stop(now) {
+                job.run().map_err(|failure| StoreError::Other(failure.error().to_string()))?;
+            }
+            let answers = std::mem::take(&mut entry.answers);
+            self.release(answers, None, out);
+            (ConsumerStore::in_memory(&name, config)?, Some(state))
+        } else {
+            self.save_consumer(id, now)?;
+            (self.consumer_files(id, now)?, None)
+        };
+        let mut found = self.new_consumer(stream, &name, created, now).ok_or(StoreError::Closed)?;
+        (found.recovering, found.asleep) = (store.has_state(), is_replica);
+        let parent = self.streams.get_mut(&stream).ok_or(StoreError::Closed)?;
+        let mut consumer = found.start(parent.stream.store(), store, &AlwaysInterested)?;
+        state.map_or(Ok(()), |state| consumer.restore_agreement(state))?;
+        let account = parent.account.clone();
+        self.consumers.get_mut(&id).ok_or(StoreError::Closed)?.consumer = consumer;
+        if is_replica {
+            super::consumers::unsubscribe(id, &account, out);
+            self.end_requests(id, &requests, out);
+        } else {
+            self.subscribe_consumer(id, out);
+            self.watch_delivery(id, now, out);
+        }
+        self.pump_consumer(id, now, out);
+        Ok(())
     }
 
     /// A stream that this server has, as lists show it.
@@ -175,37 +289,40 @@ impl JetStream {
         crate::gojson::to_vec(&info).ok()
     }
 
-    /// Tells who asked for a stream that there is one, once that survives a power loss.
-    pub fn announce_stream(
+    /// Answers the request for a stream or consumer with its info, once that survives a power loss. `request` is
+    /// the subject and the client of the request.
+    pub fn announce(
         &mut self,
         id: u64,
         asked: Asked<'_>,
-        is_update: bool,
+        announcement: Announcement,
+        request: (&str, &dyn Requester),
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        let shown = Shown { versions: true, did_create: !is_update, ..Shown::default() };
-        let Some(info) = self.stream_info(id, shown, now) else { return };
-        let name = info.config.name.clone();
-        let call = if is_update { StreamCall::Update } else { StreamCall::Create };
-        let call = Call::Stream { stream: &name, call };
-        let json = Response { kind: call.response_type(), error: None, body: info }.to_json();
-        self.hold_answer(Awaited::Stream(id), &call, asked, json, out);
-    }
-
-    /// The same for a consumer.
-    pub fn announce_consumer(
-        &mut self,
-        id: u64,
-        asked: Asked<'_>,
-        is_new: bool,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) {
-        let Some(info) = self.consumer_info(id, true, now, out) else { return };
-        let call = Call::ConsumerCreate { stream: "" };
-        let json = Response { kind: call.response_type(), error: None, body: info }.to_json();
-        let awaited = if is_new { Awaited::Creation(id) } else { Awaited::Consumer(id) };
+        let is_new = announcement == Announcement::Created;
+        let stream = self.stream_of_consumer(id).unwrap_or(id);
+        let Some(account) = self.streams.get(&stream).map(|entry| entry.account.clone()) else { return };
+        let (call, json, awaited) = if stream == id {
+            let shown = Shown { versions: true, cluster: true, did_create: is_new, ..Shown::default() };
+            let Some(info) = self.stream_info(id, shown, now) else { return };
+            if let Some(replica) = self.replica(id).filter(|stream| is_new && stream.is_replicated()) {
+                replica.advise(Action::Create, now);
+                self.pump_stream(id, now, out);
+            }
+            let is_update = announcement == Announcement::Updated;
+            let call = if is_update { StreamCall::Update } else { StreamCall::Create };
+            let call = Call::Stream { stream: "", call };
+            (call, answer_or_error(&call, Ok(info)).json, Awaited::Stream(id))
+        } else {
+            let Some(info) = self.consumer_info(id, true, now, out) else { return };
+            let call = Call::ConsumerCreate { stream: "" };
+            let awaited = if is_new { Awaited::Creation(id) } else { Awaited::Consumer(id) };
+            (call, answer_or_error(&call, Ok(info)).json, awaited)
+        };
+        let ((subject, requester), account) = (request, account.as_str());
+        let answered = Answered { account, subject, request: b"", response: &json, is_error: false, requester };
+        self.record_answer(&answered, now, out);
         self.hold_answer(awaited, &call, asked, json, out);
     }
 
@@ -222,32 +339,32 @@ impl JetStream {
         self.hold(awaited, answer, out);
     }
 
-    /// Deletes a stream with its consumers; who asked for that is told once it is durable.
+    /// Deletes a stream with its consumers, if it runs here; who asked for that is told once it is durable.
     pub fn remove_hosted_stream(
         &mut self,
-        id: u64,
+        id: Option<u64>,
         asked: Option<Asked<'_>>,
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        let deleted = self.delete_stream(id, now, out);
+        let deleted = id.map_or(Ok(None), |id| self.delete_stream(id, now, out));
         let call = Call::Stream { stream: "", call: StreamCall::Delete };
         self.announce_removal(&call, deleted, asked, out);
     }
 
-    /// Deletes a consumer; who asked for that is told once it is durable.
+    /// Deletes a consumer, if it runs here; who asked for that is told once it is durable.
     pub fn remove_hosted_consumer(
         &mut self,
-        id: u64,
+        id: Option<u64>,
         asked: Option<Asked<'_>>,
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        let Some(entry) = self.consumers.get(&id) else { return };
-        let stream = self.streams.get(&entry.stream);
-        let place = stream.map(|stream| (stream.account.clone(), stream.name.clone()));
-        self.remove_consumer(id, now, out);
-        let awaited = place.map(|(account, stream)| {
+        let place = id.and_then(|id| self.place_of_consumer(id));
+        id.into_iter().for_each(|id| self.remove_consumer(id, now, out));
+        let awaited = place.map(|(account, stream, name)| {
+            // A replica may have files from the time when it was unreplicated.
+            self.remove_stored_consumer(&account, &stream, &name, out);
             let dir = layout::stream(&self.settings.store_dir, &account, &stream);
             self.keep_removed(&account, layout::consumers(&dir))
         });

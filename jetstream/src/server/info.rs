@@ -1,7 +1,8 @@
 //! Streams and consumers as the API shows them.
 
 use super::{JetStream, Outside};
-use crate::api::responses::{ClusterInfo, StreamInfo};
+use crate::api::responses::{Alternate, ClusterInfo, StreamInfo};
+use crate::config::{Placement, RetentionPolicy};
 use crate::api_level;
 use crate::consumers::ConsumerInfo;
 use crate::filter::SubjectFilter;
@@ -24,7 +25,36 @@ pub(super) struct Shown {
     pub did_create: bool,
 }
 
+/// What the info of a stream shows that only the cluster knows.
+#[derive(Clone, Debug)]
+pub struct StreamView {
+    /// Its peers.
+    pub cluster: ClusterInfo,
+    /// Its consumers on all servers.
+    pub consumers: u64,
+    /// The stream and its mirrors.
+    pub alternates: Vec<Alternate>,
+    /// The placement that was requested; the stream runs with the old one while it moves.
+    pub placement: Option<Placement>,
+    /// The same for the retention.
+    pub retention: RetentionPolicy,
+}
+
 impl JetStream {
+    /// Sets what the next infos of a stream show of the cluster.
+    pub fn show_stream(&mut self, id: u64, view: StreamView) {
+        if let Some(entry) = self.streams.get_mut(&id) {
+            entry.cluster = Some(Box::new(view));
+        }
+    }
+
+    /// Sets what the next infos of a consumer show of the cluster.
+    pub fn show_consumer(&mut self, id: u64, cluster: ClusterInfo) {
+        if let Some(entry) = self.consumers.get_mut(&id) {
+            entry.cluster = Some(Box::new(cluster));
+        }
+    }
+
     /// A stream with its state.
     pub(super) fn stream_info(
         &mut self,
@@ -35,16 +65,20 @@ impl JetStream {
         let domain = self.settings.domain.clone().filter(|_| shown.domain);
         let found = self.streams.get(&id).and_then(|entry| entry.cluster.as_deref());
         let cluster = shown.cluster.then(|| match found {
-            Some(cluster) => cluster.clone(),
+            Some(view) => view.cluster.clone(),
             None => ClusterInfo {
                 name: self.settings.cluster.clone(),
                 leader: self.settings.server_name.clone(),
                 ..ClusterInfo::default()
             },
         });
-        let consumers = self.consumer_count(id);
+        let consumers = found.map_or_else(|| self.consumer_count(id), |view| view.consumers);
+        let alternates = found.map(|view| view.alternates.clone()).unwrap_or_default();
         let entry = self.streams.get_mut(&id)?;
         let mut config = entry.stream.config().clone();
+        if let Some(view) = &entry.cluster {
+            (config.placement, config.retention) = (view.placement.clone(), view.retention);
+        }
         if shown.versions {
             api_level::add_dynamic(&mut config.metadata);
         }
@@ -56,6 +90,7 @@ impl JetStream {
             cluster,
             mirror: entry.stream.mirror_info(now),
             sources: entry.stream.sources_info(now),
+            alternates,
             ts: now,
             did_create: shown.did_create,
         })
@@ -77,6 +112,7 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> Option<ConsumerInfo> {
         let mut info = self.with_consumer(id, now, out, |entry, turn| entry.consumer.info(turn))?;
+        info.cluster = self.consumers.get(&id).and_then(|entry| entry.cluster.clone());
         if versions && let Some(config) = &mut info.config {
             api_level::add_dynamic(&mut config.metadata);
         }

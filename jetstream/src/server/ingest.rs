@@ -71,8 +71,8 @@ fn is_question(call: &Call<'_>) -> bool {
 }
 
 impl JetStream {
-    /// Whether a request is served.
-    pub(super) fn takes_request(&mut self, call: &Call<'_>, now: Timestamp) -> bool {
+    /// Counts a request against the queue limits. Whether it is served.
+    pub fn takes_request(&mut self, call: &Call<'_>, now: Timestamp) -> bool {
         let requests = &mut self.requests;
         let most = |count| Most { count, bytes: 0 };
         let (burst, most, dropped) = if is_question(call) {

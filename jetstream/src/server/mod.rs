@@ -44,6 +44,7 @@ mod restores;
 mod schedule;
 mod settings;
 mod snapshots;
+mod stored;
 mod stream_api;
 mod streams;
 mod unpacking;
@@ -54,9 +55,10 @@ mod tests;
 
 pub use crate::spread::Spread;
 pub use account::AccountFacts;
-pub use api::{NoRequester, Requester};
+pub use api::{Answered, NoRequester, Requester};
 pub use commit::Job;
-pub use hosting::Asked;
+pub use hosting::{Announcement, Asked};
+pub use info::StreamView;
 pub use monitor::{AccountDetail, AccountsInUse, StreamDetail, Totals, Unhealthy, Wanted};
 pub use outside::{ClientId, Delivery, Incoming, Level, Outgoing, Outside, Target};
 pub use planning::{Catalogue, Planned, PlannedConsumer, Scope};
@@ -151,8 +153,8 @@ struct StreamEntry {
     news: Option<Box<News>>,
     /// Consumers for which messages are to be counted, which takes long.
     uncounted: BTreeSet<u64>,
-    /// The servers that have a copy, where there are several.
-    cluster: Option<Box<ClusterInfo>>,
+    /// What its info shows of the cluster, if there is one.
+    cluster: Option<Box<StreamView>>,
 }
 
 impl StreamEntry {
@@ -175,6 +177,8 @@ struct ConsumerEntry {
     unannounced: bool,
     /// What waits until other servers know of it, where they have the consumer's state too.
     unsent: Option<Box<Unsent>>,
+    /// What its info shows of the cluster, if there is one.
+    cluster: Option<Box<ClusterInfo>>,
 }
 
 /// JetStream of one server. See the module for how to drive it.

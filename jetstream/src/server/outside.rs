@@ -134,6 +134,11 @@ pub trait Outside {
     /// go to [`JetStream::interest_changed`](super::JetStream::interest_changed).
     fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: u64) -> bool;
 
+    /// Asks for the claims of an account that is not loaded. Whether they may come.
+    fn load_account(&mut self, _account: &str) -> bool {
+        false
+    }
+
     /// Writes a line to the log.
     fn log(&mut self, level: Level, text: &str);
 }

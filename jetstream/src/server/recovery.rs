@@ -99,13 +99,7 @@ impl JetStream {
             }
         }
         self.begin_stream(id, now, out);
-        let batches = layout::batches(path);
-        // A stage that could not be read to its end is kept: the next start may succeed.
-        if self.finish_batch(id, &batches, now, out)
-            && let Err(error) = remove_dir_if_exists(self.disk.as_ref(), &batches)
-        {
-            out.log(Level::Warn, &format!("Could not remove {}: {error}", batches.display()));
-        }
+        self.finish_batches(id, path, now, out);
         self.mark_dirty(id);
         self.pump_stream(id, now, out);
         let text = format!(
@@ -114,6 +108,17 @@ impl JetStream {
         );
         out.log(Level::Info, &text);
         Ok(())
+    }
+
+    /// Completes the atomic batch that a stream was committing when the server stopped, and drops other ones.
+    pub(super) fn finish_batches(&mut self, id: u64, dir: &Path, now: Timestamp, out: &mut dyn Outside) {
+        let batches = layout::batches(dir);
+        // A stage that could not be read to its end is kept: the next start may succeed.
+        if self.finish_batch(id, &batches, now, out)
+            && let Err(error) = remove_dir_if_exists(self.disk.as_ref(), &batches)
+        {
+            out.log(Level::Warn, &format!("Could not remove {}: {error}", batches.display()));
+        }
     }
 
     /// Has a stream start its work once its consumers are back.

@@ -5,7 +5,6 @@
 
 use super::held::{Awaited, HeldAnswer};
 use super::{JetStream, Outside, StreamEntry};
-use crate::api::responses::ClusterInfo;
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::error::{StoreError, StoreResult};
@@ -298,12 +297,6 @@ impl JetStream {
         goes_on
     }
 
-    /// Sets which servers have replicas of a stream, for answers about it.
-    pub fn show_cluster(&mut self, id: u64, cluster: ClusterInfo) {
-        if let Some(entry) = self.streams.get_mut(&id) {
-            entry.cluster = Some(Box::new(cluster));
-        }
-    }
 
     /// What a stream holds.
     pub fn state_of_stream(&self, id: u64) -> Option<StreamState> {

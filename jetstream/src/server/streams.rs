@@ -702,7 +702,7 @@ impl JetStream {
     }
 
     /// Stops a stream and forgets it. What it has in files stays there.
-    pub(super) fn unload_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
+    pub fn unload_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         self.abort_snapshots_of(id, now, out);
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let bytes = entry.stream.store().fast_state().bytes;

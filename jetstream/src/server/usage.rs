@@ -20,6 +20,30 @@ pub type Tiers = BTreeMap<String, AccountLimits>;
 pub struct Bytes {
     memory: AtomicI64,
     files: AtomicI64,
+    /// What the other servers of a cluster hold, in memory and in files.
+    remote: [AtomicI64; 2],
+}
+
+/// What an account holds of one tier on one server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TierBytes {
+    /// The tier.
+    pub name: String,
+    /// Bytes in memory.
+    pub memory: i64,
+    /// Bytes in files.
+    pub storage: i64,
+}
+
+/// What an account uses on one server of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LocalUsage {
+    /// Its tiers; at least one.
+    pub tiers: Vec<TierBytes>,
+    /// Answers of the API.
+    pub api_total: u64,
+    /// Those that were errors.
+    pub api_errors: u64,
 }
 
 impl Bytes {
@@ -33,6 +57,20 @@ impl Bytes {
     /// How many there are.
     pub fn get(&self, storage: StorageType) -> i64 {
         self.of(storage).load(Ordering::Relaxed)
+    }
+
+    /// How many there are on all servers.
+    pub fn everywhere(&self, storage: StorageType) -> i64 {
+        let [memory, files] = &self.remote;
+        let remote = if storage == StorageType::Memory { memory } else { files };
+        self.get(storage).saturating_add(remote.load(Ordering::Relaxed))
+    }
+
+    /// Sets how many there are on the other servers.
+    pub fn set_remote(&self, memory: i64, files: i64) {
+        for (remote, bytes) in self.remote.iter().zip([memory, files]) {
+            remote.store(bytes, Ordering::Relaxed);
+        }
     }
 
     /// None any more.
@@ -259,7 +297,7 @@ impl Resources for StreamResources {
         let copies = replicas.max(1);
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX).saturating_mul(copies);
         let limit = if name == UNTIERED { limit } else { limit.saturating_mul(copies) };
-        if used.get(storage).saturating_add(bytes) > limit {
+        if used.everywhere(storage).saturating_add(bytes) > limit {
             return Err(ErrorKind::AccountResourcesExceeded.into());
         }
         Ok(())

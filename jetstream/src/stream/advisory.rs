@@ -46,6 +46,9 @@ struct BatchAbandoned<'a> {
 impl Stream {
     /// Tells who listens what was done with the stream.
     pub fn advise(&mut self, action: Action, now: Timestamp) {
+        if !self.leads() {
+            return;
+        }
         let (word, kind) = match action {
             Action::Create => ("create", "CREATED"),
             Action::Modify => ("modify", "UPDATED"),

@@ -1,6 +1,7 @@
 //! The engine's outside: the server's accounts, reached through the worker's publisher.
 
 use crate::base::logging::{About, line};
+use crate::base::nkey::{self, KeyType};
 use crate::core::account::Account;
 use crate::core::delivery::Kind;
 use crate::core::internal::{
@@ -209,8 +210,10 @@ impl Outside for Driver<'_> {
     }
 
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool {
-        let found = self.subscriptions.accounts.get(account);
-        found.is_some_and(|account| account.has_interest(subject))
+        match self.subscriptions.accounts.get(account) {
+            Some(found) => found.has_interest(subject),
+            None => self.publisher.server().account(account).is_some_and(|found| found.has_interest(subject)),
+        }
     }
 
     fn subscribe(
@@ -301,6 +304,14 @@ impl Outside for Driver<'_> {
         let has_interest = watch.has_interest();
         subscriptions.watches.insert(consumer, (account.clone(), watch));
         has_interest
+    }
+
+    fn load_account(&mut self, account: &str) -> bool {
+        let server = self.publisher.server();
+        // The desk tells the engine what the claims allow; the log says if there are none.
+        nkey::is_public(KeyType::Account, account)
+            && server.account(account).is_none_or(|found| found.trust().is_none())
+            && server.fetch_account_then(account.to_owned(), Box::new(|_| {}))
     }
 
     fn log(&mut self, level: Level, text: &str) {

@@ -21,8 +21,9 @@ use crate::base::nkey::{self, KeyType};
 use crate::core::internal::{Inbox, Mail};
 use crate::server::Server;
 use crate::services::monitor::histogram::{Histogram, Snapshot};
+use cluster::server::Member;
 use jetstream::server::usage::ServerUsage;
-use jetstream::server::{AccountFacts, AccountsInUse, JetStream, Level, Outside, Settings};
+use jetstream::server::{AccountFacts, AccountsInUse, Level, Outside, Settings};
 use jetstream::time::Timestamp;
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
@@ -38,7 +39,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 pub const NOT_FOR_SYSTEM: &str = "Not allowed to enable JetStream on the system account";
 
 /// What the worker is asked to do with the engine.
-type Question = Box<dyn FnOnce(&mut JetStream, Timestamp, &mut dyn Outside) + Send>;
+type Question = Box<dyn FnOnce(&mut Member, Timestamp, &mut dyn Outside) + Send>;
 
 /// JetStream as other threads see it.
 pub struct Handle {
@@ -136,7 +137,7 @@ impl Handle {
     /// time, or has ended.
     pub fn ask<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut JetStream, Timestamp, &mut dyn Outside) -> T + Send + 'static,
+        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Send + 'static,
     ) -> Option<T> {
         let (answer, answered): (SyncSender<T>, _) = sync_channel(1);
         let question: Question = Box::new(move |engine, now, out| {
@@ -165,6 +166,11 @@ impl Handle {
             done();
         });
         self.questions.send(question).is_ok()
+    }
+
+    /// In a cluster, hands over everything that this server leads. Returns when the successors have been told.
+    pub fn hand_over_leadership(&self) {
+        self.ask(|member, now, out| member.enter_lame_duck(now, out));
     }
 
     /// Tells the worker that an account is deleted.

@@ -116,6 +116,8 @@ pub(super) fn of_cluster(server: &Server, options: &Options) -> Option<ClusterSe
         server_id: info.server_id.clone(),
         version: VERSION.to_owned(),
         cluster: info.cluster.clone(),
+        domain: options.jetstream.domain.clone(),
+        is_observer: false,
         tags: options.server_tags.clone(),
         system_account: server.system_account_name(),
         expected_servers: u32::try_from(known).unwrap_or(u32::MAX).max(2),

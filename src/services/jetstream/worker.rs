@@ -422,12 +422,13 @@ impl Worker {
         let (total, errors) = self.engine.api_counts();
         api_total.store(total, Ordering::Relaxed);
         api_errors.store(errors, Ordering::Relaxed);
-        if let Some(error) = self.engine.failed()
-            && self.handle.is_enabled()
+        let failure = self.engine.failed().map(ToString::to_string);
+        if self.handle.is_enabled()
+            && let Some(error) = failure.as_deref().or(self.engine.disabled_reason())
         {
             let server = self.publisher.server();
             server.log.errorf(format_args!("JetStream is shut down: {error}"));
-            self.handle.disable(&error.to_string());
+            self.handle.disable(error);
             server.jetstream_ended();
         }
     }

@@ -324,6 +324,48 @@ impl Cluster {
         }
     }
 
+    /// Waits until a running server says in its log that it is the meta leader, and has not heard of another since.
+    #[track_caller]
+    pub fn meta_leader(&self) -> usize {
+        let leads = |n: &usize| {
+            let mut lines = self[*n].log_lines().into_iter().rev();
+            let last = lines.find(|line| line.contains("metadata leader"));
+            last.is_some_and(|line| line.contains("Self is new"))
+        };
+        eventually("a meta leader", || match self.running().into_iter().filter(leads).collect::<Vec<_>>()[..] {
+            [leader] => Ok(leader),
+            ref leaders => Err(format!("{leaders:?} lead")),
+        })
+    }
+
+    /// The servers in the `cluster` object of an info, sorted.
+    pub fn peers_in(&self, info: &Value) -> Vec<usize> {
+        let replicas = info["cluster"]["replicas"].as_array().into_iter().flatten();
+        let names = replicas.map(|replica| &replica["name"]).chain([&info["cluster"]["leader"]]);
+        names.filter_map(|name| self.number_of(name)).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Waits until an asset (`"S"`, or `"S.c"` for a consumer) has `count` peers, all current, and no change of
+    /// peers under way; returns them, sorted.
+    #[track_caller]
+    pub fn settled_peers(&self, asset: &str, count: usize) -> Vec<usize> {
+        self.settled_on(asset, |peers| peers.len() == count)
+    }
+
+    /// The same for peers that `is` accepts.
+    #[track_caller]
+    pub fn settled_on(&self, asset: &str, is: impl Fn(&[usize]) -> bool) -> Vec<usize> {
+        let kind = if asset.contains('.') { "CONSUMER" } else { "STREAM" };
+        let info = self.client(self.other_than(&[])).api_until(&format!("{kind}.INFO.{asset}"), |info| {
+            let mut replicas = info["cluster"]["replicas"].as_array().into_iter().flatten();
+            info["cluster"]["leader"].is_string()
+                && info["cluster"]["desired"].is_null()
+                && replicas.all(|replica| replica["current"] == true)
+                && is(&self.peers_in(info))
+        });
+        self.peers_in(&info)
+    }
+
     /// Waits until a stream of the account `A` has a leader that runs; returns its number.
     #[track_caller]
     pub fn stream_leader(&self, stream: &str) -> usize {

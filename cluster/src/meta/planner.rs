@@ -1,0 +1,460 @@
+//! The meta leader's decisions about peers: where a new asset goes, and what an assignment becomes when a stream
+//! is scaled, moved or loses a peer (spec 08b §13, spec 10a §5, §6, §12).
+//!
+//! A change of peers is never made at once. The planner records the target as the group's *desired state*, and
+//! [`convergence`](super::convergence) gets there step by step.
+
+use super::assignment::{ConsumerAssignment, Proposed, StreamAssignment};
+use super::assignments::Stream;
+use super::group::{Desired, Group, Origin};
+use super::op::Op;
+use super::placement::{Choice, NoPlace, Place, Wanted, shuffle};
+use crate::raft::types::PeerId;
+use jetstream::api_error::{ApiError, ErrorKind};
+use jetstream::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConfig};
+use jetstream::random::Random;
+
+/// See the module.
+pub struct Planner<'a> {
+    /// The servers to choose from.
+    pub choice: Choice<'a>,
+    /// For ties, names and ids.
+    pub random: &'a mut Random,
+}
+
+/// How a peer leaves a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Departure {
+    /// At once; the others may go on without it.
+    Remove,
+    /// When its replacement has the data.
+    Evacuate,
+}
+
+/// `num_replicas` as a count of peers.
+pub fn count(replicas: i64) -> usize {
+    usize::try_from(replicas).unwrap_or(1).max(1)
+}
+
+/// A new group name; `kind` is `S` for streams and `C` for consumers.
+pub fn group_name(kind: char, peers: usize, storage: StorageType, random: &mut Random) -> String {
+    let letter = match storage {
+        StorageType::File => 'F',
+        StorageType::Memory => 'M',
+    };
+    let mut name = format!("{kind}-R{peers}{letter}-");
+    random.append_name(8, &mut name);
+    name
+}
+
+/// How many replicas a consumer needs. Interest and work-queue retention need it on every peer of the stream.
+pub fn consumer_replicas(config: &ConsumerConfig, stream: &StreamConfig) -> usize {
+    match stream.retention {
+        RetentionPolicy::Limits => count(config.replicas(stream)),
+        _ => count(stream.num_replicas),
+    }
+}
+
+impl StreamAssignment {
+    /// The configured number of replicas.
+    pub fn replicas(&self) -> usize {
+        count(self.stream.config.num_replicas)
+    }
+
+    /// The peers that the stream has when its current change is complete.
+    pub fn target_peers(&self) -> &[PeerId] {
+        self.group.target(self.replicas())
+    }
+
+    /// Whether the stream is moving, by desired state or as version 2.14 does it.
+    pub fn is_moving(&self) -> bool {
+        match &self.group.desired {
+            Some(desired) => desired.is_move,
+            None => self.group.peers.len() > self.replicas(),
+        }
+    }
+
+    /// The configuration that replicas run with. A new placement or retention takes effect when the peers fit it.
+    pub fn running_config(&self) -> StreamConfig {
+        let mut config = self.stream.config.clone();
+        if let Some(origin) = self.group.desired.as_ref().and_then(|d| d.origin.as_ref()) {
+            config.placement = origin.placement.clone().or(config.placement);
+            config.retention = origin.retention.unwrap_or(config.retention);
+        }
+        config
+    }
+
+    /// The state that a change which begins now returns to when it is cancelled.
+    fn as_origin(&self) -> Origin {
+        let (config, group) = (&self.stream.config, &self.group);
+        let (peers, cluster) = match &group.desired {
+            Some(desired) => (desired.peers.clone(), &desired.cluster),
+            None => (group.peers.iter().copied().take(self.replicas()).collect(), &group.cluster),
+        };
+        Origin {
+            peers,
+            cluster: cluster.clone(),
+            replicas: config.num_replicas,
+            placement: config.placement.clone(),
+            ..Origin::default()
+        }
+    }
+}
+
+impl Planner<'_> {
+    fn place(
+        &mut self,
+        config: &StreamConfig,
+        replicas: usize,
+        clusters: &[String],
+        (present, ignored): (&[PeerId], &[PeerId]),
+    ) -> Result<Place, NoPlace> {
+        let wanted = Wanted {
+            replicas,
+            clusters,
+            storage: config.storage,
+            max_bytes: u64::try_from(config.max_bytes).unwrap_or(0),
+            tags: config.placement.as_ref().map_or(&[], |placement| &placement.tags),
+            present,
+            ignored,
+        };
+        self.choice.place(&wanted, self.random)
+    }
+
+    /// Peers for a whole stream, in the cluster that its placement names or else in the first of `nearest` that
+    /// has room.
+    fn place_anew(&mut self, config: &StreamConfig, nearest: &[String]) -> Result<Place, ApiError> {
+        let named = config.placement.as_ref().map(|placement| &placement.cluster);
+        let named = named.filter(|cluster| !cluster.is_empty()).map(std::slice::from_ref);
+        let replicas = count(config.num_replicas);
+        self.place(config, replicas, named.unwrap_or(nearest), (&[], &[])).map_err(no_peers)
+    }
+
+    /// The group of a new stream. `nearest` are the client's cluster and its alternates.
+    ///
+    /// # Errors
+    /// When no cluster has enough suitable servers.
+    pub fn stream_group(
+        &mut self,
+        config: &StreamConfig,
+        nearest: &[String],
+    ) -> Result<Group, ApiError> {
+        let Place { peers, cluster, preferred } = self.place_anew(config, nearest)?;
+        let name = group_name('S', peers.len(), config.storage, self.random);
+        Ok(Group { name, peers, storage: config.storage, cluster, preferred, ..Group::default() })
+    }
+
+    /// The peers in random order, online ones first.
+    fn online_first(&mut self, peers: &[PeerId]) -> Vec<PeerId> {
+        let mut peers = peers.to_vec();
+        shuffle(&mut peers, self.random);
+        peers.sort_by_key(|peer| !self.choice.nodes.is_online(*peer));
+        peers
+    }
+
+    /// The group of a new consumer, among the peers of its stream.
+    ///
+    /// # Errors
+    /// When too few of them are online, or one has reached `max_ha_assets`.
+    pub fn consumer_group(
+        &mut self,
+        stream: &StreamAssignment,
+        config: &ConsumerConfig,
+    ) -> Result<Group, ApiError> {
+        let replicas = consumer_replicas(config, &stream.stream.config);
+        // While the stream changes its peers, the consumer starts where the messages are and follows later.
+        let origin = stream.group.desired.as_ref().and_then(|desired| desired.origin.as_ref());
+        let mut peers = self.online_first(&stream.group.peers);
+        let is_new = |peer: &PeerId| origin.is_some_and(|origin| !origin.peers.contains(peer));
+        peers.sort_by_key(|peer| (!self.choice.nodes.is_online(*peer), is_new(peer)));
+        peers.truncate(replicas);
+        let online = peers.iter().filter(|peer| self.choice.nodes.is_online(**peer)).count();
+        let is_full = peers.len() > 1 && peers.iter().any(|peer| self.choice.is_full(*peer));
+        if online <= peers.len() / 2 || is_full {
+            return Err(ErrorKind::InsufficientResources.into());
+        }
+        let storage = if config.mem_storage { StorageType::Memory } else { stream.group.storage };
+        Ok(Group {
+            name: group_name('C', peers.len(), storage, self.random),
+            storage,
+            preferred: peers.first().copied(),
+            peers,
+            cluster: stream.group.cluster.clone(),
+            ..Group::default()
+        })
+    }
+
+    /// `group` on its way to `peers`. What an unfinished change has recorded stays.
+    fn retarget(&mut self, kind: char, group: &Group, peers: Vec<PeerId>, cluster: &str) -> Group {
+        let mut next = group.clone();
+        let before = next.desired.take();
+        if before.is_none() {
+            next.scale_up = false;
+            next.preferred = None;
+            if group.peers.len() == 1 && peers.len() > 1 {
+                // A single replica has no log; the new name keeps any old one from being used.
+                next.name = group_name(kind, peers.len(), group.storage, self.random);
+            }
+        }
+        let mut desired = before.unwrap_or_default();
+        desired.id = self.random.id();
+        desired.scale_down = false;
+        desired.preferred = if let [only] = group.peers[..] { Some(only) } else { None };
+        desired.removed.retain(|peer| !peers.contains(peer));
+        desired.peers = peers;
+        cluster.clone_into(&mut desired.cluster);
+        next.desired = Some(desired);
+        next
+    }
+
+    /// The group of a stream whose configuration becomes `config`. `destination` is set by a request to move.
+    ///
+    /// # Errors
+    /// When the change collides with one under way (spec 10a §6.1), or no servers suit it.
+    pub fn update_stream(
+        &mut self,
+        old: &StreamAssignment,
+        config: &StreamConfig,
+        nearest: &[String],
+        destination: Option<Place>,
+    ) -> Result<Group, ApiError> {
+        let before = &old.stream.config;
+        let moves = destination.is_some()
+            || (config.placement.is_some() && config.placement != before.placement);
+        let scales = config.num_replicas != before.num_replicas;
+        if moves && scales {
+            return Err(ErrorKind::StreamMoveAndScale.into());
+        }
+        if (moves || scales) && old.is_moving() {
+            return Err(ErrorKind::StreamMoveInProgress.into());
+        }
+        if moves && old.group.desired.is_some() {
+            return Err(ErrorKind::StreamReconfigureInProgress.into());
+        }
+        let (target, cluster) = (old.target_peers(), old.group.target_cluster());
+        let replicas = count(config.num_replicas);
+        let changes_retention = config.retention != before.retention;
+        let mut group = if moves {
+            let place = destination.map_or_else(|| self.place_anew(config, nearest), Ok)?;
+            let mut group = self.retarget('S', &old.group, place.peers, &place.cluster);
+            group.name.clone_from(&old.group.name);
+            group
+        } else if scales && replicas > target.len() {
+            let clusters = [cluster.to_owned()];
+            let place = self.place(config, replicas, &clusters, (target, &old.group.excluded));
+            self.retarget('S', &old.group, place.map_err(no_peers)?.peers, cluster)
+        } else if (scales || changes_retention) && old.group.is_replicated() {
+            self.retarget('S', &old.group, target.to_vec(), cluster)
+        } else {
+            return Ok(Group { preferred: None, ..old.group.clone() });
+        };
+        if let Some(desired) = &mut group.desired {
+            desired.is_move = moves || old.is_moving();
+            desired.scale_down = desired.peers.len() > replicas;
+            let origin = desired.origin.get_or_insert_with(|| old.as_origin());
+            if config.retention == RetentionPolicy::Limits {
+                origin.retention = None;
+            } else if changes_retention {
+                // Messages may be removed by interest only when every peer has every consumer.
+                origin.retention.get_or_insert(before.retention);
+            }
+        }
+        Ok(group)
+    }
+
+    /// Where a stream goes when it moves away from `source` (or from its first peer): to one more server of its
+    /// cluster, else as a whole to another cluster. `tags` are required in addition to those of its placement.
+    ///
+    /// # Errors
+    /// When `source` is not its peer, or no servers suit it.
+    pub fn destination(
+        &mut self,
+        stream: &StreamAssignment,
+        source: Option<PeerId>,
+        tags: Vec<String>,
+    ) -> Result<Place, ApiError> {
+        let mut config = stream.stream.config.clone();
+        config.placement.get_or_insert_default().tags.extend(tags);
+        let (peers, cluster) = (stream.target_peers(), stream.group.target_cluster());
+        let source = source.or(peers.first().copied()).filter(|source| peers.contains(source));
+        let source = source.ok_or(ErrorKind::ClusterPeerNotMember)?;
+        let kept: Vec<PeerId> = peers.iter().copied().filter(|peer| *peer != source).collect();
+        let replicas = stream.replicas();
+        let nearby = self.place(&config, replicas, &[cluster.to_owned()], (&kept, &[source]));
+        let mut others = self.choice.nodes.clusters();
+        others.retain(|other| other != cluster);
+        nearby
+            .or_else(|here| {
+                let elsewhere = self.place(&config, replicas, &others, (&[], &[]));
+                elsewhere.map_err(|there| here.and(there))
+            })
+            .map_err(no_peers)
+    }
+
+    /// The stream on its way back to the state before its change. `None` if it has no such state.
+    pub fn cancel(&mut self, old: &StreamAssignment) -> Option<StreamAssignment> {
+        let origin = match &old.group.desired {
+            Some(desired) => desired.origin.clone()?,
+            None => old.is_moving().then(|| old.as_origin())?,
+        };
+        let mut config = old.stream.config.clone();
+        config.num_replicas = origin.replicas;
+        config.placement.clone_from(&origin.placement);
+        config.retention = origin.retention.unwrap_or(config.retention);
+        // A server that has left the cluster meanwhile would never join.
+        let mut peers = origin.peers.clone();
+        peers.retain(|peer| self.choice.members.contains(peer));
+        if peers.is_empty() {
+            return None;
+        }
+        let mut group = self.retarget('S', &old.group, peers, &origin.cluster);
+        if let Some(desired) = &mut group.desired {
+            desired.is_move = old.is_moving();
+            desired.origin = Some(origin);
+        }
+        Some(StreamAssignment { stream: Proposed::new(config), group, ..old.clone() })
+    }
+
+    /// The group of a stream without the peers `leaving`, and with as many of its missing replicas as can be
+    /// placed on servers other than `ignored`. `None` if that changes nothing or leaves no peer.
+    pub fn replace_peers(
+        &mut self,
+        old: &StreamAssignment,
+        leaving: &[PeerId],
+        departure: Departure,
+        ignored: &[PeerId],
+    ) -> Option<Group> {
+        let (target, cluster) = (old.target_peers(), old.group.target_cluster());
+        let kept: Vec<PeerId> = target.iter().copied().filter(|p| !leaving.contains(p)).collect();
+        let mut excluded = old.group.excluded.clone();
+        excluded.retain(|peer| self.choice.members.contains(peer));
+        let skipped = [leaving, ignored, &excluded].concat();
+        let (clusters, replicas) = ([cluster.to_owned()], old.replicas());
+        let placed = (kept.len() + 1..=replicas).rev().find_map(|size| {
+            self.place(&old.stream.config, size, &clusters, (&kept, &skipped)).ok()
+        });
+        let peers = placed.map_or(kept, |place| place.peers);
+        let drops = departure == Departure::Remove && leaving.iter().any(|p| old.group.has(*p));
+        if peers.is_empty() || (peers == target && !drops) {
+            return None;
+        }
+        let mut group = self.retarget('S', &old.group, peers, cluster);
+        if let Some(desired) = &mut group.desired {
+            desired.is_move = old.is_moving();
+            desired.scale_down = desired.peers.len() > replicas;
+            group.excluded = if desired.peers.len() < replicas { excluded } else { Vec::new() };
+        }
+        if departure == Departure::Remove {
+            self.drop_peers('S', &mut group, leaving);
+        }
+        Some(group)
+    }
+
+    /// Takes peers out of a converging group at once. If none is left, a new group starts on the desired peers.
+    fn drop_peers(&mut self, kind: char, group: &mut Group, dropped: &[PeerId]) {
+        let Some(desired) = &mut group.desired else { return };
+        group.peers.retain(|peer| !dropped.contains(peer));
+        desired.preferred = desired.preferred.filter(|peer| !dropped.contains(peer));
+        desired.removed.retain(|peer| !dropped.contains(peer));
+        desired.removed.extend(dropped);
+        if group.peers.is_empty() {
+            *group = Group {
+                name: group_name(kind, desired.peers.len(), group.storage, self.random),
+                peers: desired.peers.clone(),
+                storage: group.storage,
+                cluster: desired.cluster.clone(),
+                ..Group::default()
+            };
+        }
+    }
+
+    /// The group of a consumer that is to have `replicas` peers, none of them `leaving`.
+    ///
+    /// # Errors
+    /// When its stream has too few other peers.
+    pub fn resize_consumer(
+        &mut self,
+        stream: &StreamAssignment,
+        group: &Group,
+        replicas: usize,
+        leaving: Option<PeerId>,
+    ) -> Result<Group, ApiError> {
+        let mut peers = group.target(group.peers.len()).to_vec();
+        peers.retain(|peer| Some(*peer) != leaving);
+        let mut others = self.online_first(stream.target_peers());
+        others.retain(|peer| !peers.contains(peer) && Some(*peer) != leaving);
+        peers.extend(others.into_iter().take(replicas.saturating_sub(peers.len())));
+        if peers.len() < replicas {
+            return Err(ErrorKind::ConsumerReplicasExceedsStream.into());
+        }
+        let mut next = self.retarget('C', group, peers, group.target_cluster());
+        if let Some(desired) = &mut next.desired {
+            desired.scale_down = desired.peers.len() > replicas;
+        }
+        Ok(next)
+    }
+
+    /// The operations that bring the consumers of `stream` onto the target peers of `assignment`.
+    pub fn remap_consumers(&mut self, stream: &Stream, assignment: &StreamAssignment) -> Vec<Op> {
+        let supported = stream.consumers.values().filter(|c| c.consumer.unsupported().is_none());
+        supported.filter_map(|consumer| self.remap_consumer(consumer, assignment)).collect()
+    }
+
+    fn remap_consumer(
+        &mut self,
+        old: &ConsumerAssignment,
+        stream: &StreamAssignment,
+    ) -> Option<Op> {
+        let (group, hosts) = (&old.group, stream.target_peers());
+        let wanted = consumer_replicas(&old.consumer.config, &stream.stream.config);
+        let current = group.target(wanted);
+        let dropped: Vec<PeerId> =
+            group.peers.iter().copied().filter(|peer| !stream.group.has(*peer)).collect();
+        // A stream that has not chosen the peers that stay gives its consumers no target yet.
+        let is_choosing = |group: &Group| group.desired.as_ref().is_some_and(|d| d.scale_down);
+        let fits = current.iter().all(|peer| hosts.contains(peer))
+            && (current.len() == wanted.min(hosts.len()) || is_choosing(group));
+        if dropped.is_empty() && (fits || is_choosing(&stream.group)) {
+            return None;
+        }
+        let mut peers = self.online_first(hosts);
+        peers.sort_by_key(|peer| !current.contains(peer));
+        peers.truncate(wanted);
+        let mut config = old.consumer.config.clone();
+        let mut next = ConsumerAssignment { reply: String::new(), state: None, ..old.clone() };
+        if dropped.len() == group.peers.len() && !config.is_durable() {
+            return Some(Op::RemoveConsumer(next));
+        }
+        next.group = self.retarget('C', group, peers, stream.group.target_cluster());
+        self.drop_peers('C', &mut next.group, &dropped);
+        let replicas = i64::try_from(wanted).unwrap_or(i64::MAX);
+        if config.num_replicas != 0 && config.num_replicas != replicas {
+            config.num_replicas = replicas;
+            next.consumer = Proposed::new(config);
+        }
+        Some(Op::AssignConsumer(next))
+    }
+
+    /// Rewrites a desired state for servers of version 2.14, which know none: new peers are listed at once, and
+    /// peers that are to leave stand in front of those that stay (spec 08b §15).
+    pub fn without_desired_state(&mut self, group: &mut Group, replicas: usize) {
+        let Some(desired) = group.desired.take() else { return };
+        let Desired { mut peers, cluster, preferred, scale_down, .. } = *desired;
+        if scale_down {
+            peers = self.online_first(&peers);
+            peers.truncate(replicas);
+        }
+        group.scale_up = peers.iter().any(|peer| !group.has(*peer));
+        group.preferred = preferred;
+        let is_complete = peers.len() >= replicas;
+        group.peers.retain(|peer| is_complete && !peers.contains(peer));
+        if group.peers.is_empty() {
+            group.cluster = cluster;
+        }
+        group.peers.extend(peers);
+    }
+}
+
+fn no_peers(reasons: NoPlace) -> ApiError {
+    ErrorKind::ClusterNoPeers.with(reasons)
+}

@@ -1,0 +1,237 @@
+//! Requests about the cluster itself, which the system account makes (spec 08b §11.3, §12; spec 10a §6.3, §7).
+
+use crate::meta::assignment::StreamAssignment;
+use crate::meta::group::peer_of;
+use crate::meta::nodes::peer_id;
+use crate::meta::op::Op;
+use crate::meta::planner::Departure;
+use crate::raft::Refused;
+use crate::raft::types::PeerId;
+use crate::server::requests::Request;
+use crate::server::{Cluster, Turn};
+use bytes::Bytes;
+use jetstream::api::requests::{MoveRequest, PeerRequest, RescueRequest};
+use jetstream::api::responses::{Initiated, Nothing, Response, Success};
+use jetstream::api::shapes;
+use jetstream::api::subjects::PREFIX;
+use jetstream::api_error::{ApiError, ErrorKind};
+use jetstream::api_level;
+use jetstream::server::Level;
+use serde_json::json;
+
+const SERVER_REMOVE_RESPONSE: &str = "meta_server_remove_response";
+
+fn response_type(name: &str) -> String {
+    format!("io.nats.jetstream.api.v1.{name}")
+}
+
+fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
+    if api_level::exceeds_level(&request.message.header) {
+        return Err(ErrorKind::RequiredApiLevel.into());
+    }
+    Ok(())
+}
+
+impl Cluster {
+    /// Serves a request whose subject is one of [`is_for_cluster`](jetstream::api::subjects::is_for_cluster).
+    /// Accounts that may not make it get no answer.
+    pub(crate) fn administer(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) {
+        let tokens: Vec<&str> = request.subject.trim_start_matches(PREFIX).split('.').collect();
+        let is_owner = matches!(tokens[..], ["ACCOUNT", "STREAM", _, of, _] if of == request.account);
+        if request.account != self.settings.system_account && !is_owner {
+            return;
+        }
+        if tokens == ["META", "RESCUE"] {
+            return self.rescue(request, turn);
+        }
+        if self.meta.leads.is_none() {
+            return;
+        }
+        let level = check_level(request);
+        let (name, outcome) = match tokens[..] {
+            ["META", "LEADER", "STEPDOWN"] => {
+                let group = Some(self.meta.id);
+                let done = level.and_then(|()| self.step_down(group, request, turn));
+                ("meta_leader_stepdown_response", done.map(|()| true))
+            }
+            ["SERVER", "REMOVE"] => {
+                let proposed = level.and_then(|()| self.remove_server(request, turn));
+                (SERVER_REMOVE_RESPONSE, proposed.map(|()| false))
+            }
+            ["SERVER", "EVACUATE"] => {
+                let begun = level.and_then(|()| self.evacuate_server(request, turn));
+                ("meta_server_evacuate_response", begun.map(|()| true))
+            }
+            ["ACCOUNT", "STREAM", "MOVE", account, stream] => {
+                let begun = level.and_then(|()| self.move_stream(account, stream, request, turn));
+                ("stream_update_response", begun.map(|()| false))
+            }
+            ["ACCOUNT", "STREAM", "CANCEL_MOVE", account, stream] => {
+                let known = level.and_then(|()| self.check_account(account, turn));
+                let begun = known.and_then(|()| self.cancel_move(account, stream, request, turn));
+                ("stream_update_response", begun.map(|()| false))
+            }
+            ["ACCOUNT", "PURGE", account] => {
+                let body = Initiated { initiated: level.is_ok() };
+                if level.is_ok() {
+                    self.purge_account(account, turn);
+                }
+                let kind = response_type("account_purge_response");
+                return self.respond(kind, request, level.err(), body, turn);
+            }
+            _ => return,
+        };
+        match outcome {
+            // It is answered when the change has been committed.
+            Ok(false) => {}
+            Ok(true) => {
+                self.respond(response_type(name), request, None, Success { success: true }, turn);
+            }
+            Err(error) => self.respond(response_type(name), request, Some(error), Nothing {}, turn),
+        }
+    }
+
+    /// The member of the meta group that a request names.
+    fn read_server(&self, request: &Request<'_>, turn: &mut Turn<'_>) -> Result<PeerId, ApiError> {
+        let body: PeerRequest = request.read_required(&shapes::SERVER_PEER_REQUEST, turn)?;
+        let peer = match body.peer_id.as_str() {
+            "" => Some(peer_id(&body.peer)),
+            id => peer_of(id),
+        };
+        let member = peer.filter(|peer| self.meta_members().contains(peer));
+        member.ok_or(ErrorKind::ClusterServerNotMember.into())
+    }
+
+    fn remove_server(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) -> Result<(), ApiError> {
+        if self.groups.raft(self.meta.id).is_some_and(|raft| raft.membership_change_in_progress()) {
+            return Err(ErrorKind::ClusterServerMemberChangeInflight.into());
+        }
+        let (peer, time) = (self.read_server(request, turn)?, turn.time);
+        let proposed = self.groups.call(self.meta.id, time, turn.out, |raft, effects| {
+            raft.remove_peer(peer, time, effects)
+        });
+        proposed.unwrap_or(Err(Refused::Closed)).map_err(|e| ErrorKind::RaftGeneral.with(e))?;
+        self.control.server_removal = Some((peer, request.message.reply.clone()));
+        Ok(())
+    }
+
+    /// The meta group has committed the removal of a server.
+    pub(crate) fn server_removed(&mut self, peer: PeerId, turn: &mut Turn<'_>) {
+        self.control.usage.forget_peer(peer, turn.engine);
+        if self.meta.leads.is_some() {
+            self.heal_streams(None, turn);
+        }
+        let removal: Option<(PeerId, Bytes)> = self.control.server_removal.take_if(|r| r.0 == peer);
+        if let Some((_, reply)) = removal {
+            let (kind, body) = (response_type(SERVER_REMOVE_RESPONSE), Success { success: true });
+            self.send_answer(&reply, &Response { kind, error: None, body }.to_json(), turn);
+        }
+    }
+
+    /// Moves all streams away from a server, which stays a member of the meta group.
+    fn evacuate_server(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) -> Result<(), ApiError> {
+        let peer = self.read_server(request, turn)?;
+        for old in self.supported_streams(|stream| stream.group.involves(peer)) {
+            let group = self.plan(|p, _| p.replace_peers(&old, &[peer], Departure::Evacuate, &[]));
+            let is_short = |group: &crate::meta::group::Group| {
+                group.target(old.replicas()).len() < old.replicas()
+            };
+            if group.as_ref().is_none_or(is_short) {
+                let (account, name) = (old.account(), old.name());
+                let text = format!(
+                    "JetStream cluster could not replace peer for stream '{account} > {name}'"
+                );
+                turn.out.log(Level::Warn, &text);
+            }
+            let Some(mut group) = group else { continue };
+            if is_short(&group) {
+                group.excluded.push(peer);
+            }
+            self.propose_stream_change(old.with_group(group), turn);
+        }
+        Ok(())
+    }
+
+    fn check_account(&self, account: &str, turn: &Turn<'_>) -> Result<(), ApiError> {
+        let has_streams = self.meta.planned().streams(account).next().is_some();
+        if has_streams || turn.engine.is_enabled(account) {
+            return Ok(());
+        }
+        Err(ErrorKind::NoAccount.into())
+    }
+
+    fn move_stream(
+        &mut self,
+        account: &str,
+        stream: &str,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
+        let MoveRequest { server, cluster, domain, tags } =
+            request.read(&shapes::STREAM_MOVE_REQUEST, turn)?;
+        self.check_account(account, turn)?;
+        let old = self.planned_stream(account, stream)?;
+        let source = (!server.is_empty()).then(|| peer_id(&server));
+        if let Some(source) = source {
+            let node = self.nodes.get(source).filter(|_| self.meta_members().contains(&source));
+            let is_named = node.is_some_and(|node| cluster.is_empty() || cluster == node.cluster)
+                && (domain.is_empty() || domain == self.settings.domain);
+            if !is_named {
+                return Err(ErrorKind::ClusterServerNotMember.into());
+            }
+        }
+        let place = self.plan(|planner, _| planner.destination(&old, source, tags))?;
+        let text = format!(
+            "Requested move for stream '{account} > {stream}' R={} from [{}] to [{}]",
+            old.replicas(),
+            self.nodes.names(old.target_peers()),
+            self.nodes.names(&place.peers),
+        );
+        self.reconfigure_stream(&old, old.stream.config.clone(), Some(place), request, turn)?;
+        turn.out.log(Level::Info, &text);
+        Ok(())
+    }
+
+    /// Deletes all streams of an account, and with them their consumers.
+    fn purge_account(&mut self, account: &str, turn: &mut Turn<'_>) {
+        let mut removals = Vec::new();
+        let (streams, consumers) = self.meta.planned().counts(account);
+        for stream in self.meta.planned().streams(account) {
+            let removal = StreamAssignment { reply: String::new(), ..(*stream.assignment).clone() };
+            removals.push(Op::RemoveStream(removal));
+        }
+        let text = format!(
+            "Purge request for account {account} (streams: {streams}, consumer: {consumers}, hasAccount: {})",
+            turn.engine.is_enabled(account)
+        );
+        turn.out.log(Level::Info, &text);
+        self.propose_ops(removals, turn);
+    }
+
+    /// Lowers this server's quorum of the meta group. Every server answers for itself.
+    fn rescue(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) {
+        let (server, server_id) = (&self.settings.server_name, &self.settings.server_id);
+        let mut body = json!({ "server": server, "server_id": server_id });
+        let outcome = check_level(request).and_then(|()| {
+            let RescueRequest { quorum_needed } =
+                request.read_required(&shapes::META_RESCUE_REQUEST, turn)?;
+            let (quorum, time) = (usize::try_from(quorum_needed).unwrap_or(0), turn.time);
+            let rescued =
+                self.groups.call(self.meta.id, time, turn.out, |raft, _| raft.rescue(quorum, time));
+            rescued.unwrap_or(Err(Refused::Closed)).map_err(|e| ErrorKind::ClusterRescue.with(e))
+        });
+        if let Ok((before, after)) = outcome {
+            let text = format!(
+                "JetStream meta group rescue: quorum lowered from {before} to {after} for 5 minutes; \
+                 remove the servers that are lost for good"
+            );
+            turn.out.log(Level::Warn, &text);
+            body["prev_quorum"] = before.into();
+            body["new_quorum"] = after.into();
+            let mut advisory = body.clone();
+            advisory["cluster"] = self.settings.cluster.clone().into();
+            self.advise_system("SERVER.META_RESCUE", "meta_rescue", advisory, turn);
+        }
+        self.respond(response_type("meta_rescue_response"), request, outcome.err(), body, turn);
+    }
+}

@@ -1,0 +1,301 @@
+//! The RAFT groups of this server's streams and consumers as the control side sees them: which asset each belongs
+//! to, who leads it, and which client waits for it (spec 08b §11, §14).
+
+use super::hosting::Files;
+use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
+use crate::meta::convergence::Asset;
+use crate::meta::group::Group;
+use crate::raft::Time;
+use crate::raft::types::{Entry, EntryKind, Index, Term};
+use crate::server::groups::News;
+use crate::server::requests::RequestInfo;
+use crate::server::{Cluster, Turn};
+use jetstream::server::{Announcement, Asked, JetStream, Level};
+use jetstream::time::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A group counts as leaderless when a hand-over would have ended by now.
+const LEADERLESS_AFTER: Time = Time::from_secs(1);
+/// A group that is leaderless for so long has lost its quorum; a new one has as long to find it.
+const QUORUM_LOST_AFTER: Time = Time::from_secs(10);
+/// How often the loss is reported again.
+const QUORUM_LOST_REPEAT: Time = Time::from_secs(60);
+
+/// A client that waits to hear that its asset was created or updated.
+#[derive(Clone, Debug)]
+pub(super) struct Reply {
+    pub subject: String,
+    request_subject: String,
+    client: Requester,
+    pub announcement: Announcement,
+}
+
+impl Reply {
+    /// Steps of a migration repeat the reply subject of the request that began it; that is answered once.
+    pub fn of_stream(new: &StreamAssignment, old: Option<&StreamAssignment>) -> Option<Reply> {
+        let announcement = match old {
+            None => Announcement::Created,
+            Some(_) if new.subject.starts_with("$JS.API.STREAM.CREATE.") => Announcement::Exists,
+            Some(_) => Announcement::Updated,
+        };
+        let is_new = !new.reply.is_empty() && old.is_none_or(|old| old.reply != new.reply);
+        is_new.then(|| Reply {
+            subject: new.reply.clone(),
+            request_subject: new.subject.clone(),
+            client: new.client.clone(),
+            announcement,
+        })
+    }
+
+    pub fn of_consumer(new: &ConsumerAssignment, old: Option<&ConsumerAssignment>) -> Option<Reply> {
+        let is_new = !new.reply.is_empty() && old.is_none_or(|old| old.reply != new.reply);
+        is_new.then(|| Reply {
+            subject: new.reply.clone(),
+            request_subject: new.subject.clone(),
+            client: new.client.clone(),
+            announcement: if old.is_some() { Announcement::Updated } else { Announcement::Created },
+        })
+    }
+}
+
+/// A stream or consumer with a RAFT group on this server.
+pub(super) struct Replicated {
+    pub asset: Asset,
+    /// Its id in the engine.
+    pub local: u64,
+    /// The name of its group.
+    pub group: String,
+    /// The term in which this server leads it, and since when.
+    pub leads: Option<(Term, Timestamp)>,
+    /// This server starts the first election.
+    is_preferred: bool,
+    has_had_leader: bool,
+    replies: Vec<Reply>,
+}
+
+/// A group without a known leader.
+struct Leaderless {
+    since: Time,
+    next_report: Time,
+}
+
+/// All of them, by the numbers of their groups.
+#[derive(Default)]
+pub(super) struct Assets {
+    groups: BTreeMap<u64, Replicated>,
+    /// The same numbers in the order of their assets: a stream, then its consumers.
+    by_asset: BTreeMap<Asset, u64>,
+    leaderless: BTreeMap<u64, Leaderless>,
+    /// Groups that this server leads and that have replies to send.
+    replying: BTreeSet<u64>,
+}
+
+/// Replies that wait for one group; the oldest clients have given up by then.
+const MAX_REPLIES: usize = 1_024;
+
+impl Assets {
+    pub fn get(&self, id: u64) -> Option<&Replicated> {
+        self.groups.get(&id)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (u64, &Replicated)> {
+        self.groups.iter().map(|(id, found)| (*id, found))
+    }
+
+    /// The groups of a stream and of its consumers.
+    pub fn of_stream(&self, stream: &Asset) -> Vec<u64> {
+        let from = self.by_asset.range(stream..);
+        let own = from.take_while(|(a, _)| a.account == stream.account && a.stream == stream.stream);
+        own.map(|(_, id)| *id).collect()
+    }
+
+    pub fn of_account(&self, account: &str) -> Vec<u64> {
+        let from = self.by_asset.range(super::asset(account, "", None)..);
+        from.take_while(|(asset, _)| asset.account == account).map(|(_, id)| *id).collect()
+    }
+}
+
+/// The id that the engine has for an asset.
+pub(super) fn local_id(asset: &Asset, engine: &JetStream) -> Option<u64> {
+    let stream = engine.hosted(&asset.account, &asset.stream)?;
+    asset.consumer.as_ref().map_or(Some(stream), |name| engine.hosted_consumer(stream, name))
+}
+
+impl Cluster {
+    /// The number of an asset's RAFT group on this server.
+    pub(crate) fn group_of(&self, asset: &Asset, engine: &JetStream) -> Option<u64> {
+        self.groups_of.get(&local_id(asset, engine)?).copied()
+    }
+
+    /// Whether this server leads an asset, or has its only replica.
+    pub(crate) fn leads_asset(&self, asset: &Asset, engine: &JetStream) -> bool {
+        let Some(local) = local_id(asset, engine) else { return false };
+        self.groups_of.get(&local).is_none_or(|id| {
+            self.control.assets.get(*id).is_some_and(|group| group.leads.is_some())
+                && self.consumers.get(id).is_none_or(|consumer| consumer.delivers)
+        })
+    }
+
+    /// Whether this server has a replica of an asset whose group has no leader.
+    pub(crate) fn is_leaderless_member(&self, asset: &Asset, turn: &Turn<'_>) -> bool {
+        let assets = &self.control.assets;
+        let Some(id) = self.group_of(asset, turn.engine) else { return false };
+        let had_leader = assets.get(id).is_some_and(|group| group.has_had_leader);
+        let grace = if had_leader { LEADERLESS_AFTER } else { QUORUM_LOST_AFTER };
+        assets.leaderless.get(&id).is_some_and(|found| found.since + grace <= turn.time)
+    }
+
+    /// The group of a local asset is being opened.
+    pub(super) fn group_joined(&mut self, asset: Asset, local: u64, group: &Group, turn: &Turn<'_>) {
+        let Some(id) = self.groups_of.get(&local).copied() else { return };
+        let preferred = group.desired.as_ref().map_or(group.preferred, |desired| desired.preferred);
+        let assets = &mut self.control.assets;
+        assets.by_asset.insert(asset.clone(), id);
+        let replicated = Replicated {
+            asset,
+            local,
+            group: group.name.clone(),
+            leads: None,
+            is_preferred: preferred == Some(self.own),
+            has_had_leader: false,
+            replies: Vec::new(),
+        };
+        assets.groups.insert(id, replicated);
+        let next_report = turn.time + QUORUM_LOST_AFTER;
+        assets.leaderless.insert(id, Leaderless { since: turn.time, next_report });
+    }
+
+    /// Stops taking part in a group.
+    pub(super) fn stop_group(&mut self, id: u64, log: Files, turn: &mut Turn<'_>) {
+        let assets = &mut self.control.assets;
+        let Some(stopped) = assets.groups.remove(&id) else { return };
+        assets.by_asset.remove(&stopped.asset);
+        assets.leaderless.remove(&id);
+        assets.replying.remove(&id);
+        self.control.migrations.forget(id);
+        if stopped.leads.is_some() && self.assigned_group(&stopped.asset).is_some() {
+            self.withdraw(id, turn);
+        }
+        if log == Files::Keep {
+            self.groups.keep_log(id);
+        }
+        match stopped.asset.consumer {
+            Some(_) => self.leave_consumer_group(stopped.local, turn),
+            None => self.leave_group(stopped.local, turn),
+        }
+    }
+
+    /// A local asset is as its assignment says. Its leader answers the request for that.
+    pub(super) fn assignment_hosted(&mut self, asset: Asset, local: u64, reply: Option<Reply>, turn: &mut Turn<'_>) {
+        let Some(id) = self.groups_of.get(&local).copied() else {
+            return reply.into_iter().for_each(|reply| self.send_reply(&asset, local, &reply, turn));
+        };
+        self.control.migrations.check_soon(id, turn.time);
+        let assets = &mut self.control.assets;
+        let (Some(group), Some(reply)) = (assets.groups.get_mut(&id), reply) else { return };
+        let leader = self.groups.raft(id).and_then(|raft| raft.leader());
+        if leader.is_none_or(|leader| leader == self.own) {
+            if group.replies.len() == MAX_REPLIES {
+                group.replies.remove(0);
+            }
+            group.replies.push(reply);
+            assets.replying.extend(group.leads.map(|_| id));
+        }
+    }
+
+    /// Answers for the groups that this server leads; for a consumer, once its start has been committed.
+    pub(super) fn send_replies(&mut self, turn: &mut Turn<'_>) {
+        for id in std::mem::take(&mut self.control.assets.replying) {
+            let assets = &mut self.control.assets;
+            let Some(group) = assets.groups.get_mut(&id).filter(|g| g.leads.is_some()) else { continue };
+            let consumer = self.consumers.get(&id);
+            if consumer.is_some_and(|found| !found.delivers || !turn.engine.knows_consumer(group.local)) {
+                assets.replying.insert(id);
+                continue;
+            }
+            let (asset, local) = (group.asset.clone(), group.local);
+            for reply in std::mem::take(&mut group.replies) {
+                self.send_reply(&asset, local, &reply, turn);
+            }
+        }
+    }
+
+    fn send_reply(&mut self, asset: &Asset, local: u64, reply: &Reply, turn: &mut Turn<'_>) {
+        self.show_asset(asset, "", turn);
+        let asked = Asked { account: &self.settings.system_account, reply: &reply.subject };
+        let client = serde_json::from_slice(&reply.client.encode_whole()).unwrap_or_default();
+        let request = (reply.request_subject.as_str(), &RequestInfo(&client) as _);
+        turn.engine.announce(local, asked, reply.announcement, request, turn.now, turn.out);
+    }
+
+    /// Follows the leadership of an asset's group.
+    pub(crate) fn asset_news(&mut self, id: u64, news: &News, turn: &mut Turn<'_>) {
+        let (assets, time) = (&mut self.control.assets, turn.time);
+        let Some(group) = assets.groups.get_mut(&id) else { return };
+        match news {
+            News::Opened(_) => {
+                if group.is_preferred {
+                    self.groups.call(id, time, turn.out, |raft, _| raft.campaign_now(time));
+                }
+                self.apply_observer_rules(id, turn);
+            }
+            News::Leads(term) => {
+                group.leads = Some((*term, turn.now));
+                assets.replying.extend((!group.replies.is_empty()).then_some(id));
+                let (asset, local, name) = (group.asset.clone(), group.local, group.group.clone());
+                if self.assigned_group(&asset).is_some_and(|(assigned, _)| assigned.name != name) {
+                    // This was the stream's last log, which is applied now.
+                    self.requeue(&asset.account, Some(&asset.stream));
+                }
+                if asset.consumer.is_some() {
+                    self.seed_consumer_log(id, local, *term, turn);
+                }
+                self.advise_leader(id, turn);
+            }
+            News::Follows => group.leads = None,
+            News::Leader(Some(leader)) => {
+                group.has_had_leader = true;
+                assets.leaderless.remove(&id);
+                if *leader != self.own {
+                    group.replies.clear();
+                }
+            }
+            News::Leader(None) => {
+                let next_report = time + QUORUM_LOST_AFTER;
+                assets.leaderless.entry(id).or_insert(Leaderless { since: time, next_report });
+            }
+            _ => return,
+        }
+        self.control.migrations.check_soon(id, time);
+    }
+
+    /// A consumer that was unreplicated has a state that its new log lacks. Its first entry gives it to the peers.
+    fn seed_consumer_log(&mut self, id: u64, local: u64, term: Term, turn: &mut Turn<'_>) {
+        let has_snapshot = self.groups.raft(id).is_some_and(|raft| raft.log_start().index > Index(0));
+        if has_snapshot {
+            return;
+        }
+        if let Some(state) = turn.engine.state_of_consumer(local, turn.now) {
+            let (entry, time) = (Entry { kind: EntryKind::Snapshot, data: state.into() }, turn.time);
+            // If the leadership has ended already, the state is proposed with the next one.
+            self.groups.call(id, time, turn.out, |raft, effects| raft.propose(term, [entry], time, effects));
+        }
+    }
+
+    /// Reports the groups that have lost their quorum.
+    pub(super) fn tick_leaderless(&mut self, turn: &mut Turn<'_>) {
+        let mut due = Vec::new();
+        for (id, leaderless) in &mut self.control.assets.leaderless {
+            if leaderless.next_report <= turn.time {
+                leaderless.next_report = turn.time + QUORUM_LOST_REPEAT;
+                due.push(*id);
+            }
+        }
+        for id in due {
+            let Some(group) = self.control.assets.get(id) else { continue };
+            let text = format!("JetStream cluster {} has NO quorum, stalled", group.asset);
+            turn.out.log(Level::Warn, &text);
+            self.advise_quorum_lost(id, turn);
+        }
+    }
+}

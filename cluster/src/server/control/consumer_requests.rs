@@ -1,0 +1,170 @@
+//! The meta leader's handling of requests that create, change and delete consumers (spec 08b §12, spec 10a §6).
+
+use super::asset;
+use super::stream_requests::read_peer;
+use crate::meta::assignment::{ConsumerAssignment, Proposed, StreamAssignment};
+use crate::meta::op::Op;
+use crate::meta::planner::consumer_replicas;
+use crate::server::requests::Request;
+use crate::server::{Cluster, Turn};
+use jetstream::api::requests::{CreateConsumerRequest, PauseRequest};
+use jetstream::api::responses::Paused;
+use jetstream::api::shapes;
+use jetstream::api::subjects::{Call, ConsumerCall};
+use jetstream::api_error::{ApiError, ErrorKind};
+use jetstream::api_level;
+use jetstream::config::ConsumerConfig;
+use jetstream::consumers::config::request;
+use jetstream::server::PlannedConsumer;
+use jetstream::time::DateTime;
+use std::time::Duration;
+
+impl Cluster {
+    /// The assignment of a consumer, proposals in flight included, without the request that made it.
+    pub(super) fn planned_consumer(
+        &self,
+        account: &str,
+        stream: &str,
+        name: &str,
+    ) -> Result<ConsumerAssignment, ApiError> {
+        let stream = self.meta.planned().stream(account, stream).ok_or(ErrorKind::StreamNotFound)?;
+        let found = stream.consumers.get(name).ok_or(ErrorKind::ConsumerNotFound)?;
+        Ok(ConsumerAssignment { reply: String::new(), state: None, ..(**found).clone() })
+    }
+
+    pub(crate) fn create_consumer(
+        &mut self,
+        stream: &str,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
+        let mut body: CreateConsumerRequest = request.read(&shapes::CREATE_CONSUMER_REQUEST, turn)?;
+        request.admit(turn)?;
+        if let Err(error) = request::check(request.subject, &body.stream_name, &mut body.config) {
+            return error.map_or(Ok(()), Err);
+        }
+        let account = &request.account;
+        let parent = self.planned_stream(account, stream)?;
+        let (name, config) = match turn.engine.plan_consumer(self.meta.planned(), account, body)? {
+            PlannedConsumer::There(name) => (name, None),
+            PlannedConsumer::Wanted(name, config) => (name, Some(*config)),
+        };
+        let assignment = match (self.planned_consumer(account, stream, &name), config) {
+            (Ok(old), config) => {
+                self.check_available(&asset(account, stream, Some(&name)))?;
+                match config {
+                    Some(config) => self.reconfigure_consumer(&parent, old, config)?,
+                    None => old,
+                }
+            }
+            (Err(_), Some(config)) => {
+                let found = self.meta.planned().stream(account, stream);
+                if let Some(reason) = found.and_then(|stream| stream.offline_reason()) {
+                    return Err(ErrorKind::StreamOfflineReason.with(reason));
+                }
+                let group = self.plan_without_loads(|p| p.consumer_group(&parent, &config))?;
+                let (client, created) = (request.client.clone(), turn.now.to_date_time());
+                ConsumerAssignment::new(client, created, stream, &name, config, group)
+            }
+            (Err(error), None) => return Err(error),
+        };
+        self.propose_consumer_change(requested_by(assignment, request), turn);
+        Ok(())
+    }
+
+    fn reconfigure_consumer(
+        &mut self,
+        stream: &StreamAssignment,
+        mut old: ConsumerAssignment,
+        config: ConsumerConfig,
+    ) -> Result<ConsumerAssignment, ApiError> {
+        let replicas = consumer_replicas(&config, &stream.stream.config);
+        if replicas != consumer_replicas(&old.consumer.config, &stream.stream.config) {
+            old.group =
+                self.plan_without_loads(|p| p.resize_consumer(stream, &old.group, replicas, None))?;
+        }
+        Ok(ConsumerAssignment { consumer: Proposed::new(config), ..old })
+    }
+
+    pub(crate) fn delete_consumer(
+        &mut self,
+        stream: &str,
+        consumer: &str,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
+        request.admit_empty(turn)?;
+        let assignment = self.planned_consumer(&request.account, stream, consumer)?;
+        self.propose(Op::RemoveConsumer(requested_by(assignment, request)), turn);
+        Ok(())
+    }
+
+    pub(crate) fn pause_consumer(
+        &mut self,
+        stream: &str,
+        consumer: &str,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) {
+        let call = Call::Consumer { stream, consumer, call: ConsumerCall::Pause };
+        let paused = self.propose_pause(stream, consumer, request, turn);
+        let nothing = Paused { paused: false, pause_until: DateTime::ZERO, pause_remaining: 0 };
+        self.answer(&call, request, paused, nothing, turn);
+    }
+
+    fn propose_pause(
+        &mut self,
+        stream: &str,
+        consumer: &str,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<Paused, ApiError> {
+        request.admit(turn)?;
+        let body: PauseRequest = request.read_optional(&shapes::CONSUMER_PAUSE_REQUEST, turn)?;
+        let old = self.planned_consumer(&request.account, stream, consumer)?;
+        if let Some(reason) = old.consumer.unsupported() {
+            return Err(ErrorKind::ConsumerOfflineReason.with(reason));
+        }
+        let mut config = old.consumer.config.clone();
+        config.pause_until = body.pause_until.filter(|until| !until.is_zero()).map(DateTime::to_utc);
+        let level = config.required_api_level();
+        api_level::set_required(&mut config.metadata, level);
+        let until = config.pause_until.map(DateTime::to_timestamp);
+        let left = until.map_or(Duration::ZERO, |until| until.saturating_since(turn.now));
+        let paused = Paused {
+            paused: !left.is_zero(),
+            pause_until: config.pause_until.unwrap_or(DateTime::ZERO),
+            pause_remaining: i64::try_from(left.as_nanos()).unwrap_or(i64::MAX),
+        };
+        let new = ConsumerAssignment { consumer: Proposed::new(config), ..old };
+        self.propose(Op::AssignConsumer(new), turn);
+        Ok(paused)
+    }
+
+    /// `CONSUMER.PEER.EVACUATE`: one replica moves to another peer of the stream.
+    pub(crate) fn evacuate_consumer(
+        &mut self,
+        stream: &str,
+        consumer: &str,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
+        request.admit(turn)?;
+        let parent = self.planned_stream(&request.account, stream)?;
+        let old = self.planned_consumer(&request.account, stream, consumer)?;
+        let peer = Some(read_peer(&old.group, request, turn)?);
+        let replicas = consumer_replicas(&old.consumer.config, &parent.stream.config);
+        let group =
+            self.plan_without_loads(|p| p.resize_consumer(&parent, &old.group, replicas, peer));
+        let group = group.map_err(|_| ErrorKind::PeerRemap)?;
+        self.propose_consumer_change(ConsumerAssignment { group, ..old }, turn);
+        self.answer_success(call, request, Ok(()), turn);
+        Ok(())
+    }
+}
+
+/// The assignment with the subjects under which its consumer's leader answers the request.
+fn requested_by(assignment: ConsumerAssignment, request: &Request<'_>) -> ConsumerAssignment {
+    ConsumerAssignment { subject: request.subject.to_owned(), reply: request.reply(), ..assignment }
+}

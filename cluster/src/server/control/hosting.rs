@@ -1,0 +1,489 @@
+//! Makes this server's streams and consumers follow their assignments (spec 08b §5, §14, §19).
+//!
+//! Changes are queued and carried out a few at a time, in order for each stream. Those of a stream whose store
+//! is busy wait without holding up others; those of an account that is not loaded are made up for when it is.
+
+use super::asset;
+use super::assets::Reply;
+use crate::meta::Change;
+use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
+use crate::meta::convergence::Asset;
+use crate::meta::group::Group;
+use crate::raft::Time;
+use crate::server::{Cluster, Turn};
+use jetstream::api_error::{ApiError, ErrorKind};
+use jetstream::config::{RetentionPolicy, StorageType};
+use jetstream::disk::{Durability, remove_file_if_exists};
+use jetstream::server::{Asked, Level};
+use jetstream::stream::Stream;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Assets that are opened or removed in one turn.
+const CHANGES_PER_TURN: usize = 8;
+/// How long changes wait for the claims of their account.
+const ACCOUNT_WAIT: Time = Time::from_secs(2);
+/// How often the claims of an account that is missing are asked for again.
+const ACCOUNT_RETRY: Time = Time::from_secs(30);
+
+/// In the directory of a stream: see [`Cluster::note_last_log`].
+const LAST_LOG_FILE: &str = "last-log";
+
+/// Where a change comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// It was committed while this server ran.
+    Log,
+    /// It was committed before, and a leader has confirmed it.
+    Recovery,
+    /// It is from this server's last snapshot and may be out of date: it may only open what is stored.
+    Unconfirmed,
+}
+
+/// Changes that wait behind the first one, which cannot be carried out yet.
+struct Blocked {
+    since: Time,
+    changes: VecDeque<(Change, Origin)>,
+}
+
+/// The changes that have not been carried out yet.
+#[derive(Default)]
+pub(super) struct Changes {
+    queued: VecDeque<(Change, Origin)>,
+    /// By stream.
+    blocked: BTreeMap<Asset, Blocked>,
+    /// Accounts with streams on this server that are not loaded, and when to ask for each again.
+    missing_accounts: BTreeMap<String, Time>,
+    /// Accounts with streams that run.
+    accounts: BTreeSet<String>,
+}
+
+impl Changes {
+    pub fn has_queued(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    pub fn has_blocked(&self) -> bool {
+        !self.blocked.is_empty()
+    }
+}
+
+fn stream_of(change: &Change) -> Asset {
+    match change {
+        Change::Stream(stream, _) | Change::NoStream(stream, _) => {
+            asset(stream.account(), stream.name(), None)
+        }
+        Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _) => {
+            asset(consumer.account(), &consumer.stream, None)
+        }
+    }
+}
+
+impl Cluster {
+    pub(crate) fn queue_changes(&mut self, changes: Vec<Change>, origin: Origin) {
+        self.control.changes.queued.extend(changes.into_iter().map(|change| (change, origin)));
+    }
+
+    /// Queues a stream and its consumers as they are assigned now.
+    pub(super) fn requeue(&mut self, account: &str, name: Option<&str>) {
+        let assignments = self.meta.assignments();
+        let origin = if assignments.is_recovering() { Origin::Unconfirmed } else { Origin::Recovery };
+        let streams = assignments.streams(account);
+        let streams = streams.filter(|found| name.is_none_or(|name| found.assignment.name() == name));
+        let changes = streams.flat_map(|stream| stream.as_changes()).collect();
+        self.queue_changes(changes, origin);
+    }
+
+    /// Carries out a bounded number of queued changes.
+    pub(super) fn host_queued(&mut self, turn: &mut Turn<'_>) {
+        for _ in 0..CHANGES_PER_TURN {
+            let Some((change, origin)) = self.control.changes.queued.pop_front() else { return };
+            let stream = stream_of(&change);
+            let is_behind = self.control.changes.blocked.contains_key(&stream);
+            if is_behind || self.must_wait(&stream, &change, turn.time, turn) {
+                let new = || Blocked { since: turn.time, changes: VecDeque::new() };
+                let blocked = self.control.changes.blocked.entry(stream).or_insert_with(new);
+                blocked.changes.push_back((change, origin));
+            } else if !self.control.is_disabled() {
+                self.meta.is_starting = origin != Origin::Log;
+                self.follow(change, origin, turn);
+                self.meta.is_starting = false;
+            }
+        }
+    }
+
+    fn must_wait(&self, stream: &Asset, change: &Change, since: Time, turn: &mut Turn<'_>) -> bool {
+        if let Some(id) = turn.engine.hosted(&stream.account, &stream.stream) {
+            return !turn.engine.can_apply(id);
+        }
+        matches!(change, Change::Stream(new, _) if new.group.has(self.own))
+            && !turn.engine.is_enabled(&stream.account)
+            && !self.control.changes.missing_accounts.contains_key(&stream.account)
+            && turn.time < since + ACCOUNT_WAIT
+            && turn.out.load_account(&stream.account)
+    }
+
+    /// Puts changes that need not wait any longer back in front of the queue.
+    pub(super) fn retry_blocked(&mut self, turn: &mut Turn<'_>) {
+        for (stream, blocked) in std::mem::take(&mut self.control.changes.blocked) {
+            let Some((first, _)) = blocked.changes.front() else { continue };
+            if self.must_wait(&stream, first, blocked.since, turn) {
+                self.control.changes.blocked.insert(stream, blocked);
+                continue;
+            }
+            if !turn.engine.is_enabled(&stream.account) {
+                self.control.changes.missing_accounts.insert(stream.account, turn.time + ACCOUNT_RETRY);
+            }
+            for change in blocked.changes.into_iter().rev() {
+                self.control.changes.queued.push_front(change);
+            }
+        }
+    }
+
+    /// Starts the streams of accounts that have come, and stops the groups of accounts that have gone.
+    pub(super) fn tick_accounts(&mut self, turn: &mut Turn<'_>) {
+        let changes = &mut self.control.changes;
+        let is_gone = |account: &String| !turn.engine.has_streams(account);
+        for account in changes.accounts.extract_if(.., is_gone).collect::<Vec<_>>() {
+            for id in self.control.assets.of_account(&account) {
+                self.stop_group(id, Files::Keep, turn);
+            }
+            if !turn.engine.is_enabled(&account) {
+                self.control.changes.missing_accounts.insert(account, turn.time + ACCOUNT_RETRY);
+            }
+        }
+        for (account, mut retry) in std::mem::take(&mut self.control.changes.missing_accounts) {
+            if turn.engine.is_enabled(&account) {
+                self.requeue(&account, None);
+            } else if self.meta.assignments().streams(&account).next().is_some() {
+                if retry <= turn.time {
+                    retry = turn.time + ACCOUNT_RETRY;
+                    turn.out.load_account(&account);
+                }
+                self.control.changes.missing_accounts.insert(account, retry);
+            }
+        }
+    }
+
+    fn follow(&mut self, change: Change, origin: Origin, turn: &mut Turn<'_>) {
+        match change {
+            Change::Stream(new, old) => self.follow_stream(&new, old.as_deref(), origin, turn),
+            Change::NoStream(gone, reply) => self.follow_stream_removal(&gone, &reply, turn),
+            Change::Consumer(new, old) => self.follow_consumer(&new, old.as_deref(), origin, turn),
+            Change::NoConsumer(gone, reply) => self.follow_consumer_removal(&gone, &reply, turn),
+        }
+    }
+
+    fn follow_stream(
+        &mut self,
+        new: &StreamAssignment,
+        old: Option<&StreamAssignment>,
+        origin: Origin,
+        turn: &mut Turn<'_>,
+    ) {
+        let (account, name) = (new.account(), new.name());
+        let stream = asset(account, name, None);
+        if origin == Origin::Unconfirmed && !self.is_stored_as_assigned(new, turn) {
+            return;
+        }
+        if origin != Origin::Unconfirmed {
+            self.set_aside_namesake(new, turn);
+        }
+        if !new.group.has(self.own) {
+            return self.remove_local_stream(&stream, None, turn);
+        }
+        let assigned = self.meta.assignments().stream(account, name);
+        if let Some(reason) = assigned.and_then(|found| found.offline_reason()) {
+            return self.take_offline(&stream, &reason, turn);
+        }
+        if self.awaits_adopted_consumers(account, name, turn) {
+            return;
+        }
+        let reply = Reply::of_stream(new, old);
+        match self.host_stream(new, turn) {
+            Ok(id) => {
+                self.control.changes.accounts.insert(account.to_owned());
+                self.assignment_hosted(stream, id, reply, turn);
+            }
+            Err(error) => {
+                if error.is(ErrorKind::NotEnabledForAccount) {
+                    let missing = &mut self.control.changes.missing_accounts;
+                    missing.insert(account.to_owned(), turn.time + ACCOUNT_RETRY);
+                }
+                self.report_failure(&stream, error, reply, turn);
+            }
+        }
+    }
+
+    /// Opens or updates a stream, and joins or leaves its group. Returns its id in the engine.
+    fn host_stream(&mut self, new: &StreamAssignment, turn: &mut Turn<'_>) -> Result<u64, ApiError> {
+        if let Some(draining) = self.with_unreplayed_log(new, turn) {
+            return self.host_stream(&draining, turn);
+        }
+        let (account, group, config) = (new.account(), &new.group, new.running_config());
+        let id = match turn.engine.hosted(account, new.name()) {
+            Some(id) => {
+                turn.engine.change_hosted_stream(id, config, turn.now, turn.out)?;
+                id
+            }
+            None if !turn.engine.is_enabled(account) => {
+                return Err(ErrorKind::NotEnabledForAccount.into());
+            }
+            None => {
+                let (created, is_replica) = (new.created, group.is_replicated());
+                let (id, is_new) = turn.engine.host_stream(account, config, created, is_replica, turn.now, turn.out)?;
+                if !is_new && !is_replica {
+                    self.reopen_consumers(new, turn);
+                    turn.engine.begin_hosted_stream(id, turn.now, turn.out);
+                }
+                id
+            }
+        };
+        if !group.is_replicated() && self.groups_of.contains_key(&id) {
+            // The log is about to be deleted.
+            let synced = turn.engine.replica(id).map(Stream::sync).transpose();
+            synced.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
+            turn.engine.release_replica(id, turn.now, turn.out);
+        }
+        if self.leave_replaced_group(id, group, turn) || group.peers.len() > 1 {
+            self.note_last_log(account, new.name(), None, turn);
+        }
+        if !self.groups_of.contains_key(&id) {
+            // A replica may have led the group that it has left.
+            if turn.engine.stream(id).is_some_and(Stream::is_replicated) {
+                turn.engine.lead_stream(id, false, turn.now, turn.out);
+            }
+        }
+        if self.groups_of.contains_key(&id) {
+            self.follow_group(id, new, turn);
+        } else if group.is_replicated() {
+            self.join_group(id, new, turn);
+            self.group_joined(asset(account, new.name(), None), id, group, turn);
+        }
+        Ok(id)
+    }
+
+    /// An unreplicated stream takes messages as soon as it is open, and must know by then which consumers need them.
+    fn reopen_consumers(&mut self, stream: &StreamAssignment, turn: &mut Turn<'_>) {
+        let assigned = self.meta.assignments().stream(stream.account(), stream.name());
+        for change in assigned.map(|found| found.as_changes()).unwrap_or_default() {
+            if let Change::Consumer(consumer, _) = change {
+                self.follow_consumer(&consumer, None, Origin::Unconfirmed, turn);
+            }
+        }
+    }
+
+    /// Records the name of the log that a stream is about to give up for running with one replica, or forgets it.
+    /// Whether that is durable.
+    pub(super) fn note_last_log(&self, account: &str, stream: &str, log: Option<&str>, turn: &Turn<'_>) -> bool {
+        let (disk, dir) = (turn.engine.disk(), turn.engine.stream_dir(account, stream));
+        let path = dir.join(LAST_LOG_FILE);
+        match log {
+            Some(log) if disk.exists(&dir) => disk.write_atomic(&path, log.as_bytes(), Durability::Synced).is_ok(),
+            _ => remove_file_if_exists(disk.as_ref(), &path).is_ok(),
+        }
+    }
+
+    /// A server that was killed as its stream became unreplicated has acknowledged messages in the old log alone.
+    /// Returns the assignment with that log's group until the server leads it, and so has applied all of it.
+    fn with_unreplayed_log(&self, new: &StreamAssignment, turn: &Turn<'_>) -> Option<StreamAssignment> {
+        let stream = asset(new.account(), new.name(), None);
+        let running = self.group_of(&stream, turn.engine).and_then(|id| self.control.assets.get(id));
+        if new.group.is_replicated() || running.is_some_and(|group| group.leads.is_some()) {
+            return None;
+        }
+        let path = turn.engine.stream_dir(new.account(), new.name()).join(LAST_LOG_FILE);
+        let name = String::from_utf8(turn.engine.disk().read(&path).ok()?).ok()?;
+        let group = Group { name, desired: Some(Box::default()), ..new.group.clone() };
+        self.has_log(&group, turn).then(|| new.with_group(group))
+    }
+
+    /// Leaves the group of a local asset if `group` is another one or needs no log. Whether it did.
+    fn leave_replaced_group(&mut self, local: u64, group: &Group, turn: &mut Turn<'_>) -> bool {
+        let Some(id) = self.groups_of.get(&local).copied() else { return false };
+        let is_same = self.control.assets.get(id).is_some_and(|found| found.group == group.name);
+        if is_same && group.is_replicated() {
+            return false;
+        }
+        self.stop_group(id, Files::Delete, turn);
+        true
+    }
+
+    /// Whether this server answers a request to delete an asset: its leader does, and the meta leader if none can.
+    fn answers_removal(&self, asset: &Asset, group: &Group, is_offline: bool, turn: &Turn<'_>) -> bool {
+        if self.meta.leads.is_some()
+            && (is_offline || !group.peers.iter().any(|peer| self.nodes.is_online(*peer)))
+        {
+            return true;
+        }
+        let raft = self.group_of(asset, turn.engine).and_then(|id| self.groups.raft(id));
+        let leader = raft.and_then(|raft| raft.leader()).filter(|peer| self.nodes.is_online(*peer));
+        group.has(self.own) && leader.is_none_or(|leader| leader == self.own)
+    }
+
+    fn follow_stream_removal(&mut self, gone: &StreamAssignment, reply: &str, turn: &mut Turn<'_>) {
+        let stream = asset(gone.account(), gone.name(), None);
+        let is_offline = gone.stream.unsupported().is_some();
+        let answers = self.answers_removal(&stream, &gone.group, is_offline, turn);
+        let reply = Some(reply).filter(|reply| answers && !reply.is_empty());
+        let hosted = turn.engine.hosted(gone.account(), gone.name());
+        let created = hosted.and_then(|id| turn.engine.stream(id).map(Stream::created));
+        if created.is_some_and(|created| created != gone.created.to_timestamp()) {
+            // A stream that was created under the same name since.
+            return;
+        }
+        if hosted.is_none() && gone.group.has(self.own) {
+            self.remove_stored_stream(gone, turn);
+        }
+        self.remove_local_stream(&stream, reply, turn);
+    }
+
+    /// Deletes the local replica of a stream, if there is one, with those of its consumers.
+    fn remove_local_stream(&mut self, stream: &Asset, reply: Option<&str>, turn: &mut Turn<'_>) {
+        for id in self.control.assets.of_stream(stream) {
+            self.stop_group(id, Files::Delete, turn);
+        }
+        let id = turn.engine.hosted(&stream.account, &stream.stream);
+        let asked = reply.map(|reply| Asked { account: &self.settings.system_account, reply });
+        turn.engine.remove_hosted_stream(id, asked, turn.now, turn.out);
+    }
+
+    /// Stops a stream that needs a newer server, and leaves its files alone.
+    fn take_offline(&mut self, stream: &Asset, reason: &str, turn: &mut Turn<'_>) {
+        turn.out.log(Level::Warn, &format!("JetStream cluster {stream} is offline: {reason}"));
+        self.unload_stream(stream, Files::Keep, turn);
+    }
+
+    /// Stops a stream and its consumers. Their stores stay; `logs` says what becomes of their RAFT logs.
+    pub(super) fn unload_stream(&mut self, stream: &Asset, logs: Files, turn: &mut Turn<'_>) {
+        for id in self.control.assets.of_stream(stream) {
+            self.stop_group(id, logs, turn);
+        }
+        if let Some(id) = turn.engine.hosted(&stream.account, &stream.stream) {
+            turn.engine.unload_stream(id, turn.now, turn.out);
+        }
+    }
+
+    /// Whether the files of a stream are those of this assignment, so that it cannot be badly out of date.
+    fn is_stored_as_assigned(&self, assignment: &StreamAssignment, turn: &Turn<'_>) -> bool {
+        let (group, config) = (&assignment.group, assignment.running_config());
+        if !group.has(self.own) || config.storage == StorageType::Memory {
+            return group.has(self.own);
+        }
+        let (account, name) = (assignment.account(), assignment.name());
+        let stored = turn.engine.stored_stream(account, name);
+        // A stream that is opened without one of its consumers would remove the messages that only this one needs.
+        let is_assigned = |consumer: &String| self.meta.assignments().consumer(account, name, consumer).is_some();
+        self.has_log(group, turn)
+            && (config.retention == RetentionPolicy::Limits
+                || turn.engine.consumer_names_of(account, name).iter().all(is_assigned))
+            && stored.is_some_and(|stored| {
+                stored.created.to_timestamp() == assignment.created.to_timestamp()
+                    && stored.config == config
+            })
+    }
+
+    /// Whether the group needs no stored log or has one.
+    fn has_log(&self, group: &Group, turn: &Turn<'_>) -> bool {
+        !group.is_replicated()
+            || group.storage == StorageType::Memory
+            || turn.engine.disk().exists(&self.logs_dir(turn).join(&group.name))
+    }
+
+    fn follow_consumer(
+        &mut self,
+        new: &ConsumerAssignment,
+        old: Option<&ConsumerAssignment>,
+        origin: Origin,
+        turn: &mut Turn<'_>,
+    ) {
+        let Some(stream) = turn.engine.hosted(new.account(), &new.stream) else { return };
+        let consumer = asset(new.account(), &new.stream, Some(&new.name));
+        if new.consumer.unsupported().is_some() {
+            let reason = format!("stopped - unsupported consumer {:?}", new.name);
+            return self.take_offline(&asset(new.account(), &new.stream, None), &reason, turn);
+        }
+        if origin == Origin::Unconfirmed && !(new.group.has(self.own) && self.has_log(&new.group, turn)) {
+            return;
+        }
+        if self.meta.assignments().is_recovering() {
+            let stored = turn.engine.stored_consumer(new.account(), &new.stream, &new.name);
+            if stored.is_some_and(|stored| stored.created.to_timestamp() > new.created.to_timestamp()) {
+                return;
+            }
+        }
+        if !new.group.has(self.own) {
+            return self.remove_local_consumer(&consumer, None, turn);
+        }
+        let running = turn.engine.hosted_consumer(stream, &new.name);
+        let created = running.and_then(|id| turn.engine.consumer_created(id));
+        if created.is_some_and(|created| created != new.created.to_timestamp()) {
+            self.remove_local_consumer(&consumer, None, turn);
+        }
+        let reply = Reply::of_consumer(new, old);
+        match self.host_consumer(stream, new, turn) {
+            Ok(id) => self.assignment_hosted(consumer, id, reply, turn),
+            Err(error) => self.report_failure(&consumer, error, reply, turn),
+        }
+    }
+
+    /// Opens or updates a consumer, and joins or leaves its group. Returns its id in the engine.
+    fn host_consumer(
+        &mut self,
+        stream: u64,
+        new: &ConsumerAssignment,
+        turn: &mut Turn<'_>,
+    ) -> Result<u64, ApiError> {
+        let (group, now) = (&new.group, turn.now);
+        let (config, is_replica) = (new.consumer.config.clone(), group.is_replicated());
+        let was_running = turn.engine.hosted_consumer(stream, &new.name).is_some();
+        let id =
+            turn.engine.host_consumer(stream, &new.name, config, new.created, is_replica, now, turn.out)?;
+        let has_left = self.leave_replaced_group(id, group, turn);
+        let has_group = self.groups_of.contains_key(&id);
+        if was_running && (has_left || (is_replica && !has_group)) {
+            let converted = turn.engine.convert_consumer(id, is_replica, now, turn.out);
+            converted.map_err(|error| ErrorKind::ConsumerCreate.with(error))?;
+        }
+        if is_replica {
+            self.follow_consumer_group(id, new, turn);
+            if !has_group {
+                self.group_joined(asset(new.account(), &new.stream, Some(&new.name)), id, group, turn);
+            }
+        }
+        Ok(id)
+    }
+
+    fn follow_consumer_removal(&mut self, gone: &ConsumerAssignment, reply: &str, turn: &mut Turn<'_>) {
+        let consumer = asset(gone.account(), &gone.stream, Some(&gone.name));
+        let is_offline = gone.consumer.unsupported().is_some();
+        let answers = self.answers_removal(&consumer, &gone.group, is_offline, turn);
+        let reply = Some(reply).filter(|reply| answers && !reply.is_empty());
+        self.remove_local_consumer(&consumer, reply, turn);
+        if is_offline {
+            // It may have been all that kept its stream offline.
+            turn.engine.remove_stored_consumer(gone.account(), &gone.stream, &gone.name, turn.out);
+            self.requeue(gone.account(), Some(&gone.stream));
+        }
+    }
+
+    pub(super) fn remove_local_consumer(
+        &mut self,
+        consumer: &Asset,
+        reply: Option<&str>,
+        turn: &mut Turn<'_>,
+    ) {
+        if let Some(id) = self.group_of(consumer, turn.engine) {
+            self.stop_group(id, Files::Delete, turn);
+        }
+        let id = super::assets::local_id(consumer, turn.engine);
+        let asked = reply.map(|reply| Asked { account: &self.settings.system_account, reply });
+        turn.engine.remove_hosted_consumer(id, asked, turn.now, turn.out);
+    }
+}
+
+/// What becomes of the log of a group that this server stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Files {
+    Keep,
+    Delete,
+}

@@ -1,0 +1,130 @@
+//! The `cluster` object in the info of streams and consumers (spec 08b §17, spec 10a §8).
+
+use super::assets::local_id;
+use crate::meta::convergence::Asset;
+use crate::meta::group::Group;
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use crate::server::{Cluster, Turn};
+use jetstream::api::responses::{
+    Alternate, ClusterInfo, DesiredInfo, DesiredOrigin, ReplicaInfo,
+};
+use jetstream::server::{JetStream, StreamView};
+
+/// A replica that has been silent for so long is not current, whatever it had then.
+const SILENT: Time = Time::from_secs(10);
+
+impl Cluster {
+    /// Gives the engine what the next info of a local asset shows of the cluster. `client_cluster` is where the
+    /// client is, if alternates are to be listed.
+    pub(crate) fn show_asset(&self, asset: &Asset, client_cluster: &str, turn: &mut Turn<'_>) {
+        let Some(local) = local_id(asset, turn.engine) else { return };
+        let cluster = self.cluster_info(asset, turn.engine, turn.time);
+        if asset.consumer.is_some() {
+            return turn.engine.show_consumer(local, cluster);
+        }
+        let Some(stream) = self.meta.assignments().stream(&asset.account, &asset.stream) else { return };
+        let config = &stream.assignment.stream.config;
+        let view = StreamView {
+            cluster,
+            consumers: stream.consumers.len() as u64,
+            alternates: self.alternates(asset, client_cluster),
+            placement: config.placement.clone(),
+            retention: config.retention,
+        };
+        turn.engine.show_stream(local, view);
+    }
+
+    /// A stream and its mirrors, those in the client's cluster first; nothing if it has none.
+    fn alternates(&self, stream: &Asset, client_cluster: &str) -> Vec<Alternate> {
+        if client_cluster.is_empty() {
+            return Vec::new();
+        }
+        let all = self.meta.assignments().streams(&stream.account).map(|found| &found.assignment);
+        let related = all.filter(|other| {
+            let mirror = other.stream.config.mirror.as_ref();
+            other.name() == stream.stream || mirror.is_some_and(|origin| origin.name == stream.stream)
+        });
+        let mut alternates: Vec<Alternate> = related
+            .map(|other| Alternate {
+                name: other.name().to_owned(),
+                domain: self.settings.domain.clone(),
+                cluster: other.group.cluster.clone(),
+            })
+            .collect();
+        alternates.sort_by_key(|alternate| alternate.cluster != client_cluster);
+        if alternates.len() > 1 { alternates } else { Vec::new() }
+    }
+
+    /// The peers of an asset as this server sees them.
+    pub(crate) fn cluster_info(&self, asset: &Asset, engine: &JetStream, now: Time) -> ClusterInfo {
+        let name = self.settings.cluster.clone();
+        let running = self.group_of(asset, engine).and_then(|id| Some((id, self.control.assets.get(id)?)));
+        let (Some((id, running)), Some((group, _))) = (running, self.assigned_group(asset)) else {
+            return ClusterInfo { name, leader: self.settings.server_name.clone(), ..ClusterInfo::default() };
+        };
+        let leader = self.groups.raft(id).and_then(|raft| raft.leader());
+        let mut replicas = self.replica_infos(id, &group.peers, now);
+        replicas.retain(|replica| leader.is_none() || replica.name != self.settings.server_name);
+        ClusterInfo {
+            name,
+            raft_group: running.group.clone(),
+            leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
+            leader_since: running.leads.map(|(_, since)| since),
+            system_account: true,
+            traffic_account: self.settings.system_account.clone(),
+            replicas,
+            desired: self.desired_info(id, group).map(Box::new),
+        }
+    }
+
+    /// These peers of a RAFT group, sorted by name. Only a leader knows how far the others are.
+    pub(crate) fn replica_infos(&self, id: u64, peers: &[PeerId], now: Time) -> Vec<ReplicaInfo> {
+        let raft = self.groups.raft(id);
+        let progress = raft.map(|raft| raft.replicas()).unwrap_or_default();
+        let leader = raft.and_then(|raft| raft.leader());
+        let info = |peer: &PeerId| {
+            let found = progress.iter().find(|replica| replica.peer == *peer);
+            let silence = found.map(|found| now.saturating_sub(found.heard));
+            let lag = self.catch_up_lag(id, &peer.to_string()).or(found.map(|found| found.lag)).unwrap_or(0);
+            let is_member = raft.is_some_and(|raft| raft.members().peers.contains(peer));
+            let keeps_up = lag == 0 && silence.is_some_and(|silence| silence < SILENT);
+            let info = self.peer_info(*peer);
+            ReplicaInfo {
+                current: leader == Some(*peer) || (is_member && keeps_up && !info.offline),
+                active: silence.map_or(0, |ago| u64::try_from(ago.as_nanos()).unwrap_or(u64::MAX)),
+                lag,
+                pending: !is_member,
+                ..info
+            }
+        };
+        let mut replicas: Vec<ReplicaInfo> = peers.iter().map(info).collect();
+        replicas.sort_by(|a, b| a.name.cmp(&b.name));
+        replicas
+    }
+
+    /// A server of which nothing but its presence is known.
+    pub(crate) fn peer_info(&self, peer: PeerId) -> ReplicaInfo {
+        let (name, offline) = (self.nodes.name(peer), !self.nodes.is_online(peer));
+        ReplicaInfo { name, offline, peer: peer.to_string(), ..ReplicaInfo::default() }
+    }
+
+    fn desired_info(&self, id: u64, group: &Group) -> Option<DesiredInfo> {
+        let status = self.control.migrations.status(id).cloned();
+        let Some(desired) = &group.desired else {
+            let is_changing = self.groups.raft(id)?.members().peers.len() != group.peers.len();
+            return status.filter(|_| is_changing).map(|status| DesiredInfo { status: Some(status), ..DesiredInfo::default() });
+        };
+        let peers = desired.peers.iter().filter(|_| !desired.scale_down);
+        Some(DesiredInfo {
+            name: desired.cluster.clone(),
+            replicas: peers.map(|peer| self.peer_info(*peer)).collect(),
+            origin: desired.origin.as_ref().map(|origin| DesiredOrigin {
+                replicas: origin.replicas,
+                placement: origin.placement.clone(),
+                retention: origin.retention,
+            }),
+            status,
+        })
+    }
+}

@@ -1,0 +1,219 @@
+//! Which groups this server leads: step-downs on request, lame duck mode, observers, and spreading leaders after
+//! a restart (spec 08b §12, §18, §22; CLUSTER.md §7).
+
+use crate::meta::nodes::peer_id;
+use crate::meta::placement::shuffle;
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use crate::server::requests::Request;
+use crate::server::{Cluster, Settings, Turn};
+use jetstream::api::requests::StepdownRequest;
+use jetstream::api::shapes;
+use jetstream::api_error::{ApiError, ErrorKind};
+use jetstream::config::Placement;
+use jetstream::server::Level;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Leaders are spread from so long after a server has come, when it has opened its groups, ...
+const BALANCE_AFTER: Time = Time::from_secs(3);
+/// ... until so long after that, or after the last transfer. At other times leaders stay where operators put them.
+const BALANCE_FOR: Time = Time::from_secs(60);
+/// A server hands a group over if it leads so many more than a peer does, of the groups that they share.
+const IMBALANCE: i64 = 3;
+
+/// Spreading of leaders, while it is under way.
+struct Balancing {
+    from: Time,
+    until: Time,
+    /// Each group is handed over once: the successor may be an observer that does not take it.
+    transferred: BTreeSet<u64>,
+}
+
+/// Why this server may not lead.
+pub(super) struct Leadership {
+    is_lame_duck: bool,
+    /// It extends the domain of another cluster over a leafnode; the meta leader is there.
+    is_meta_observer: bool,
+    /// Accounts whose leafnode connection is down.
+    observed_accounts: BTreeSet<String>,
+    balancing: Option<Balancing>,
+}
+
+impl Leadership {
+    pub fn new(settings: &Settings) -> Leadership {
+        Leadership {
+            is_lame_duck: false,
+            is_meta_observer: settings.is_observer,
+            observed_accounts: BTreeSet::new(),
+            balancing: None,
+        }
+    }
+
+    pub fn is_meta_observer(&self) -> bool {
+        self.is_meta_observer
+    }
+
+    /// A server has come that leads nothing yet.
+    pub fn balance_soon(&mut self, now: Time) {
+        let from = now + BALANCE_AFTER;
+        self.balancing = Some(Balancing { from, until: from + BALANCE_FOR, transferred: BTreeSet::new() });
+    }
+}
+
+impl Cluster {
+    /// Serves a request to step down as the leader of a group. An asset without a group goes on as it is.
+    pub(crate) fn step_down(&mut self, id: Option<u64>, request: &Request<'_>, turn: &mut Turn<'_>) -> Result<(), ApiError> {
+        let StepdownRequest { placement } = request.read_optional(&shapes::STEPDOWN_REQUEST, turn)?;
+        let Some(id) = id else { return Ok(()) };
+        let successor = placement.map(|placement| self.successor(id, &placement)).transpose()?;
+        self.transfer(id, successor, turn);
+        Ok(())
+    }
+
+    fn successor(&mut self, id: u64, placement: &Placement) -> Result<PeerId, ApiError> {
+        let mut peers = self.groups.raft(id).map(|raft| raft.members().peers.clone()).unwrap_or_default();
+        let refuse = |text: String| ErrorKind::ClusterNoPeers.with(text);
+        if !placement.preferred.is_empty() {
+            let (name, peer) = (&placement.preferred, peer_id(&placement.preferred));
+            return if peer == self.own {
+                Err(refuse(format!("preferred server {name:?} is already leader")))
+            } else if peers.contains(&peer) {
+                Ok(peer)
+            } else {
+                Err(refuse(format!("preferred server {name:?} not known")))
+            };
+        }
+        shuffle(&mut peers, &mut self.random);
+        let suits = |peer: &PeerId| {
+            self.nodes.get(*peer).is_some_and(|node| {
+                node.online
+                    && (placement.cluster.is_empty() || placement.cluster == node.cluster)
+                    && placement.tags.iter().all(|tag| node.tags.contains(&tag.to_lowercase()))
+            })
+        };
+        let found = peers.into_iter().filter(|peer| *peer != self.own).find(suits);
+        found.ok_or_else(|| refuse("no replacement peer connected".to_owned()))
+    }
+
+    /// Hands a group over, if this server leads it. Without a `successor`, it takes a member that is online, and
+    /// so not in lame duck mode.
+    fn transfer(&mut self, id: u64, successor: Option<PeerId>, turn: &mut Turn<'_>) {
+        let Some(raft) = self.groups.raft(id) else { return };
+        let mut peers = raft.replicas();
+        peers.retain(|found| raft.members().peers.contains(&found.peer));
+        shuffle(&mut peers, &mut self.random);
+        // Leafnodes that extend the domain never lead the meta group; they are in other clusters.
+        let is_far = |peer| self.nodes.get(peer).is_none_or(|node| node.cluster != self.settings.cluster);
+        let best = peers.iter().min_by_key(|found| (!self.nodes.is_online(found.peer), is_far(found.peer), found.lag));
+        let (successor, time) = (successor.or(best.map(|found| found.peer)), turn.time);
+        // It refuses if it does not lead.
+        self.groups.call(id, time, turn.out, |raft, effects| raft.step_down(successor, time, effects));
+    }
+
+    /// Whether this server must not lead a group.
+    fn must_observe(&self, id: u64) -> bool {
+        let leadership = &self.control.leadership;
+        let account = self.control.assets.get(id).map(|group| &group.asset.account);
+        leadership.is_lame_duck
+            || (id == self.meta.id && leadership.is_meta_observer)
+            || account.is_some_and(|account| leadership.observed_accounts.contains(account))
+    }
+
+    /// Makes this server an observer of a group, if it has to be one.
+    pub(super) fn apply_observer_rules(&mut self, id: u64, turn: &mut Turn<'_>) {
+        // A group of one has nobody else to lead it.
+        let has_others = self.groups.raft(id).is_some_and(|raft| raft.members().cluster_size > 1);
+        if has_others && self.must_observe(id) {
+            self.withdraw(id, turn);
+        }
+    }
+
+    /// Hands a group over, and does not campaign in it any more.
+    pub(crate) fn withdraw(&mut self, id: u64, turn: &mut Turn<'_>) {
+        self.transfer(id, None, turn);
+        let time = turn.time;
+        self.groups.call(id, time, turn.out, |raft, _| raft.set_observer(true, time));
+    }
+
+    /// Hands over all groups, and leads none from now on. The replicas go on, and keep their groups' quorums.
+    pub(crate) fn enter_lame_duck(&mut self, turn: &mut Turn<'_>) {
+        self.control.leadership.is_lame_duck = true;
+        self.nodes.gone(&self.settings.server_name);
+        let groups: Vec<u64> = self.control.assets.iter().map(|(id, _)| id).collect();
+        for id in std::iter::once(self.meta.id).chain(groups) {
+            self.apply_observer_rules(id, turn);
+        }
+    }
+
+    /// Keeps this server from leading the groups of an account, or lets it again (`jetstream_cluster_migrate`).
+    pub(crate) fn observe_account(&mut self, account: &str, observes: bool, turn: &mut Turn<'_>) {
+        let accounts = &mut self.control.leadership.observed_accounts;
+        let has_changed = if observes { accounts.insert(account.to_owned()) } else { accounts.remove(account) };
+        if !has_changed {
+            return;
+        }
+        for id in self.control.assets.of_account(account) {
+            self.apply_observer_rules(id, turn);
+            if !self.must_observe(id) {
+                let time = turn.time;
+                self.groups.call(id, time, turn.out, |raft, _| raft.set_observer(false, time));
+            }
+        }
+    }
+
+    /// A leafnode connection has shown whether this server extends the domain of its hub.
+    pub(crate) fn observe_meta(&mut self, observes: bool, turn: &mut Turn<'_>) {
+        if std::mem::replace(&mut self.control.leadership.is_meta_observer, observes) == observes {
+            return;
+        }
+        self.remember_extension(observes, turn);
+        if observes {
+            let text = "JetStream extends the domain of its leafnode hub: the meta state of this server is reset";
+            turn.out.log(Level::Warn, text);
+            return self.reset_meta(turn);
+        }
+        turn.out.log(Level::Info, "Turning JetStream metadata controller Observer Mode off");
+        if !self.must_observe(self.meta.id) && self.meta.failure.is_none() {
+            let time = turn.time;
+            self.groups.call(self.meta.id, time, turn.out, |raft, _| {
+                raft.set_observer(false, time);
+                raft.campaign(time);
+            });
+        }
+    }
+
+    /// Hands one group over to the peer that leads the fewest of the groups that it shares with this server.
+    pub(super) fn tick_balance(&mut self, turn: &mut Turn<'_>) {
+        let now = turn.time;
+        self.control.leadership.balancing.take_if(|balancing| balancing.until <= now);
+        let Some(balancing) = self.control.leadership.balancing.as_ref().filter(|b| b.from <= now) else { return };
+        // For each peer: how many more of the shared groups this server leads, and one that the peer could take.
+        let mut surplus: BTreeMap<PeerId, (i64, Option<u64>)> = BTreeMap::new();
+        for (id, group) in self.control.assets.iter() {
+            let Some(raft) = self.groups.raft(id) else { continue };
+            if let Some(leader) = raft.leader().filter(|leader| *leader != self.own) {
+                surplus.entry(leader).or_default().0 -= 1;
+            }
+            let is_free = group.leads.is_some()
+                && !balancing.transferred.contains(&id)
+                && self.control.migrations.status(id).is_none();
+            for replica in raft.replicas().iter().filter(|r| raft.members().peers.contains(&r.peer)) {
+                let (count, candidate) = surplus.entry(replica.peer).or_default();
+                *count += 1;
+                let is_current = replica.lag == 0
+                    && now < replica.heard + Time::from_secs(2)
+                    && self.catch_up_lag(id, &replica.peer.to_string()).is_none();
+                if is_free && is_current && self.nodes.is_online(replica.peer) {
+                    *candidate = Some(id);
+                }
+            }
+        }
+        let offers = surplus.into_iter().filter_map(|(peer, (count, id))| Some((count, peer, id?)));
+        let Some((IMBALANCE.., peer, id)) = offers.max() else { return };
+        if let Some(balancing) = &mut self.control.leadership.balancing {
+            balancing.transferred.insert(id);
+            balancing.until = now + BALANCE_FOR;
+        }
+        self.transfer(id, Some(peer), turn);
+    }
+}

@@ -1,0 +1,358 @@
+//! Drives a group towards the peers that its assignment wants (spec 10a §4, §6.4, §12).
+//!
+//! [`convergence`] finds the next step; this module gives it the facts and takes the step. A new peer confirms
+//! a stream's snapshot in the RAFT log before it has fetched the messages that the snapshot stands for, so the
+//! leader asks each peer whether it has them before any other peer may leave.
+
+use crate::meta::assignment::ConsumerAssignment;
+use crate::meta::convergence::{self, Asset, Kind, Member, Reconcile, Step, View};
+use crate::meta::group::{Group, peer_of};
+use crate::meta::op::Op;
+use crate::meta::planner::consumer_replicas;
+use crate::raft::Time;
+use crate::raft::types::{Index, PeerId, Term};
+use crate::server::streams::Copy;
+use crate::server::{Cluster, Turn};
+use jetstream::api::responses::MigrationStatus;
+use jetstream::random::Random;
+use jetstream::server::{ClientId, Incoming, Level, Outgoing};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How soon a group is checked after something has changed.
+const SOON: Time = Time::from_millis(5);
+/// How often a migrating group is checked otherwise.
+const INTERVAL: Time = Time::from_millis(100);
+/// How often the same request to the meta leader is repeated.
+const REPEAT: Time = Time::from_millis(500);
+/// How long a peer's word that it has the messages counts, and an answer in RAFT shows it to be online.
+const RECENT: Time = Time::from_secs(3);
+/// Our servers answer here whether their replica is complete; others are asked for their health.
+const CHECK_PREFIX: &str = "$JSC.STORED.";
+
+#[derive(Default)]
+struct Migration {
+    due: Time,
+    status: Option<MigrationStatus>,
+    /// The last step that went to the meta leader, and when.
+    requested: Option<(Step, Time)>,
+    /// When each peer last said that it has the stream's messages.
+    complete: BTreeMap<PeerId, Time>,
+    /// The asset can do without its log.
+    is_prepared: bool,
+}
+
+/// The groups that may have to change their peers.
+pub(super) struct Migrations {
+    groups: BTreeMap<u64, Migration>,
+    due: BTreeSet<(Time, u64)>,
+    /// The start of the subjects on which peers answer.
+    inbox: String,
+}
+
+/// The question whether a replica is complete. Its first two fields are also a request for `HEALTHZ`.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+struct Check {
+    account: String,
+    stream: String,
+    applied: u64,
+}
+
+impl Migrations {
+    pub fn new(random: &mut Random) -> Migrations {
+        let mut inbox = "$JSC.R.".to_owned();
+        random.append_name(8, &mut inbox);
+        inbox.push('.');
+        Migrations { groups: BTreeMap::new(), due: BTreeSet::new(), inbox }
+    }
+
+    pub fn subjects(&self, own: PeerId) -> [String; 2] {
+        [format!("{CHECK_PREFIX}{own}"), format!("{}*.*", self.inbox)]
+    }
+
+    pub fn deadline(&self) -> Option<Time> {
+        self.due.first().map(|(at, _)| *at)
+    }
+
+    pub fn check_soon(&mut self, id: u64, now: Time) {
+        self.schedule(id, now + SOON);
+    }
+
+    fn schedule(&mut self, id: u64, at: Time) {
+        let migration = self.groups.entry(id).or_default();
+        let is_earlier = self.due.remove(&(migration.due, id)) && migration.due < at;
+        if !is_earlier {
+            migration.due = at;
+        }
+        self.due.insert((migration.due, id));
+    }
+
+    pub fn forget(&mut self, id: u64) {
+        if let Some(migration) = self.groups.remove(&id) {
+            self.due.remove(&(migration.due, id));
+        }
+    }
+
+    /// What the leader of a group is waiting for.
+    pub fn status(&self, id: u64) -> Option<&MigrationStatus> {
+        self.groups.get(&id)?.status.as_ref()
+    }
+}
+
+impl Cluster {
+    /// The assigned group of an asset, and the number of replicas that it should have.
+    pub(super) fn assigned_group(&self, asset: &Asset) -> Option<(&Group, usize)> {
+        let stream = self.meta.assignments().stream(&asset.account, &asset.stream)?;
+        let parent = &stream.assignment;
+        let Some(name) = &asset.consumer else { return Some((&parent.group, parent.replicas())) };
+        let consumer = stream.consumers.get(name)?;
+        // The meta leader tells a consumer where to go when its stream changes.
+        let waits = parent.group.desired.is_some() && consumer.group.desired.is_none();
+        let replicas = consumer_replicas(&consumer.consumer.config, &parent.stream.config);
+        Some((&consumer.group, if waits { consumer.group.peers.len() } else { replicas }))
+    }
+
+    pub(super) fn tick_migrations(&mut self, turn: &mut Turn<'_>) {
+        while let Some((at, id)) = self.control.migrations.due.first().copied()
+            && at <= turn.time
+        {
+            self.control.migrations.due.pop_first();
+            if self.migrate(id, turn) {
+                self.control.migrations.schedule(id, turn.time + INTERVAL);
+            } else {
+                self.control.migrations.forget(id);
+            }
+        }
+    }
+
+    /// Takes the next step of a group. Whether it must be checked again.
+    fn migrate(&mut self, id: u64, turn: &mut Turn<'_>) -> bool {
+        let Some(replicated) = self.control.assets.get(id) else { return false };
+        let (asset, leads) = (replicated.asset.clone(), replicated.leads);
+        let assigned = self.assigned_group(&asset).filter(|(group, _)| group.name == replicated.group);
+        let Some((group, replicas)) = assigned else { return false };
+        if self.meta.assignments().is_recovering() {
+            return false;
+        }
+        let Some((term, _)) = leads else {
+            let removed = group.desired.iter().flat_map(|desired| &desired.removed);
+            let removed: Vec<PeerId> = removed.copied().filter(|peer| !group.has(*peer)).collect();
+            return self.evict(id, &asset, &removed, turn);
+        };
+        let step = self.next_step(id, &asset, (group, replicas), term, turn.time);
+        if step == Step::Done {
+            return false;
+        }
+        if asset.consumer.is_none() && matches!(step, Step::Wait(..)) {
+            self.check_peers(id, &asset, turn);
+        }
+        if let Step::Add(_) = step {
+            self.control.migrations.groups.entry(id).or_default().is_prepared = false;
+        }
+        let (kind, description) = self.take_step(id, &asset, step, turn);
+        if let Some(migration) = self.control.migrations.groups.get_mut(&id) {
+            migration.status = Some(MigrationStatus { description, kind });
+        }
+        true
+    }
+
+    fn next_step(&self, id: u64, asset: &Asset, (group, replicas): (&Group, usize), term: Term, now: Time) -> Step {
+        let stream = self.meta.assignments().stream(&asset.account, &asset.stream);
+        let (Some(raft), Some(stream)) = (self.groups.raft(id), stream) else { return Step::Done };
+        let progress = raft.replicas();
+        let of = |peer: PeerId| progress.iter().find(|replica| replica.peer == peer);
+        let heard = |peer: PeerId| of(peer).map(|replica| now.saturating_sub(replica.heard));
+        let complete = self.control.migrations.groups.get(&id).map(|found| &found.complete);
+        let member = |peer: &PeerId| {
+            let (peer, is_own) = (*peer, *peer == self.own);
+            let lag = if is_own { 0 } else { of(peer).map_or(u64::MAX, |replica| replica.lag) };
+            let said = complete.and_then(|complete| complete.get(&peer));
+            let has_messages = asset.consumer.is_some() || said.is_some_and(|at| now < *at + RECENT);
+            let answers = self.nodes.is_online(peer) && heard(peer).is_some_and(|ago| ago < RECENT);
+            Member { peer, online: is_own || answers, lag, is_current: is_own || (lag == 0 && has_messages) }
+        };
+        let members: Vec<Member> = raft.members().peers.iter().map(member).collect();
+        let is_changing = group.desired.is_some() || group.peers.len() > replicas;
+        let consumers = stream.consumers.iter().filter(|_| is_changing && asset.consumer.is_none());
+        let consumers: Vec<(&str, &[PeerId])> =
+            consumers.map(|(name, found)| (name.as_str(), &*found.group.peers)).collect();
+        let view = View {
+            own: self.own,
+            term: term.0,
+            group,
+            replicas,
+            members: &members,
+            is_changing: raft.membership_change_in_progress(),
+            has_snapshot: raft.log_start().index > Index(0),
+            servers: self.meta_members(),
+            heard: &heard,
+            kind: match asset.consumer {
+                None => Kind::Stream(&consumers),
+                Some(_) => Kind::Consumer(&stream.assignment.group.peers),
+            },
+        };
+        let has_old_server = self.meta.leader.is_some_and(|leader| self.is_old(leader))
+            || self.has_old_peer(&stream.assignment.group);
+        if group.desired.is_none() && has_old_server {
+            convergence::next_without_desired_state(&view)
+        } else {
+            convergence::next(&view)
+        }
+    }
+
+    /// Returns the type and the text of the status that the step gives the group (spec 10a §8).
+    fn take_step(&mut self, id: u64, asset: &Asset, step: Step, turn: &mut Turn<'_>) -> (&'static str, String) {
+        let time = turn.time;
+        // RAFT refuses a change while another is under way; the next check tries again.
+        match step {
+            Step::Done => ("", String::new()),
+            Step::Wait(kind, text) => (kind, text),
+            Step::Snapshot => {
+                self.compact(id, turn);
+                ("snapshot", "installing snapshot".to_owned())
+            }
+            Step::Add(peer) => {
+                self.groups.call(id, time, turn.out, |raft, effects| raft.add_peer(peer, time, effects));
+                ("membership", format!("adding peer {}", self.nodes.name(peer)))
+            }
+            Step::Remove(peer) => {
+                self.groups.call(id, time, turn.out, |raft, effects| raft.remove_peer(peer, time, effects));
+                ("membership", format!("removing peer {}", self.nodes.name(peer)))
+            }
+            Step::StepDown(to) => {
+                self.groups.call(id, time, turn.out, |raft, effects| raft.step_down(to, time, effects));
+                ("membership", "stepping down before removing ourselves".to_owned())
+            }
+            Step::Ask(_) | Step::Finish(_) if !self.is_durable_without_log(id, asset, &step, turn) => {
+                ("snapshot", "waiting to flush stream before finalizing R1 assignment".to_owned())
+            }
+            Step::Ask(_) | Step::Finish(_) => ("meta", self.request_step(id, asset, step, turn).to_owned()),
+        }
+    }
+
+    /// A step that leaves this server as the only peer deletes the log. Whether the asset is prepared for that.
+    fn is_durable_without_log(&mut self, id: u64, asset: &Asset, step: &Step, turn: &mut Turn<'_>) -> bool {
+        let ends_alone = match step {
+            Step::Ask(request) => request.matches && request.meta_peers == Some(vec![self.own]),
+            Step::Finish(peers) => *peers == [self.own],
+            _ => false,
+        };
+        let was_prepared = self.control.migrations.groups.get(&id).is_some_and(|found| found.is_prepared);
+        let Some(group) = self.control.assets.get(id).filter(|_| ends_alone && !was_prepared) else { return true };
+        let is_prepared = match asset.consumer {
+            None => self.note_last_log(&asset.account, &asset.stream, Some(&group.group), turn),
+            Some(_) => turn.engine.save_consumer(group.local, turn.now).is_ok(),
+        };
+        if let Some(migration) = self.control.migrations.groups.get_mut(&id) {
+            migration.is_prepared = is_prepared;
+        }
+        is_prepared
+    }
+
+    /// Sends a step to the meta leader, unless the same one was sent just now.
+    fn request_step(&mut self, id: u64, asset: &Asset, step: Step, turn: &mut Turn<'_>) -> &'static str {
+        let status = match &step {
+            Step::Ask(Reconcile { scale_down_peers: Some(_), .. }) => "selecting peers to scale down to",
+            Step::Ask(Reconcile { meta_peers: None, .. }) => "requesting desired state from meta leader",
+            _ => "waiting for peer set to settle",
+        };
+        let Some(migration) = self.control.migrations.groups.get_mut(&id) else { return status };
+        if migration.requested.as_ref().is_some_and(|(last, at)| *last == step && turn.time < *at + REPEAT) {
+            return status;
+        }
+        migration.requested = Some((step.clone(), turn.time));
+        match step {
+            Step::Ask(request) => {
+                let kind = if asset.consumer.is_some() { "CONSUMER" } else { "STREAM" };
+                let subject = format!("$SYS.JSC.{kind}.ASSIGNMENT.RECONCILE");
+                turn.out.send_system(&subject, &request.encode(asset));
+            }
+            Step::Finish(peers) => self.finish_move(asset, peers, turn),
+            _ => {}
+        }
+        status
+    }
+
+    /// Ends a move as version 2.14 does: the group's leader proposes the final assignment itself.
+    fn finish_move(&mut self, asset: &Asset, peers: Vec<PeerId>, turn: &mut Turn<'_>) {
+        let Some((old, _)) = self.assigned_group(asset) else { return };
+        let cluster = self.settings.cluster.clone();
+        let group = Group { peers, cluster, preferred: None, ..old.clone() };
+        let Some(stream) = self.meta.assignments().stream(&asset.account, &asset.stream) else { return };
+        let op = match asset.consumer.as_ref().and_then(|name| stream.consumers.get(name)) {
+            Some(consumer) => Op::AssignConsumer(ConsumerAssignment {
+                group,
+                reply: String::new(),
+                state: None,
+                ..(**consumer).clone()
+            }),
+            None => Op::UpdateStream(stream.assignment.with_group(group)),
+        };
+        self.forward_proposal(op, turn);
+    }
+
+    /// Drops the peers that an operator has removed from a group that has no leader because of them. Whether it
+    /// must be checked again.
+    fn evict(&mut self, id: u64, asset: &Asset, removed: &[PeerId], turn: &mut Turn<'_>) -> bool {
+        let members = self.groups.raft(id).map(|raft| raft.committed_members().peers).unwrap_or_default();
+        if !members.contains(&self.own) || !removed.iter().any(|peer| members.contains(peer)) {
+            return false;
+        }
+        let time = turn.time;
+        if self.meta.leader.is_some()
+            && let Some(Ok(evicted)) = self.groups.call(id, time, turn.out, |raft, effects| {
+                raft.evict(removed, time, effects).inspect(|_| raft.campaign(time))
+            })
+        {
+            let names = self.nodes.names(&evicted);
+            turn.out.log(Level::Info, &format!("JetStream cluster evicted peers [{names}] for {asset}"));
+        }
+        true
+    }
+
+    /// Asks the other members of a stream's group whether they have its messages.
+    fn check_peers(&mut self, id: u64, asset: &Asset, turn: &mut Turn<'_>) {
+        let (Some(raft), system) = (self.groups.raft(id), &self.settings.system_account) else { return };
+        let (account, stream) = (asset.account.clone(), asset.stream.clone());
+        let check = json!(Check { account, stream, applied: raft.log_start().index.0 }).to_string();
+        for peer in raft.members().peers.iter().filter(|peer| **peer != self.own) {
+            let mut subject = format!("{CHECK_PREFIX}{peer}");
+            if !turn.out.has_interest(system, subject.as_bytes()) {
+                let Some(node) = self.nodes.get(*peer) else { continue };
+                subject = format!("$SYS.REQ.SERVER.{}.HEALTHZ", node.server_id);
+            }
+            let reply = format!("{}{id}.{peer}", self.control.migrations.inbox);
+            let request = Outgoing::plain(subject.as_bytes(), check.as_bytes());
+            turn.out.send(system, ClientId::API, Outgoing { reply: reply.as_bytes(), ..request });
+        }
+    }
+
+    /// Handles such a question or its answer; `false` for other subjects.
+    pub(super) fn migration_message(&mut self, subject: &str, message: &Incoming, turn: &mut Turn<'_>) -> bool {
+        if subject.starts_with(CHECK_PREFIX) {
+            let check: Check = serde_json::from_slice(&message.payload).unwrap_or_default();
+            let id = self.group_of(&super::asset(&check.account, &check.stream, None), turn.engine);
+            let is_complete = |replica: &Copy| {
+                replica.failure.is_none() && replica.progress.current_at.is_some()
+            };
+            let applied = id.filter(|id| self.copies.get(id).is_some_and(is_complete)).and_then(|id| self.groups.raft(id));
+            if applied.is_some_and(|raft| raft.progress().1.0 >= check.applied.max(1)) {
+                self.send_answer(&message.reply, br#"{"data":{"status":"ok"}}"#, turn);
+            }
+            return true;
+        }
+        let migrations = &mut self.control.migrations;
+        let Some(source) = subject.strip_prefix(&migrations.inbox) else { return false };
+        let answer: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+        if let Some((id, peer)) = source.split_once('.')
+            && let (Ok(id), Some(peer)) = (id.parse(), peer_of(peer))
+            && let Some(migration) = migrations.groups.get_mut(&id)
+            && answer.pointer("/data/status").is_some_and(|status| status == "ok")
+        {
+            migration.complete.insert(peer, turn.time);
+        }
+        true
+    }
+}

@@ -1,0 +1,163 @@
+//! The control side of a cluster: everything that follows from the meta group's assignments (spec 08b, spec 10a).
+//!
+//! On the meta leader:
+//! - [`stream_requests`], [`consumer_requests`], [`admin`]: requests become proposals;
+//! - [`reconciling`]: changes of peers, and healing;
+//! - [`results`]: assignments that a server could not carry out.
+//!
+//! On every server:
+//! - [`hosting`]: starts, changes and removes the local streams and consumers;
+//! - [`assets`]: the state of their RAFT groups, and the replies that wait for a leader;
+//! - [`migration`]: a group leader's steps towards the desired peers;
+//! - [`orphans`]: stored streams without an assignment;
+//! - [`servers`]: the other servers, and this server's membership;
+//! - [`leadership`]: step-downs, lame duck mode, observers, balancing;
+//! - [`info`], [`advisories`], [`usage`]: what clients and other servers are told.
+
+mod admin;
+mod advisories;
+mod assets;
+mod consumer_requests;
+mod hosting;
+mod info;
+mod leadership;
+mod migration;
+mod orphans;
+mod reconciling;
+mod results;
+mod servers;
+mod stream_requests;
+mod usage;
+
+pub(super) use hosting::Origin;
+
+use super::requests::WaitingRequest;
+use super::{Cluster, Settings, Turn};
+use crate::meta::convergence::{Asset, Reconcile};
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use assets::Assets;
+use bytes::Bytes;
+use hosting::Changes;
+use jetstream::random::Random;
+use jetstream::server::Incoming;
+use leadership::Leadership;
+use migration::Migrations;
+use orphans::Orphans;
+use servers::Servers;
+use usage::Usage;
+
+/// Interval of the periodic checks.
+const TICK: Time = Time::from_millis(250);
+/// How often waiting requests and changes look whether their account or stream is ready.
+const RETRY: Time = Time::from_millis(10);
+
+/// See the module.
+pub(super) struct Control {
+    changes: Changes,
+    assets: Assets,
+    migrations: Migrations,
+    orphans: Orphans,
+    servers: Servers,
+    leadership: Leadership,
+    pub usage: Usage,
+    pub requests: Vec<WaitingRequest>,
+    /// The server whose removal this leader has proposed, and where the reply goes.
+    server_removal: Option<(PeerId, Bytes)>,
+    next_tick: Time,
+    last_retry: Time,
+}
+
+/// A stream, or one of its consumers.
+pub(super) fn asset(account: &str, stream: &str, consumer: Option<&str>) -> Asset {
+    let (account, stream) = (account.to_owned(), stream.to_owned());
+    Asset { account, stream, consumer: consumer.map(str::to_owned) }
+}
+
+impl Control {
+    pub fn new(settings: &Settings, random: &mut Random) -> Control {
+        Control {
+            changes: Changes::default(),
+            assets: Assets::default(),
+            migrations: Migrations::new(random),
+            orphans: Orphans::default(),
+            servers: Servers::default(),
+            leadership: Leadership::new(settings),
+            usage: Usage::default(),
+            requests: Vec::new(),
+            server_removal: None,
+            next_tick: Time::ZERO,
+            last_retry: Time::ZERO,
+        }
+    }
+
+    /// The subjects of the system account that [`Cluster::control_message`] handles.
+    pub fn subjects(&self, own: PeerId) -> Vec<String> {
+        let events = ["STATSZ", "SHUTDOWN", "LAMEDUCK"].map(|event| format!("$SYS.SERVER.*.{event}"));
+        let mut subjects = events.to_vec();
+        subjects.push(format!("{}>", usage::PREFIX));
+        subjects.extend(self.migrations.subjects(own));
+        subjects
+    }
+
+    /// Whether this server has left the cluster's JetStream. It still relays the requests of its clients.
+    pub fn is_disabled(&self) -> bool {
+        self.servers.disabled.is_some()
+    }
+
+    /// Whether [`Cluster::run_control`] has something to do.
+    pub fn has_work(&self) -> bool {
+        self.changes.has_queued()
+    }
+
+    /// When [`Cluster::tick_control`] has something to do.
+    pub fn deadline(&self) -> Time {
+        let waits = !self.requests.is_empty() || self.changes.has_blocked();
+        let retry = waits.then_some(self.last_retry + RETRY);
+        [retry, self.migrations.deadline()].into_iter().flatten().fold(self.next_tick, Time::min)
+    }
+}
+
+impl Cluster {
+    /// Handles a message of the system account; `false` if its subject is for another part.
+    pub(super) fn control_message(&mut self, subject: &str, message: &Incoming, turn: &mut Turn<'_>) -> bool {
+        if subject.starts_with("$SYS.SERVER.") {
+            self.server_event(subject, &message.payload, turn);
+        } else if let Some(source) = subject.strip_prefix(usage::PREFIX) {
+            self.remote_usage(source, &message.payload, turn);
+        } else if !subject.starts_with("$SYS.JSC.") {
+            return self.migration_message(subject, message, turn);
+        } else if subject.ends_with(".RESULT") {
+            self.assignment_failed(&message.payload, turn);
+        } else if let Ok((asset, request)) = Reconcile::decode(&message.payload) {
+            self.reconcile(&asset, &request, turn);
+        }
+        true
+    }
+
+    /// Follows up on what the groups have applied. Cheap when nothing has happened.
+    pub(super) fn run_control(&mut self, turn: &mut Turn<'_>) {
+        self.check_recovered(turn);
+        self.host_queued(turn);
+        self.send_replies(turn);
+    }
+
+    pub(super) fn tick_control(&mut self, turn: &mut Turn<'_>) {
+        if self.control.last_retry + RETRY <= turn.time {
+            self.control.last_retry = turn.time;
+            self.serve_waiting_requests(turn);
+            self.retry_blocked(turn);
+        }
+        self.tick_migrations(turn);
+        if self.control.next_tick > turn.time {
+            return;
+        }
+        self.control.next_tick = turn.time + TICK;
+        self.tick_servers(turn);
+        self.tick_accounts(turn);
+        self.tick_leaderless(turn);
+        self.tick_orphans(turn);
+        self.tick_balance(turn);
+        self.tick_usage(turn);
+    }
+}

@@ -1,0 +1,280 @@
+//! Stored streams, consumers and logs that no assignment names (spec 08b §5; CLUSTER.md §3).
+//!
+//! They are looked for only when a meta leader has confirmed the assignments. A stream is never deleted for being
+//! unknown: its directory moves to `.orphans` in the store directory, where it stays for a day. A server that had
+//! no meta state, such as a single server that has got a `cluster` block, proposes its streams as assignments.
+
+use super::asset;
+use super::hosting::Files;
+use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
+use crate::meta::assignments::is_removed_by;
+use crate::meta::group::Group;
+use crate::meta::op::Op;
+use crate::meta::planner::group_name;
+use crate::raft::Time;
+use crate::server::{Cluster, Turn, meta};
+use jetstream::config::{StorageType, StreamMeta};
+use jetstream::disk::Durability;
+use jetstream::server::Level;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use sublist::subject::subjects_collide;
+
+/// The directory of streams that were set aside, each named `<seconds since 1970>.<account>.<stream>`.
+const ORPHANS_DIR: &str = ".orphans";
+/// The same for streams that the cluster could not take over. These stay until an operator removes them.
+const CONFLICTS_DIR: &str = ".conflicts";
+/// This file exists while the server has streams from before its membership to propose.
+const ADOPTION_FILE: &str = "adopting";
+/// How long an orphaned stream is kept.
+const KEPT_SECONDS: i64 = 24 * 60 * 60;
+/// Orphans are deleted sooner when the disk has less room than this.
+const LOW_SPACE_BYTES: u64 = 1 << 30;
+/// How often they are looked at.
+const SWEEP_INTERVAL: Time = Time::from_secs(600);
+/// How soon proposals that may have been lost are repeated.
+const ADOPTION_RETRY: Time = Time::from_millis(500);
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Orphans {
+    /// The server had no meta state when it started.
+    pub is_new_member: bool,
+    /// The meta group starts anew when its old log has been deleted.
+    pub restarts_meta: bool,
+    /// When stored streams are compared with the assignments again.
+    next_check: Option<Time>,
+    next_sweep: Option<Time>,
+}
+
+impl Cluster {
+    fn adoption_file(&self, turn: &Turn<'_>) -> PathBuf {
+        self.logs_dir(turn).join(ADOPTION_FILE)
+    }
+
+    fn is_adopting(&self, turn: &Turn<'_>) -> bool {
+        turn.engine.disk().exists(&self.adoption_file(turn))
+    }
+
+    /// Records that the stored streams are unknown to the meta group, and so are no orphans.
+    pub(super) fn begin_adoption(&mut self, turn: &mut Turn<'_>) {
+        if turn.engine.stored_stream_names().is_empty() {
+            return;
+        }
+        let disk = turn.engine.disk();
+        let written = disk
+            .create_dir_all(&self.logs_dir(turn))
+            .and_then(|()| disk.write_atomic(&self.adoption_file(turn), b"", Durability::Synced));
+        if let Err(error) = written {
+            turn.out.log(Level::Error, &format!("JetStream cannot offer its streams to the cluster: {error}"));
+        }
+    }
+
+    /// Compares what is stored with the confirmed assignments.
+    pub(crate) fn check_orphans(&mut self, turn: &mut Turn<'_>) {
+        let own = self.own;
+        let has_assets = self.meta.assignments().all().any(|stream| stream.assignment.group.has(own));
+        if std::mem::take(&mut self.control.orphans.is_new_member) && has_assets {
+            let text = format!(
+                "JetStream started with an empty meta state, but the cluster has streams on this server: \
+                 replicated ones are refilled from their peers, others have lost their messages. \
+                 Check that {} is on the right volume",
+                turn.engine.settings().store_dir.display(),
+            );
+            turn.out.log(Level::Warn, &text);
+        }
+        let is_adopting = self.is_adopting(turn);
+        let mut is_waiting = false;
+        let mut streams: BTreeSet<(String, String)> = turn.engine.stored_stream_names().into_iter().collect();
+        streams.extend(turn.engine.hosted_streams());
+        for (account, name) in streams {
+            let assigned = self.meta.assignments().stream(&account, &name);
+            if assigned.is_some_and(|stream| stream.assignment.group.has(own)) {
+                is_waiting |= self.check_consumers(&account, &name, is_adopting, turn);
+            } else if is_adopting && assigned.is_none() {
+                is_waiting |= self.adopt_stream(&account, &name, turn);
+            } else {
+                self.set_aside(&account, &name, is_adopting, turn);
+            }
+        }
+        self.remove_orphaned_logs(turn);
+        self.control.orphans.next_check = is_waiting.then_some(turn.time + ADOPTION_RETRY);
+        self.control.orphans.next_sweep.get_or_insert(turn.time + SWEEP_INTERVAL);
+        if is_adopting && !is_waiting {
+            // If it stays, the next start proposes streams that were deleted meanwhile; nothing is lost.
+            let _ = turn.engine.disk().remove_file(&self.adoption_file(turn));
+            for (account, name) in turn.engine.stored_stream_names() {
+                self.requeue(&account, Some(&name));
+            }
+        }
+    }
+
+    /// Whether a stream that is being taken over has stored consumers without an assignment. Opened without them,
+    /// an interest stream would drop its messages.
+    pub(super) fn awaits_adopted_consumers(&self, account: &str, stream: &str, turn: &Turn<'_>) -> bool {
+        let is_unknown = |name: &String| self.meta.assignments().consumer(account, stream, name).is_none();
+        turn.engine.hosted(account, stream).is_none()
+            && self.is_adopting(turn)
+            && turn.engine.consumer_names_of(account, stream).iter().any(is_unknown)
+    }
+
+    /// Removes or proposes the consumers of a stream that have no assignment. Whether any was proposed.
+    fn check_consumers(&mut self, account: &str, stream: &str, is_adopting: bool, turn: &mut Turn<'_>) -> bool {
+        let Some(found) = self.meta.assignments().stream(account, stream) else { return false };
+        let parent = found.assignment.clone();
+        let mut names = turn.engine.consumer_names_of(account, stream);
+        names.retain(|name| found.consumers.get(name).is_none_or(|known| !known.group.has(self.own)));
+        let stored = (is_adopting && !names.is_empty()).then(|| turn.engine.stored_stream(account, stream));
+        let stored = stored.flatten().map(|stored| stored.created.to_timestamp());
+        if stored.is_some_and(|created| created != parent.created.to_timestamp()) {
+            // They belong to another stream of this name, and are set aside with it.
+            return false;
+        }
+        let adopts = is_adopting && !parent.group.is_replicated();
+        let mut is_waiting = false;
+        for name in names {
+            let is_known = self.meta.assignments().consumer(account, stream, &name).is_some();
+            let stored = (adopts && !is_known).then(|| turn.engine.stored_consumer(account, stream, &name));
+            if let Some(mut stored) = stored.flatten().filter(|stored| !stored.config.direct) {
+                stored.config.num_replicas = stored.config.num_replicas.min(1);
+                let (client, group) = (parent.client.clone(), self.own_group('C'));
+                let new = ConsumerAssignment::new(client, stored.created, stream, &name, stored.config, group);
+                self.forward_proposal(Op::AssignConsumer(new), turn);
+                is_waiting = true;
+            } else {
+                let consumer = asset(account, stream, Some(&name));
+                turn.out.log(Level::Warn, &format!("Detected orphaned {consumer}, will cleanup"));
+                self.remove_local_consumer(&consumer, None, turn);
+                turn.engine.remove_stored_consumer(account, stream, &name, turn.out);
+            }
+        }
+        is_waiting
+    }
+
+    fn own_group(&mut self, kind: char) -> Group {
+        let (storage, cluster) = (StorageType::File, self.settings.cluster.clone());
+        let name = group_name(kind, 1, storage, &mut self.random);
+        Group { name, peers: vec![self.own], storage, cluster, ..Group::default() }
+    }
+
+    /// Proposes a stored stream with one replica on this server. Whether its assignment is awaited.
+    fn adopt_stream(&mut self, account: &str, name: &str, turn: &mut Turn<'_>) -> bool {
+        let stored = turn.engine.stored_stream(account, name);
+        let collides = |stored: &StreamMeta| {
+            let others = self.meta.assignments().streams(account);
+            let mut taken = others.flat_map(|other| other.assignment.stream.config.subjects.iter());
+            let own = &stored.config.subjects;
+            taken.any(|other| own.iter().any(|own| subjects_collide(own.as_bytes(), other.as_bytes())))
+        };
+        // A replica of a replicated stream is not that stream.
+        let Some(stored) = stored.filter(|stored| stored.config.num_replicas <= 1 && !collides(stored)) else {
+            self.set_aside(account, name, true, turn);
+            return false;
+        };
+        if self.meta_members().contains(&self.own) && self.meta.leader.is_some() {
+            turn.out.log(Level::Info, &format!("JetStream cluster takes over stream '{account} > {name}'"));
+            let cluster = self.settings.cluster.clone();
+            let client = Requester { account: account.to_owned(), cluster, ..Requester::default() };
+            let group = self.own_group('S');
+            let assignment = self.new_assignment(client, stored.created, stored.config, group);
+            self.forward_proposal(Op::AssignStream(assignment), turn);
+        }
+        true
+    }
+
+    /// Sets a local stream aside that has the name of the assigned one and is another.
+    pub(super) fn set_aside_namesake(&mut self, assigned: &StreamAssignment, turn: &mut Turn<'_>) {
+        let (account, name) = (assigned.account(), assigned.name());
+        let created = match turn.engine.hosted(account, name) {
+            Some(id) => turn.engine.stream(id).map(jetstream::stream::Stream::created),
+            None if !assigned.group.has(self.own) => None,
+            None => turn.engine.stored_stream(account, name).map(|stored| stored.created.to_timestamp()),
+        };
+        if created.is_some_and(|created| created != assigned.created.to_timestamp()) {
+            let is_conflict = self.is_adopting(turn);
+            self.set_aside(account, name, is_conflict, turn);
+        }
+    }
+
+    /// Deletes the files of a stream that was deleted while it did not run here.
+    pub(super) fn remove_stored_stream(&mut self, gone: &StreamAssignment, turn: &mut Turn<'_>) {
+        let stored = turn.engine.stored_stream(gone.account(), gone.name());
+        if stored.is_some_and(|stored| is_removed_by(stored.created, gone)) {
+            self.groups.remove_dir(turn.engine.disk().clone(), turn.engine.stream_dir(gone.account(), gone.name()));
+        }
+    }
+
+    /// Sets all stored streams aside; they do not run.
+    pub(super) fn set_aside_all(&mut self, turn: &mut Turn<'_>) {
+        for (account, name) in turn.engine.stored_stream_names() {
+            self.set_aside(&account, &name, false, turn);
+        }
+        self.control.orphans.next_sweep.get_or_insert(turn.time + SWEEP_INTERVAL);
+    }
+
+    fn set_aside(&mut self, account: &str, name: &str, is_conflict: bool, turn: &mut Turn<'_>) {
+        let stream = asset(account, name, None);
+        self.unload_stream(&stream, Files::Delete, turn);
+        let (disk, from) = (turn.engine.disk(), turn.engine.stream_dir(account, name));
+        if !disk.exists(&from) {
+            return;
+        }
+        let dir = turn.engine.settings().store_dir.join(if is_conflict { CONFLICTS_DIR } else { ORPHANS_DIR });
+        let to = dir.join(format!("{}.{account}.{name}", seconds(turn)));
+        let moved = disk.create_dir_all(&dir).and_then(|()| disk.rename(&from, &to));
+        let to = to.display();
+        let text = match moved {
+            Err(error) => format!("Detected orphaned {stream}, which cannot be moved to {to}: {error}"),
+            Ok(()) if is_conflict => {
+                format!("The cluster cannot take over {stream}: its name, subjects or replicas conflict; its files are kept in {to}")
+            }
+            Ok(()) => format!("Detected orphaned {stream}; its files are kept for a day in {to}"),
+        };
+        turn.out.log(Level::Warn, &text);
+    }
+
+    /// The logs of groups that this server is not in any more must not vote or be used again.
+    fn remove_orphaned_logs(&mut self, turn: &mut Turn<'_>) {
+        let mut used: BTreeSet<&str> = self.control.assets.iter().map(|(_, found)| &*found.group).collect();
+        for stream in self.meta.assignments().all() {
+            let consumers = stream.consumers.values().map(|consumer| &consumer.group);
+            let groups = consumers.chain([&stream.assignment.group]);
+            used.extend(groups.filter(|group| group.has(self.own)).map(|group| &*group.name));
+        }
+        let (dir, disk) = (self.logs_dir(turn), turn.engine.disk());
+        for entry in disk.list(&dir).unwrap_or_default() {
+            let is_log = entry.is_dir && entry.name != meta::NAME && entry.name.contains("-R");
+            if is_log && !used.contains(&*entry.name) {
+                self.groups.remove_dir(disk.clone(), dir.join(entry.name));
+            }
+        }
+    }
+
+    pub(super) fn tick_orphans(&mut self, turn: &mut Turn<'_>) {
+        let is_due = |at: &mut Time| *at <= turn.time;
+        let is_confirmed = !self.meta.assignments().is_recovering() && !self.control.is_disabled();
+        let is_settled = !self.control.changes.has_queued() && !self.control.changes.has_blocked();
+        let orphans = &mut self.control.orphans;
+        let sweeps = orphans.next_sweep.take_if(is_due).is_some();
+        if is_confirmed && is_settled && orphans.next_check.take_if(is_due).is_some() {
+            self.check_orphans(turn);
+        }
+        if !sweeps {
+            return;
+        }
+        self.control.orphans.next_sweep = Some(turn.time + SWEEP_INTERVAL);
+        let (dir, disk) = (turn.engine.settings().store_dir.join(ORPHANS_DIR), turn.engine.disk());
+        let is_low = disk.free_bytes(&dir).is_some_and(|free| free < LOW_SPACE_BYTES);
+        for entry in disk.list(&dir).unwrap_or_default() {
+            let since = entry.name.split('.').next().and_then(|since| since.parse::<i64>().ok());
+            if since.is_some_and(|since| is_low || since.saturating_add(KEPT_SECONDS) <= seconds(turn)) {
+                turn.out.log(Level::Info, &format!("Deleting the files of orphaned stream {}", entry.name));
+                self.groups.remove_dir(disk.clone(), dir.join(entry.name));
+            }
+        }
+    }
+}
+
+fn seconds(turn: &Turn<'_>) -> i64 {
+    turn.now.seconds()
+}

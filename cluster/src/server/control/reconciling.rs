@@ -1,0 +1,196 @@
+//! The meta leader's side of changes of peers: it proposes them, answers the steps that group leaders ask for,
+//! and heals groups that have lost peers (spec 10a §5, §6.5, §12).
+
+use crate::meta::Assignments;
+use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
+use crate::meta::convergence::{Asset, Reconcile, reconcile};
+use crate::meta::group::Group;
+use crate::meta::op::Op;
+use crate::meta::placement::{Choice, Loads};
+use crate::meta::planner::{Departure, Planner, consumer_replicas, group_name};
+use crate::raft::types::PeerId;
+use crate::server::{Cluster, Turn};
+use std::sync::Arc;
+
+/// The first version that knows desired states.
+const DESIRED_STATE_SINCE: (u64, u64) = (2, 15);
+
+impl Cluster {
+    /// The members of the meta group.
+    pub(crate) fn meta_members(&self) -> &[PeerId] {
+        self.groups.raft(self.meta.id).map_or(&[], |raft| &raft.members().peers)
+    }
+
+    /// Runs the planner on the assignments as they are with all proposals in flight.
+    pub(super) fn plan<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>, &Assignments) -> T) -> T {
+        let loads = self.meta.planned().loads(self.settings.rules.max_ha_assets > 0);
+        self.plan_with(&loads, plan)
+    }
+
+    /// The same for consumers, whose placement looks at the load of servers only if `max_ha_assets` is set.
+    pub(super) fn plan_without_loads<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>) -> T) -> T {
+        if self.settings.rules.max_ha_assets > 0 {
+            return self.plan(|planner, _| plan(planner));
+        }
+        self.plan_with(&Loads::new(), |planner, _| plan(planner))
+    }
+
+    fn plan_with<T>(
+        &mut self,
+        loads: &Loads,
+        plan: impl FnOnce(&mut Planner<'_>, &Assignments) -> T,
+    ) -> T {
+        let members = self.meta_members().to_vec();
+        let choice =
+            Choice { members: &members, nodes: &self.nodes, loads, rules: &self.settings.rules };
+        plan(&mut Planner { choice, random: &mut self.random }, self.meta.planned())
+    }
+
+    /// Whether a server is known to run a version without desired states.
+    pub(super) fn is_old(&self, peer: PeerId) -> bool {
+        self.nodes.get(peer).is_some_and(|node| !node.is_at_least(DESIRED_STATE_SINCE))
+    }
+
+    /// Whether such a server has or will get a replica of the group.
+    pub(super) fn has_old_peer(&self, group: &Group) -> bool {
+        group.peers.iter().chain(group.target(0)).any(|peer| self.is_old(*peer))
+    }
+
+    /// The streams that this server may change, of those that `filter` accepts.
+    pub(super) fn supported_streams(
+        &self,
+        filter: impl Fn(&StreamAssignment) -> bool,
+    ) -> Vec<Arc<StreamAssignment>> {
+        let all = self.meta.planned().all().map(|stream| &stream.assignment);
+        all.filter(|found| found.stream.unsupported().is_none() && filter(found)).cloned().collect()
+    }
+
+    /// Proposes a stream's new assignment, and what follows from it for its consumers.
+    pub(super) fn propose_stream_change(&mut self, mut new: StreamAssignment, turn: &mut Turn<'_>) {
+        if self.has_old_peer(&new.group) {
+            let replicas = new.replicas();
+            self.plan_without_loads(|p| p.without_desired_state(&mut new.group, replicas));
+        }
+        let consumers = self.remap_consumers(&new);
+        self.propose_ops(std::iter::once(Op::UpdateStream(new)).chain(consumers).collect(), turn);
+    }
+
+    /// Proposes a consumer's new assignment.
+    pub(super) fn propose_consumer_change(&mut self, mut new: ConsumerAssignment, turn: &mut Turn<'_>) {
+        if let Ok(stream) = self.planned_stream(new.account(), &new.stream) {
+            self.fit_to_old_peers(&mut new, &stream);
+        }
+        self.propose(Op::AssignConsumer(new), turn);
+    }
+
+    fn fit_to_old_peers(&mut self, consumer: &mut ConsumerAssignment, stream: &StreamAssignment) {
+        if consumer.group.desired.is_some() && self.has_old_peer(&stream.group) {
+            let replicas = consumer_replicas(&consumer.consumer.config, &stream.stream.config);
+            self.plan_without_loads(|p| p.without_desired_state(&mut consumer.group, replicas));
+        }
+    }
+
+    fn remap_consumers(&mut self, stream: &StreamAssignment) -> Vec<Op> {
+        let mut ops = self.plan_with(&Loads::new(), |planner, planned| {
+            let found = planned.stream(stream.account(), stream.name());
+            found.map_or_else(Vec::new, |found| planner.remap_consumers(found, stream))
+        });
+        for op in &mut ops {
+            if let Op::AssignConsumer(consumer) = op {
+                self.fit_to_old_peers(consumer, stream);
+            }
+        }
+        ops
+    }
+
+    /// The leader of a group asks for the next step towards its desired state.
+    pub(super) fn reconcile(&mut self, asset: &Asset, request: &Reconcile, turn: &mut Turn<'_>) {
+        let Ok(stream) = self.planned_stream(&asset.account, &asset.stream) else { return };
+        if stream.stream.unsupported().is_some() || request.term == 0 {
+            return;
+        }
+        match &asset.consumer {
+            None => self.reconcile_stream(&stream, request, turn),
+            Some(name) => self.reconcile_consumer(&stream, name, request, turn),
+        }
+    }
+
+    fn reconcile_stream(&mut self, old: &StreamAssignment, request: &Reconcile, turn: &mut Turn<'_>) {
+        let consumers =
+            if old.group.desired.is_some() { self.remap_consumers(old) } else { Vec::new() };
+        let stream = self.meta.planned().stream(old.account(), old.name());
+        let mut all = stream.into_iter().flat_map(|stream| stream.consumers.values());
+        let settled = consumers.is_empty() && all.all(|consumer| consumer.group.desired.is_none());
+        let next = self.next_group('S', &old.group, old.replicas(), request, settled);
+        let update = next.map(|group| Op::UpdateStream(old.with_group(group)));
+        self.propose_ops(update.into_iter().chain(consumers).collect(), turn);
+    }
+
+    fn reconcile_consumer(
+        &mut self,
+        stream: &StreamAssignment,
+        name: &str,
+        request: &Reconcile,
+        turn: &mut Turn<'_>,
+    ) {
+        let Ok(old) = self.planned_consumer(stream.account(), stream.name(), name) else { return };
+        let can_host = |peer: &PeerId| old.group.has(*peer) || stream.group.has(*peer);
+        if old.consumer.unsupported().is_some() || !request.meta_peers.iter().flatten().all(can_host) {
+            return;
+        }
+        let replicas = consumer_replicas(&old.consumer.config, &stream.stream.config);
+        if let Some(group) = self.next_group('C', &old.group, replicas, request, true) {
+            self.propose(Op::AssignConsumer(ConsumerAssignment { group, ..old }), turn);
+        }
+    }
+
+    fn next_group(
+        &mut self,
+        kind: char,
+        old: &Group,
+        replicas: usize,
+        request: &Reconcile,
+        settled: bool,
+    ) -> Option<Group> {
+        let mut group = reconcile(old, replicas, request, settled, &mut || self.random.id())?;
+        match &mut group.desired {
+            // A move that version 2.14 began names no cluster to go to.
+            Some(desired) if old.desired.is_none() => {
+                let node = desired.peers.first().and_then(|peer| self.nodes.get(*peer));
+                desired.cluster = node.map_or(&old.cluster, |node| &node.cluster).clone();
+            }
+            // The log is deleted; a later scale-up must not find a rest of it.
+            None if group.peers.len() == 1 => {
+                group.name = group_name(kind, 1, group.storage, &mut self.random);
+            }
+            _ => {}
+        }
+        Some(group)
+    }
+
+    /// Replaces the peers that have left the meta group and fills missing replicas, on `newcomer` alone if there
+    /// is one.
+    pub(crate) fn heal_streams(&mut self, newcomer: Option<PeerId>, turn: &mut Turn<'_>) {
+        let members = self.meta_members().to_vec();
+        let is_other = |peer: &PeerId| newcomer.is_some_and(|newcomer| newcomer != *peer);
+        let ignored: Vec<PeerId> = members.iter().copied().filter(is_other).collect();
+        for old in self.supported_streams(|_| true) {
+            let involved = old.group.peers.iter().chain(old.target_peers()).copied();
+            let mut gone: Vec<PeerId> = involved.filter(|peer| !members.contains(peer)).collect();
+            gone.sort_unstable();
+            gone.dedup();
+            let needs_peers = !gone.is_empty() || old.target_peers().len() < old.replicas();
+            let group = needs_peers
+                .then(|| self.plan(|p, _| p.replace_peers(&old, &gone, Departure::Remove, &ignored)));
+            match group.flatten() {
+                Some(group) => self.propose_stream_change(old.with_group(group), turn),
+                // A leader of version 2.14 is still moving the consumers itself.
+                None if old.group.peers.len() > old.replicas() => {}
+                None => {
+                    let consumers = self.remap_consumers(&old);
+                    self.propose_ops(consumers, turn);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Assignments that a server could not carry out (spec 08b §12).
+//!
+//! The server reports to the meta leader. That answers the client, and removes an asset that was only just
+//! created, so that a failed request leaves nothing behind.
+
+use super::assets::Reply;
+use crate::meta::assignment::StreamAssignment;
+use crate::meta::convergence::Asset;
+use crate::meta::op::Op;
+use crate::raft::Time;
+use crate::server::{Cluster, Turn};
+use bytes::Bytes;
+use jetstream::api_error::ApiError;
+use jetstream::server::{Announcement, Level};
+use jetstream::time::DateTime;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+/// An asset that fails within so long after its creation is removed.
+const NEW_FOR: Time = Time::from_secs(5);
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Report {
+    account: String,
+    stream: String,
+    consumer: String,
+    #[serde(alias = "create_response", alias = "restore_response")]
+    response: Option<Value>,
+    is_update: bool,
+}
+
+impl Cluster {
+    /// Logs a failure, and reports it to the meta leader if a client waits.
+    pub(super) fn report_failure(&mut self, asset: &Asset, error: ApiError, reply: Option<Reply>, turn: &mut Turn<'_>) {
+        turn.out.log(Level::Warn, &format!("JetStream cluster could not run {asset}: {error}"));
+        let Some(reply) = reply else { return };
+        let is_update = reply.announcement != Announcement::Created;
+        let mut report = json!({ "account": asset.account, "stream": asset.stream });
+        let (kind, field, subject) = match &asset.consumer {
+            None => ("stream", "create_response", "$SYS.JSC.STREAM.ASSIGNMENT.RESULT"),
+            Some(name) => {
+                report["consumer"] = name.as_str().into();
+                ("consumer", "response", "$SYS.JSC.CONSUMER.ASSIGNMENT.RESULT")
+            }
+        };
+        let kind = format!("io.nats.jetstream.api.v1.{kind}_create_response");
+        report[field] = json!({ "type": kind, "error": error });
+        report["is_update"] = is_update.into();
+        turn.out.send_system(subject, report.to_string().as_bytes());
+    }
+
+    /// The meta leader gets such a report.
+    pub(super) fn assignment_failed(&mut self, report: &[u8], turn: &mut Turn<'_>) {
+        let Ok(report) = serde_json::from_slice::<Report>(report) else { return };
+        let Some(stream) = self.meta.planned().stream(&report.account, &report.stream) else { return };
+        let is_new = |created: DateTime| {
+            !report.is_update && turn.now.saturating_since(created.to_timestamp()) < NEW_FOR
+        };
+        let (reply, removal) = if report.consumer.is_empty() {
+            let failed = &stream.assignment;
+            // A restore takes as long as its archive is; its stream exists for nobody before the end.
+            let removes = is_new(failed.created) || failed.restore_state.is_some();
+            let removal = StreamAssignment { reply: String::new(), ..(**failed).clone() };
+            (failed.reply.clone(), removes.then_some(Op::RemoveStream(removal)))
+        } else {
+            let Some(failed) = stream.consumers.get(&report.consumer) else { return };
+            let mut removal = (**failed).clone();
+            let reply = std::mem::take(&mut removal.reply);
+            (reply, is_new(failed.created).then_some(Op::RemoveConsumer(removal)))
+        };
+        if let Some(response) = report.response {
+            self.send_answer(&Bytes::from(reply), response.to_string().as_bytes(), turn);
+        }
+        self.propose_ops(removal.into_iter().collect(), turn);
+    }
+}

@@ -1,0 +1,276 @@
+//! The other servers of the domain, and this server's own membership (spec 08b §1, §2, §22; CLUSTER.md §7).
+
+use super::hosting::Files;
+use crate::meta::nodes::{Node, peer_id};
+use crate::raft::Time;
+use crate::raft::types::{Index, PeerId};
+use crate::server::meta::{self, Meta};
+use crate::server::{Cluster, Turn};
+use jetstream::disk::Durability;
+use jetstream::server::Level;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+/// The meta leader takes a member for offline that has not answered its heartbeats for so long.
+const UNRESPONSIVE: Time = Time::from_secs(4);
+/// How often the log says why there is no meta leader.
+const LEADERLESS_REPORT: Time = Time::from_secs(10);
+/// The file with the names of the members, so that the log can name those that are missing after a restart.
+const NAMES_FILE: &str = "members.json";
+/// This file exists if the last leafnode connection showed that the server does not extend the hub's domain.
+pub(crate) const NOT_EXTENDED_FILE: &str = "not-extended";
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Servers {
+    /// Why this server has left the cluster's JetStream.
+    pub disabled: Option<String>,
+    /// New members of the meta group that have not published their statistics yet.
+    newcomers: BTreeSet<PeerId>,
+    /// Servers whose subscriptions have been seen. When these vanish, the connection to the server has closed.
+    connected: BTreeSet<PeerId>,
+    /// When the log next says why there is no meta leader.
+    next_report: Option<Time>,
+    /// The content of [`NAMES_FILE`].
+    saved_names: Vec<String>,
+}
+
+impl Cluster {
+    /// The directory of the RAFT logs.
+    pub(super) fn logs_dir(&self, turn: &Turn<'_>) -> PathBuf {
+        turn.engine.settings().store_dir.join(&self.settings.system_account).join("_js_")
+    }
+
+    /// Reads what the last run has left beside the logs. Must be called before the meta group's log is opened.
+    pub(crate) fn start_control(&mut self, turn: &mut Turn<'_>) {
+        let (dir, disk) = (self.logs_dir(turn), turn.engine.disk().clone());
+        let names = disk.read(&dir.join(NAMES_FILE)).unwrap_or_default();
+        let names: Vec<String> = serde_json::from_slice(&names).unwrap_or_default();
+        names.iter().for_each(|name| self.nodes.remember(name));
+        self.control.servers.saved_names = names;
+        if self.settings.is_observer && disk.exists(&dir.join(NOT_EXTENDED_FILE)) {
+            self.observe_meta(false, turn);
+        }
+        if !disk.exists(&dir.join(meta::NAME)) {
+            self.control.orphans.is_new_member = true;
+            self.begin_adoption(turn);
+        }
+    }
+
+    pub(crate) fn meta_opened(&mut self, turn: &mut Turn<'_>) {
+        if self.control.leadership.is_meta_observer() {
+            turn.out.log(Level::Info, "Turning JetStream metadata controller Observer Mode on");
+        }
+        self.apply_observer_rules(self.meta.id, turn);
+        let known: Vec<PeerId> = self.nodes.iter().map(|(peer, _)| peer).collect();
+        self.groups.call(self.meta.id, turn.time, turn.out, |raft, _| {
+            known.into_iter().for_each(|peer| raft.admit(peer));
+        });
+    }
+
+    pub(super) fn remember_extension(&self, extends: bool, turn: &mut Turn<'_>) {
+        let (path, disk) = (self.logs_dir(turn).join(NOT_EXTENDED_FILE), turn.engine.disk());
+        // Without the file the next start waits for its leafnode connection, as the first one did.
+        let _ = if extends { disk.remove_file(&path) } else { disk.write_atomic(&path, b"", Durability::Lazy) };
+    }
+
+    /// `STATSZ`, `SHUTDOWN` or `LAMEDUCK` of a server.
+    pub(super) fn server_event(&mut self, subject: &str, payload: &[u8], turn: &mut Turn<'_>) {
+        let outcome = if subject.ends_with(".STATSZ") {
+            Node::from_statsz(payload, turn.time).map(|node| self.server_seen(node, turn))
+        } else {
+            self.nodes.gone_by(payload)
+        };
+        if let Err(error) = outcome {
+            turn.out.log(Level::Warn, &format!("A message on {subject} cannot be read: {error}"));
+        }
+    }
+
+    fn server_seen(&mut self, node: Node, turn: &mut Turn<'_>) {
+        let (peer, domain, time) = (peer_id(&node.name), &self.settings.domain, turn.time);
+        if !domain.is_empty() && !node.domain.is_empty() && node.domain != *domain {
+            return;
+        }
+        if peer == self.own && node.server_id != self.settings.server_id {
+            return self.namesake_seen(&node, turn);
+        }
+        let before = self.nodes.get(peer).map(|known| known.server_id.clone());
+        let (has_jetstream, has_started) = (node.jetstream, before.as_ref() != Some(&node.server_id));
+        if !self.nodes.update(node) || !has_jetstream {
+            return;
+        }
+        if has_started {
+            self.control.servers.connected.remove(&peer);
+            self.control.usage.publish_all();
+            if self.control.assets.iter().next().is_some() {
+                self.control.leadership.balance_soon(time);
+            }
+            self.groups.call(self.meta.id, time, turn.out, |raft, effects| {
+                raft.admit(peer);
+                raft.peer_came(time, effects);
+            });
+        }
+        if self.control.servers.newcomers.remove(&peer) {
+            self.server_added(peer, turn);
+        }
+    }
+
+    /// Two servers with one name have one peer id and would vote twice. The one that started later gives up.
+    fn namesake_seen(&mut self, other: &Node, turn: &mut Turn<'_>) {
+        let Some(own) = self.nodes.get(self.own).filter(|own| own.room.is_some()) else { return };
+        let is_later = (own.started, &own.server_id) > (other.started, &other.server_id);
+        if other.jetstream && is_later && !self.control.is_disabled() {
+            let reason = format!(
+                "server name {:?} is used by {} in cluster {:?} and by this server, {} in cluster {:?}",
+                own.name, other.server_id, other.cluster, own.server_id, own.cluster,
+            );
+            turn.out.log(Level::Error, &format!("JetStream being DISABLED, {reason}"));
+            self.disable(reason, Files::Keep, turn);
+        }
+    }
+
+    /// The meta group has a new member, which may fill streams that lack a replica.
+    pub(crate) fn server_added(&mut self, peer: PeerId, turn: &mut Turn<'_>) {
+        if self.nodes.get(peer).is_none_or(|node| node.room.is_none()) {
+            self.control.servers.newcomers.insert(peer);
+        } else if self.meta.leads.is_some() {
+            self.heal_streams(Some(peer), turn);
+        }
+    }
+
+    /// An operator has removed this server. It keeps nothing that could come back under its old assignments.
+    pub(crate) fn removed_from_cluster(&mut self, turn: &mut Turn<'_>) {
+        turn.out.log(Level::Error, "JetStream being DISABLED, our server was removed from the cluster");
+        let settings = &self.settings;
+        let fields = json!({
+            "server": settings.server_name, "server_id": settings.server_id, "cluster": settings.cluster,
+        });
+        self.advise_system("SERVER.REMOVED", "server_removed", fields, turn);
+        self.disable("this server was removed from the cluster".to_owned(), Files::Delete, turn);
+        self.set_aside_all(turn);
+    }
+
+    fn disable(&mut self, reason: String, logs: Files, turn: &mut Turn<'_>) {
+        self.control.servers.disabled = Some(reason);
+        self.stop_all(logs, turn);
+    }
+
+    /// Stops all streams and leaves the meta group.
+    fn stop_all(&mut self, logs: Files, turn: &mut Turn<'_>) {
+        for (account, stream) in turn.engine.hosted_streams() {
+            self.unload_stream(&super::asset(&account, &stream, None), logs, turn);
+        }
+        self.withdraw(self.meta.id, turn);
+        self.stop_leading_meta(turn);
+        self.meta.leader = None;
+        if logs == Files::Keep {
+            self.groups.keep_log(self.meta.id);
+        }
+        self.close_group(self.meta.id, meta::NAME, turn);
+    }
+
+    /// Gives up this server's own meta state to join another meta group. Its streams are offered to that one.
+    pub(super) fn reset_meta(&mut self, turn: &mut Turn<'_>) {
+        if self.control.is_disabled() {
+            return;
+        }
+        self.stop_all(Files::Delete, turn);
+        self.control.changes = super::Changes::default();
+        self.begin_adoption(turn);
+        self.control.orphans.restarts_meta = true;
+    }
+
+    /// Why this server has left the cluster's JetStream, if it has.
+    pub(crate) fn disabled_reason(&self) -> Option<&str> {
+        self.control.servers.disabled.as_deref()
+    }
+
+    pub(super) fn tick_servers(&mut self, turn: &mut Turn<'_>) {
+        let dir = self.logs_dir(turn);
+        // The old log is deleted by another thread.
+        if self.control.orphans.restarts_meta && !turn.engine.disk().exists(&dir.join(meta::NAME)) {
+            self.control.orphans.restarts_meta = false;
+            let Cluster { groups, settings, random, .. } = self;
+            self.meta = Meta::start(turn.engine, groups, settings, dir, random, turn.now);
+        }
+        self.check_presence(turn);
+        self.leave_out_servers_without_jetstream(turn);
+        self.save_names(turn);
+        if self.meta.leader.is_some() || self.control.is_disabled() {
+            self.control.servers.next_report = None;
+        } else if *self.control.servers.next_report.get_or_insert(turn.time + LEADERLESS_REPORT / 2) <= turn.time {
+            self.control.servers.next_report = Some(turn.time + LEADERLESS_REPORT);
+            turn.out.log(Level::Warn, &format!("JetStream cluster has no metadata leader: {}", self.quorum_report()));
+        }
+    }
+
+    /// A server is offline when the connection to it has closed, or when it does not answer the meta leader.
+    fn check_presence(&mut self, turn: &mut Turn<'_>) {
+        let progress = self.groups.raft(self.meta.id).map(|raft| raft.replicas()).unwrap_or_default();
+        let (system, connected) = (&self.settings.system_account, &mut self.control.servers.connected);
+        self.nodes.check(self.own, turn.time, |peer, node| {
+            let subject = format!("$SYS.REQ.SERVER.{}.STATSZ", node.server_id);
+            let has_interest = turn.out.has_interest(system, subject.as_bytes());
+            connected.extend(has_interest.then_some(peer));
+            let heard = progress.iter().find(|found| found.peer == peer).map(|found| found.heard);
+            (has_interest || !connected.contains(&peer))
+                && heard.is_none_or(|heard| turn.time < heard.max(node.seen) + UNRESPONSIVE)
+        });
+    }
+
+    /// A new meta group expects a member for each configured route. Once all of these servers are known, those
+    /// without JetStream are left out.
+    fn leave_out_servers_without_jetstream(&mut self, turn: &mut Turn<'_>) {
+        let Some(raft) = self.groups.raft(self.meta.id).filter(|raft| raft.last().index == Index(0)) else { return };
+        let expected = raft.members().cluster_size;
+        // A server publishes its first statistics while JetStream may still be starting.
+        let settled = || self.nodes.iter().filter(|(_, node)| node.online && (node.jetstream || node.reports > 2));
+        let with_jetstream = u32::try_from(settled().filter(|(_, node)| node.jetstream).count()).unwrap_or(expected).max(2);
+        if settled().count() >= expected as usize && with_jetstream < expected {
+            let text = format!("Adjusting JetStream expected peer set size to {with_jetstream} from original {expected}");
+            turn.out.log(Level::Info, &text);
+            let time = turn.time;
+            self.groups.call(self.meta.id, time, turn.out, |raft, effects| {
+                raft.expect_members(with_jetstream, time, effects);
+            });
+        }
+    }
+
+    fn save_names(&mut self, turn: &mut Turn<'_>) {
+        let members = self.meta_members().iter().filter_map(|peer| self.nodes.get(*peer));
+        let names: Vec<String> = members.map(|node| node.name.clone()).collect();
+        if self.meta.leader.is_some() && names != self.control.servers.saved_names {
+            let (path, content) = (self.logs_dir(turn).join(NAMES_FILE), json!(names).to_string());
+            // The names only make messages clearer; without them, peer ids are shown.
+            let _ = turn.engine.disk().write_atomic(&path, content.as_bytes(), Durability::Lazy);
+            self.control.servers.saved_names = names;
+        }
+    }
+
+    /// Which members of the meta group are missing, and what an operator can do about it.
+    pub(crate) fn quorum_report(&self) -> String {
+        let Some(raft) = self.groups.raft(self.meta.id) else { return "its log is not open".to_owned() };
+        if self.control.leadership.is_meta_observer() {
+            return "this server waits for the leader behind its leafnode connection; \
+                    set `extension_hint: no_extend` if it is to have its own"
+                .to_owned();
+        }
+        let (members, expected) = (&raft.members().peers, raft.members().cluster_size as usize);
+        if members.len() < expected {
+            let here = self.nodes.iter().filter(|(_, node)| node.online && node.jetstream).count();
+            return format!("{here} of {expected} servers here; a new or emptied server waits for all of them");
+        }
+        let missing: Vec<PeerId> = members.iter().copied().filter(|peer| !self.nodes.is_online(*peer)).collect();
+        let (here, needed) = (expected.saturating_sub(missing.len()), raft.quorum());
+        let mut report = format!("{here} of {expected} servers here, {needed} needed");
+        if !missing.is_empty() {
+            report += &format!(
+                "; missing: {}. Start them under these names, even with empty disks; if they are lost for good, \
+                 request $JS.API.META.RESCUE and then $JS.API.SERVER.REMOVE for each",
+                self.nodes.names(&missing),
+            );
+        }
+        report
+    }
+}

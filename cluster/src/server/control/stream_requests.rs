@@ -1,0 +1,209 @@
+//! The meta leader's handling of requests that create, change and delete streams (spec 08b §12, spec 10a §6).
+
+use super::asset;
+use crate::meta::assignment::{Proposed, Requester, StreamAssignment};
+use crate::meta::group::{Group, peer_of};
+use crate::meta::nodes::peer_id;
+use crate::meta::op::Op;
+use crate::meta::placement::Place;
+use crate::meta::planner::Departure;
+use crate::raft::types::PeerId;
+use crate::server::requests::Request;
+use crate::server::{Cluster, Turn};
+use jetstream::api::requests::{PeerRequest, StreamConfigRequest};
+use jetstream::api::shapes;
+use jetstream::api::subjects::{Call, StreamCall};
+use jetstream::api_error::{ApiError, ErrorKind};
+use jetstream::config::StreamConfig;
+use jetstream::server::{Planned, Scope};
+use serde_json::Value;
+use std::sync::Arc;
+
+impl Cluster {
+    /// The assignment of a stream, proposals in flight included.
+    pub(super) fn planned_stream(
+        &self,
+        account: &str,
+        stream: &str,
+    ) -> Result<Arc<StreamAssignment>, ApiError> {
+        let found = self.meta.planned().stream(account, stream);
+        Ok(found.ok_or(ErrorKind::StreamNotFound)?.assignment.clone())
+    }
+
+    /// The clusters in which a client's streams may be placed, the nearest first.
+    fn nearest_clusters(&self, request: &Request<'_>) -> Vec<String> {
+        let alternates = request.info.get("alts").and_then(Value::as_array).into_iter().flatten();
+        let first = match request.client.cluster.as_str() {
+            "" => &self.settings.cluster,
+            cluster => cluster,
+        };
+        let all = std::iter::once(first).chain(alternates.filter_map(Value::as_str));
+        all.map(str::to_owned).collect()
+    }
+
+    pub(crate) fn create_stream(
+        &mut self,
+        stream: &str,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
+        let StreamConfigRequest { config, pedantic } = read_config(stream, request, turn)?;
+        if stream.contains(['/', '\\']) {
+            return Err(ErrorKind::StreamNameContainsPathSeparators.into());
+        }
+        let (scope, account) = (Scope::Cluster(self.meta.planned()), &request.account);
+        let assignment = match turn.engine.plan_stream(scope, account, &config, pedantic)? {
+            Planned::There(_) => {
+                self.check_available(&asset(account, stream, None))?;
+                (*self.planned_stream(account, stream)?).clone()
+            }
+            Planned::New(config) => self.assign_new_stream(config, request, turn)?,
+        };
+        self.propose(Op::AssignStream(requested_by(assignment, request)), turn);
+        Ok(())
+    }
+
+    /// Places a new stream.
+    pub(crate) fn assign_new_stream(
+        &mut self,
+        config: StreamConfig,
+        request: &Request<'_>,
+        turn: &Turn<'_>,
+    ) -> Result<StreamAssignment, ApiError> {
+        let nearest = self.nearest_clusters(request);
+        let group = self.plan(|planner, _| planner.stream_group(&config, &nearest))?;
+        Ok(self.new_assignment(request.client.clone(), turn.now.to_date_time(), config, group))
+    }
+
+    pub(super) fn new_assignment(
+        &mut self,
+        client: Requester,
+        created: jetstream::time::DateTime,
+        config: StreamConfig,
+        group: Group,
+    ) -> StreamAssignment {
+        let mut sync = "$JSC.SYNC.".to_owned();
+        self.random.append_name(8, &mut sync);
+        StreamAssignment::new(client, created, config, group, sync)
+    }
+
+    pub(crate) fn update_stream(
+        &mut self,
+        stream: &str,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
+        let StreamConfigRequest { config, pedantic } = read_config(stream, request, turn)?;
+        let (scope, account) = (Scope::Cluster(self.meta.planned()), &request.account);
+        let config = turn.engine.plan_stream_update(scope, account, &config, pedantic)?;
+        let old = self.planned_stream(account, stream)?;
+        self.reconfigure_stream(&old, config, None, request, turn)
+    }
+
+    /// Proposes a stream's new configuration with the change of peers that it needs.
+    pub(super) fn reconfigure_stream(
+        &mut self,
+        old: &StreamAssignment,
+        config: StreamConfig,
+        destination: Option<Place>,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
+        self.check_available(&asset(old.account(), old.name(), None))?;
+        let nearest = self.nearest_clusters(request);
+        let group =
+            self.plan(|planner, _| planner.update_stream(old, &config, &nearest, destination))?;
+        if config.num_replicas == 1 && group.desired.is_some() && self.has_old_peer(&group) {
+            // Such a server stops replicating at once, while others still count on it (spec 10a §12).
+            let text = "scaling or moving to a single replica needs version 2.15 on all peers";
+            return Err(ErrorKind::StreamUpdate.with(text));
+        }
+        let new = StreamAssignment { stream: Proposed::new(config), group, ..old.clone() };
+        self.propose_stream_change(requested_by(new, request), turn);
+        Ok(())
+    }
+
+    pub(crate) fn cancel_move(
+        &mut self,
+        account: &str,
+        stream: &str,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
+        let old = self.planned_stream(account, stream)?;
+        let new = self.plan(|planner, _| planner.cancel(&old));
+        let new = new.ok_or(ErrorKind::StreamReconfigureNotInProgress)?;
+        self.propose_stream_change(requested_by(new, request), turn);
+        Ok(())
+    }
+
+    pub(crate) fn delete_stream(
+        &mut self,
+        stream: &str,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
+        request.admit_empty(turn)?;
+        let assignment = (*self.planned_stream(&request.account, stream)?).clone();
+        self.propose(Op::RemoveStream(requested_by(assignment, request)), turn);
+        Ok(())
+    }
+
+    /// `STREAM.PEER.REMOVE` and `STREAM.PEER.EVACUATE`.
+    pub(crate) fn remove_stream_peer(
+        &mut self,
+        stream: &str,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
+        request.admit(turn)?;
+        let old = self.planned_stream(&request.account, stream)?;
+        let peer = read_peer(&old.group, request, turn)?;
+        let departure = match call {
+            Call::Stream { call: StreamCall::PeerRemove, .. } => Departure::Remove,
+            _ => Departure::Evacuate,
+        };
+        let group = self.plan(|planner, _| planner.replace_peers(&old, &[peer], departure, &[]));
+        let mut group = group.ok_or(ErrorKind::PeerRemap)?;
+        if group.target(old.replicas()).len() < old.replicas() {
+            if departure == Departure::Evacuate {
+                return Err(ErrorKind::PeerRemap.into());
+            }
+            // Otherwise the next meta leader would fill the gap with the same server.
+            group.excluded.push(peer);
+        }
+        self.propose_stream_change(old.with_group(group), turn);
+        self.answer_success(call, request, Ok(()), turn);
+        Ok(())
+    }
+}
+
+fn read_config(
+    stream: &str,
+    request: &Request<'_>,
+    turn: &mut Turn<'_>,
+) -> Result<StreamConfigRequest, ApiError> {
+    request.admit(turn)?;
+    let body: StreamConfigRequest = request.read(&shapes::STREAM_CONFIG_REQUEST, turn)?;
+    if body.config.name == stream { Ok(body) } else { Err(ErrorKind::StreamMismatch.into()) }
+}
+
+/// The peer of `group` that a request names, by server name or by peer id.
+pub(super) fn read_peer(
+    group: &Group,
+    request: &Request<'_>,
+    turn: &mut Turn<'_>,
+) -> Result<PeerId, ApiError> {
+    let PeerRequest { peer, .. } = request.read_required(&shapes::STREAM_PEER_REQUEST, turn)?;
+    if peer.is_empty() {
+        return Err(ErrorKind::BadRequest.into());
+    }
+    let mut candidates = [Some(peer_id(&peer)), peer_of(&peer)].into_iter().flatten();
+    candidates.find(|peer| group.involves(*peer)).ok_or(ErrorKind::ClusterPeerNotMember.into())
+}
+
+/// The assignment with the subjects under which its stream's leader answers the request.
+fn requested_by(assignment: StreamAssignment, request: &Request<'_>) -> StreamAssignment {
+    StreamAssignment { subject: request.subject.to_owned(), reply: request.reply(), ..assignment }
+}

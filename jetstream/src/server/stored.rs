@@ -1,0 +1,61 @@
+//! What is in the store directory, whether it runs or not. A server of a cluster compares it with its assignments.
+
+use super::{JetStream, Level, Outside, layout};
+use crate::config::{ConsumerMeta, StreamMeta};
+use crate::disk::remove_dir_if_exists;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+impl JetStream {
+    /// The directory of a stream.
+    pub fn stream_dir(&self, account: &str, stream: &str) -> PathBuf {
+        layout::stream(&self.settings.store_dir, account, stream)
+    }
+
+    /// Names that begin with a dot are those of deletions that were cut short.
+    fn subdirectories(&self, dir: &Path) -> impl Iterator<Item = String> + use<> {
+        let entries = self.disk.list(dir).unwrap_or_default().into_iter();
+        entries.filter(|entry| entry.is_dir && !entry.name.starts_with('.')).map(|entry| entry.name)
+    }
+
+    /// The accounts and names of the streams that have a directory.
+    pub fn stored_stream_names(&self) -> Vec<(String, String)> {
+        let store = &self.settings.store_dir;
+        let of_account = |account: String| {
+            let streams = self.subdirectories(&layout::streams(store, &account));
+            streams.map(move |stream| (account.clone(), stream))
+        };
+        self.subdirectories(store).flat_map(of_account).collect()
+    }
+
+    /// The stored configuration of a stream, if it can be read.
+    pub fn stored_stream(&self, account: &str, stream: &str) -> Option<StreamMeta> {
+        let dir = Some(self.stream_dir(account, stream)).filter(|dir| self.disk.exists(dir))?;
+        Some(self.files().find_stream(account, &dir).ok()?.meta)
+    }
+
+    /// The consumers of a stream that are stored or run here, without those of mirrors and sources.
+    pub fn consumer_names_of(&self, account: &str, stream: &str) -> BTreeSet<String> {
+        let running = self.stream_id(account, stream).and_then(|id| self.streams.get(&id));
+        let running = running.into_iter().flat_map(|entry| &entry.consumers);
+        let is_direct = |id| self.consumers.get(id).is_some_and(|found| found.consumer.config().direct);
+        let running = running.filter(|(_, id)| !is_direct(*id)).map(|(name, _)| name.clone());
+        let dir = layout::consumers(&self.stream_dir(account, stream));
+        self.subdirectories(&dir).chain(running).collect()
+    }
+
+    /// The stored configuration of a consumer, if it can be read.
+    pub fn stored_consumer(&self, account: &str, stream: &str, name: &str) -> Option<ConsumerMeta> {
+        let dir = layout::consumers(&self.stream_dir(account, stream)).join(name);
+        let dir = Some(dir).filter(|dir| self.disk.exists(dir))?;
+        Some(self.files().find_consumer(account, stream, &dir).ok()?.meta)
+    }
+
+    /// Deletes the files of a consumer that does not run.
+    pub fn remove_stored_consumer(&self, account: &str, stream: &str, name: &str, out: &mut dyn Outside) {
+        let dir = layout::consumers(&self.stream_dir(account, stream)).join(name);
+        if let Err(error) = remove_dir_if_exists(self.disk.as_ref(), &dir) {
+            out.log(Level::Warn, &format!("Could not remove {}: {error}", dir.display()));
+        }
+    }
+}
