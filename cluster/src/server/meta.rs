@@ -270,7 +270,10 @@ impl Cluster {
             return;
         }
         let index = record.entry.position().index;
-        let is_own = self.meta.in_flight.pop_front_if(|first| *first == index).is_some();
+        let is_own = self.meta.in_flight.front() == Some(&index);
+        if is_own {
+            self.meta.in_flight.pop_front();
+        }
         for entry in &record.entry.entries {
             let peer = <[u8; 8]>::try_from(&*entry.data).ok().map(PeerId);
             match (entry.kind, peer) {

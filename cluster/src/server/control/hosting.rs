@@ -141,9 +141,10 @@ impl Cluster {
 
     /// Starts the streams of accounts that have come, and stops the groups of accounts that have gone.
     pub(super) fn tick_accounts(&mut self, turn: &mut Turn<'_>) {
-        let changes = &mut self.control.changes;
-        let is_gone = |account: &String| !turn.engine.has_streams(account);
-        for account in changes.accounts.extract_if(.., is_gone).collect::<Vec<_>>() {
+        let accounts = self.control.changes.accounts.iter();
+        let gone: Vec<String> = accounts.filter(|name| !turn.engine.has_streams(name)).cloned().collect();
+        for account in gone {
+            self.control.changes.accounts.remove(&account);
             for id in self.control.assets.of_account(&account) {
                 self.stop_group(id, Files::Keep, turn);
             }
