@@ -41,6 +41,19 @@ pub struct Reloaded {
     pub untrusted_proxies: Vec<String>,
 }
 
+/// What JetStream has to know of the leafnode connections that this server dials (spec 08b §18).
+pub enum HubEvent {
+    /// The system account is connected; whether the hub's JetStream domain is this server's too.
+    SharesDomain(bool),
+    /// The remote of an account with `jetstream_cluster_migrate` is down. Leaders leave after this delay.
+    Down(String, std::time::Duration),
+    /// It is connected again, or no longer configured.
+    Up(String),
+}
+
+/// Takes a [`HubEvent`]; must not wait.
+pub type OnHubEvent = Box<dyn Fn(HubEvent) + Send + Sync>;
+
 /// Whether the account of that name has JetStream on this server.
 pub type HasJetStream = Box<dyn Fn(&str) -> bool + Send + Sync>;
 
@@ -68,6 +81,8 @@ pub struct ServerConnections {
     pub(crate) gateways: OnceLock<Arc<Gateways>>,
     /// Set by the layer above; a leafnode tells its hub.
     pub(crate) has_jetstream: OnceLock<HasJetStream>,
+    /// Set by the layer above.
+    pub(crate) on_hub_event: OnceLock<OnHubEvent>,
 }
 
 impl Deref for ServerConnections {
@@ -79,6 +94,13 @@ impl Deref for ServerConnections {
 }
 
 impl ServerConnections {
+    /// Tells JetStream about a leafnode connection to a hub.
+    pub(crate) fn hub_event(&self, event: HubEvent) {
+        if let Some(on_hub_event) = self.on_hub_event.get() {
+            on_hub_event(event);
+        }
+    }
+
     /// Prepares the ports; none is open yet.
     ///
     /// # Errors
@@ -115,6 +137,7 @@ impl ServerConnections {
             leafnodes: OnceLock::new(),
             gateways: OnceLock::new(),
             has_jetstream: OnceLock::new(),
+            on_hub_event: OnceLock::new(),
             core,
         };
         server.replace_tls(tls);

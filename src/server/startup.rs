@@ -21,30 +21,6 @@ use parking_lot::Mutex;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Something that this build does not have.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Feature {
-    /// Its name.
-    pub name: &'static str,
-    /// The keys that ask for it.
-    pub keys: &'static str,
-}
-
-/// What the options ask for that this build does not have: it must not start as if it had.
-pub fn missing_features(o: &Options) -> Vec<Feature> {
-    let clustered = o.cluster.port.is_set() && o.jetstream.enabled;
-    let table = [
-        (
-            o.gateway.port.is_set() && o.jetstream.enabled,
-            "JetStream across gateways",
-            "gateway|jetstream",
-        ),
-        (clustered && o.mqtt.port.is_set(), "MQTT in a cluster", "mqtt|cluster"),
-    ];
-    let asked = table.into_iter().filter(|(asked, ..)| *asked);
-    asked.map(|(_, name, keys)| Feature { name, keys }).collect()
-}
-
 /// Whether a password stands in the configuration as it is.
 fn has_plaintext_password(o: &Options) -> bool {
     let plain = |password: &Secret| !banner::is_bcrypt(password.expose());
@@ -120,11 +96,6 @@ fn obey(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
 pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     options.set_baseline();
     validate(&mut options, &VerifiedClaims).map_err(|e| refused(&e, &options))?;
-    if let Some(feature) = missing_features(&options).first() {
-        let name = feature.name;
-        let text = format!("configured but not supported by this build: {name}");
-        return Err(refused(&text, &options));
-    }
     let log = Arc::new(Logger::new());
     let target = Arc::new(Mutex::new(Target::default()));
     let signals = {
@@ -266,27 +237,7 @@ fn announce(server: &Server, options: &Options, log: &Logger) {
         operators: &operators,
         has_system_account: server.system_account().is_some(),
         max_payload: i64::from(options.max_payload),
-        has_default_js_domain: false,
+        has_default_js_domain: !options.default_js_domain.is_empty(),
     });
     say(log, lines);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::base::config::options::listen::Port;
-
-    #[test]
-    fn what_this_build_lacks_is_named() {
-        let mut o = Options::default();
-        o.set_baseline();
-        let names = |o: &Options| missing_features(o).iter().map(|f| f.name).collect::<Vec<_>>();
-        assert!(names(&o).is_empty());
-        o.cluster.port = Port::from(6222);
-        assert!(names(&o).is_empty());
-        o.jetstream.enabled = true;
-        assert!(names(&o).is_empty());
-        o.gateway.port = Port::from(7222);
-        assert_eq!(names(&o), ["JetStream across gateways"]);
-    }
 }

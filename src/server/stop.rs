@@ -18,6 +18,7 @@ impl Server {
         if let Some(system) = self.system() {
             system.shut_down();
         }
+        self.hand_over_leadership();
         self.close_monitoring();
         self.hash_pool.stop();
         for staple in self.all_tls().iter().filter_map(|tls| tls.staple.as_ref()) {
@@ -44,6 +45,12 @@ impl Server {
         self.lifetime.end_shutdown();
     }
 
+    fn hand_over_leadership(&self) {
+        if let Some(jetstream) = self.jetstream() {
+            jetstream.hand_over_leadership();
+        }
+    }
+
     /// Waits until shutdown is complete.
     pub fn wait_for_shutdown(&self) {
         self.lifetime.wait_for_shutdown();
@@ -61,6 +68,8 @@ impl Server {
             system.lame_duck();
         }
         self.reactors.tell_all(|| Message::LameDuck);
+        // First, so that a kill at the end of a short grace period finds nothing led here.
+        self.hand_over_leadership();
         if let Some(cluster) = self.cluster() {
             cluster.lame_duck(self);
         }

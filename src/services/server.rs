@@ -59,6 +59,12 @@ impl ServerServices {
             let jetstream = services.upgrade().and_then(|services| services.jetstream());
             jetstream.is_some_and(|jetstream| jetstream.accounts().with_streams.contains(account))
         }));
+        let services = Arc::downgrade(&server);
+        let _ = server.on_hub_event.set(Box::new(move |event| {
+            if let Some(jetstream) = services.upgrade().and_then(|services| services.jetstream()) {
+                jetstream.hub_event(event);
+            }
+        }));
         server
     }
 

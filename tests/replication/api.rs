@@ -21,7 +21,9 @@ fn streams_and_consumers_are_managed_through_any_server() {
         config["max_msgs"] = 2.into();
         assert_eq!(error_code(&clients[2].api(&format!("STREAM.CREATE.{name}"), config.clone())), 10058);
         assert_eq!(clients[2].api_ok(&format!("STREAM.UPDATE.{name}"), config)["config"]["max_msgs"], 2);
-        (0..3).for_each(|n| drop(clients[n].publish(name, "m")));
+        for client in &mut clients {
+client.publish(name, "m");
+}
 
         let consumer = clients[1].create_consumer(name, json!({ "durable_name": "c" }));
         assert_eq!((&consumer["num_pending"], cluster.peers_in(&consumer).len()), (&json!(2), replicas));

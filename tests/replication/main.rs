@@ -5,7 +5,19 @@ mod support;
 
 mod harness;
 
+#[allow(dead_code)] // Shared with the tests of MQTT.
+#[path = "../mqtt/wire.rs"]
+mod mqtt_wire;
+#[allow(dead_code)] // Shared with the tests of security.
+#[path = "../security/realm.rs"]
+mod realm;
+
+mod accounts;
 mod api;
+mod domains;
 mod forming;
 mod members;
+mod mqtt;
 mod peers;
+
+use support::connect_line;

@@ -185,7 +185,9 @@ fn single_servers_that_become_a_cluster_keep_their_streams() {
         if n == 0 {
             client.create_stream(json!({ "name": "S", "retention": "interest" }));
             client.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
-            ["one", "two", "three"].into_iter().for_each(|text| drop(client.publish("S", text)));
+            for text in ["one", "two", "three"] {
+client.publish("S", text);
+}
             let first = client.fetch("S", "c");
             client.ack(&first);
         }

@@ -2,7 +2,7 @@
 
 use crate::harness::{Client, Cluster, Layout, error_code, eventually};
 use serde_json::{Value, json};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{TryRecvError, channel};
 
 fn config(replicas: usize) -> Value {
     json!({ "name": "S", "subjects": ["s"], "num_replicas": replicas })
@@ -50,11 +50,13 @@ fn a_stream_scales_up_and_down_under_load_and_its_consumers_follow() {
     single["num_replicas"] = 1.into();
     client.create_consumer("S", single);
     take(&mut client, "single", 1);
-    let (stops, mut publisher) = (AtomicBool::new(false), cluster.client(1));
+    let mut publisher = cluster.client(1);
     let published = std::thread::scope(|scope| {
-        let publishing = scope.spawn(|| {
+        let (running, stopped) = channel::<()>();
+        let publishing = scope.spawn(move || {
             let mut last = 5;
-            while !stops.load(Ordering::Relaxed) && last < 20_000 {
+            // The sender is dropped when the test is done with scaling, or has failed.
+while stopped.try_recv() == Err(TryRecvError::Empty) {
                 last += 1;
                 assert_eq!(publisher.publish("s", &last.to_string()), last);
             }
@@ -69,7 +71,7 @@ fn a_stream_scales_up_and_down_under_load_and_its_consumers_follow() {
             take(&mut client, "c", next);
             take(&mut client, "single", next - 1);
         }
-        stops.store(true, Ordering::Relaxed);
+        drop(running);
         publishing.join().expect("every publish got the next sequence")
     });
     for _ in 0..3 {

@@ -91,10 +91,11 @@ impl Node {
             serde_json::from_slice(statistics).map_err(|error| Malformed(error.to_string()))?;
         let running = statsz.jetstream.unwrap_or_default();
         Ok(Node {
+            // A single leafnode is a cluster of its own.
+            cluster: if server.cluster.is_empty() { server.name.clone() } else { server.cluster },
             name: server.name,
             server_id: server.id,
             version: server.ver,
-            cluster: server.cluster,
             domain: server.domain,
             tags: server.tags.into_iter().flatten().map(|tag| tag.to_lowercase()).collect(),
             jetstream: server.jetstream || server.flags & RUNS_JETSTREAM != 0,

@@ -213,10 +213,11 @@ impl Member {
         }
     }
 
-    /// Keeps this server from leading the streams and consumers of an account, or lets it lead them again.
-    pub fn observe_account(&mut self, account: &str, observes: bool, now: Timestamp, out: &mut dyn Outside) {
+    /// Keeps this server from leading the streams and consumers of an account, after a delay. `None` lets it
+    /// lead them again.
+    pub fn observe_account(&mut self, account: &str, delay: Option<Time>, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
-            cluster.observe_account(account, observes, &mut turn);
+            cluster.observe_account(account, delay, &mut turn);
         }
     }
 

@@ -156,7 +156,8 @@ impl Cluster {
             Value::Object(members) => members,
             _ => serde_json::Map::new(),
         };
-        members.remove("svc");
+        // Other servers match names in any case.
+        members.retain(|name, _| name != "svc" && name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'));
         if *members.entry("acc").or_insert_with(|| account.into()) != *account {
             // The client's account imports the API of this one.
             members.insert("svc".to_owned(), account.into());

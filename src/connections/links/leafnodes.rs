@@ -9,7 +9,7 @@ use crate::base::closed::ClosedState;
 use crate::base::config::options::Options;
 use crate::base::config::options::leafnode::RemoteLeafOptions;
 use crate::base::config::url::Url;
-use crate::connections::server::ServerConnections;
+use crate::connections::server::{HubEvent, ServerConnections};
 use crate::connections::worker::Message;
 use crate::core::account::Account;
 use crate::core::server::Notice;
@@ -239,6 +239,9 @@ impl Leafnodes {
             }
             for gone in left {
                 engine.remotes.remove(gone.place);
+                if gone.options.jetstream_cluster_migrate {
+                    server.hub_event(HubEvent::Up(gone.options.local_account.clone()));
+                }
                 closed.push(gone.place);
             }
         }
@@ -341,6 +344,10 @@ impl Leafnodes {
     fn dial(&self, server: &Arc<ServerConnections>, due: Dial) {
         let found = self.remotes.read().iter().find(|remote| remote.place == due.place).cloned();
         let Some(remote) = found else { return };
+        if remote.options.jetstream_cluster_migrate && due.attempt > 1 {
+            let (account, delay) = (remote.options.local_account.clone(), remote.options.jetstream_cluster_migrate_delay);
+            server.hub_event(HubEvent::Down(account, delay));
+        }
         let (name, options) = (&due.endpoint.address, server.options());
         let configured = [remote.options.dial_timeout, options.leafnode.dial_timeout];
         let timeout = configured.into_iter().find(|time| !time.is_zero()).unwrap_or(DIAL_TIMEOUT);

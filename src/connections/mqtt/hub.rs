@@ -209,6 +209,24 @@ fn domain(o: &Options, account: &str) -> Option<String> {
     (!domain.is_empty()).then(|| domain.clone())
 }
 
+/// The replicas of the streams that hold sessions: as configured, else one for each server of the cluster, three
+/// at most (spec 09 §19). One route may name many servers, so those that are connected count too.
+fn stream_replicas(o: &Options, server: &ServerConnections) -> usize {
+    match usize::try_from(o.mqtt.stream_replicas) {
+        Ok(configured @ 1..) => configured,
+        _ if !o.jetstream.enabled || domain_is_elsewhere(o) => 1,
+        _ => {
+            let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
+            let connected = 1 + peers.len();
+            connected.max(o.routes.len()).min(3)
+        }
+    }
+}
+
+fn domain_is_elsewhere(o: &Options) -> bool {
+    !o.mqtt.js_domain.is_empty() && o.mqtt.js_domain != o.jetstream.domain
+}
+
 /// An account with its sessions.
 struct Entry {
     account: Arc<Account>,
@@ -345,7 +363,7 @@ impl Driver {
             server: hub.server_hash.clone(),
             domain,
             session_domain,
-            replicas: usize::try_from(replicas).unwrap_or(0).max(1),
+            replicas: stream_replicas(&options, server),
             replicas_configured: replicas > 0,
             consumers: *hub.consumers.lock(),
             timeout_ms: hub.api_timeout_ms,

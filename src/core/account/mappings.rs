@@ -80,11 +80,16 @@ struct Added {
     to_others: Pairs,
 }
 
+/// For some accounts, the source and the destination of one more mapping.
+pub type DefaultDomains = std::collections::BTreeMap<String, (String, String)>;
+
 /// The mappings that JetStream's domain adds to every account (spec 07a §A1.6, spec 10b §9).
 /// They stay when the configured ones change.
 #[derive(Debug, Default)]
 pub struct DomainMappings {
     added: RwLock<Option<Added>>,
+    /// By account: the mapping to its `default_js_domain`.
+    defaults: RwLock<DefaultDomains>,
 }
 
 impl DomainMappings {
@@ -93,8 +98,17 @@ impl DomainMappings {
         *self.added.write() = Some(Added { system_account, to_system, to_others });
     }
 
+    /// Adds one mapping to each of these accounts from now on.
+    pub fn set_defaults(&self, defaults: DefaultDomains) {
+        *self.defaults.write() = defaults;
+    }
+
     /// The mappings of an account with those that are added; configured ones come first.
     pub fn complete(&self, account: &str, mappings: Option<Mappings>) -> Option<Mappings> {
+        let mappings = match self.defaults.read().get(account) {
+            Some((source, destination)) => Mappings::with(mappings.as_ref(), source, destination).or(mappings),
+            None => mappings,
+        };
         let added = self.added.read();
         let Some(added) = &*added else { return mappings };
         let is_system = account == added.system_account;

@@ -25,6 +25,8 @@ pub struct Accounts {
     results: Arc<Results>,
     domain: Arc<DomainMappings>,
     cache: bool,
+    /// This server has no JetStream, and others in its cluster or domain may have.
+    forwards_jetstream: bool,
     /// Held while accounts are changed and linked: the only lock under which others are taken.
     changing: Mutex<()>,
     /// Called whenever accounts have come or gone.
@@ -113,6 +115,7 @@ impl Accounts {
             results,
             domain,
             cache,
+            forwards_jetstream: !o.jetstream.enabled && (o.is_clustered() || o.may_extend_domain()),
             changing: Mutex::new(()),
             on_change: OnceLock::new(),
         };
@@ -197,6 +200,9 @@ impl Accounts {
     fn complete(&self, name: &str, mut definition: Definition) -> Definition {
         if let Some(system) = &self.system {
             definition.add_system(name, &system.name);
+            if self.forwards_jetstream {
+                definition.add_jetstream_api(name, &system.name);
+            }
         }
         definition
     }
@@ -296,6 +302,17 @@ impl Accounts {
         let _changing = self.changing.lock();
         let system = self.system.as_ref().map_or_else(String::new, |system| system.name.clone());
         self.domain.set(system, to_system, to_others);
+        self.renew_mappings();
+    }
+
+    /// Adds to some accounts the mapping to their default JetStream domain, for good.
+    pub fn map_default_domains(&self, defaults: super::mappings::DefaultDomains) {
+        let _changing = self.changing.lock();
+        self.domain.set_defaults(defaults);
+        self.renew_mappings();
+    }
+
+    fn renew_mappings(&self) {
         for account in self.all() {
             account.set_mappings(account.mappings().map(|mappings| Mappings::clone(&mappings)));
         }

@@ -233,6 +233,27 @@ impl Definition {
         }
     }
 
+    /// On a server without JetStream, lets requests to its API reach the servers that have it: they go into the
+    /// system account, with a header that says whose they are (spec 08b §11.1).
+    pub(super) fn add_jetstream_api(&mut self, account: &str, system: &str) {
+        const API: &str = "$JS.API.>";
+        if account == system && !self.service_exports.iter().any(|export| export.subject == API) {
+            self.service_exports.push(Arc::new(ServiceExport {
+                subject: API.to_owned(),
+                response_type: ResponseType::Singleton,
+                response_threshold: DEFAULT_RESPONSE_THRESHOLD,
+                latency: None,
+                allow_trace: false,
+                terms: Terms::default(),
+            }));
+        }
+        let uses_other_api = |w: &Wanted<ServiceImport>| is_subset_match(b"$JS.API.INFO", w.import.to.as_bytes());
+        if account != system && !self.service_imports.iter().any(uses_other_api) {
+            let (account, subject, to) = (system.to_owned(), API.to_owned(), API.to_owned());
+            self.service_imports.push(Wanted::automatic(ServiceImport { account, subject, to, share: true }));
+        }
+    }
+
     /// Puts the exports of `before` in the place of those that are the same, so that what hangs on
     /// them need not be made again.
     pub(super) fn reuse(&mut self, before: &Definition) {

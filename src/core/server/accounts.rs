@@ -73,6 +73,13 @@ impl ServerCore {
         self.accounts.map_domain(to_system, to_others);
     }
 
+    /// Adds the mappings of `default_js_domain` to their accounts.
+    pub(crate) fn map_default_domains(&self, defaults: crate::core::account::mappings::DefaultDomains) {
+        if !defaults.is_empty() {
+            self.accounts.map_default_domains(defaults);
+        }
+    }
+
     /// The user that was added for clients without credentials.
     pub fn internal_user(&self) -> Option<&str> {
         self.accounts.internal_user()

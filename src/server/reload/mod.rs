@@ -31,7 +31,7 @@ use crate::connections::links::leafnodes::LeafTls;
 use crate::connections::links::tls::LinkTls;
 use crate::connections::server::Reloaded;
 use crate::core::auth::Authenticator;
-use crate::server::startup::{log_options, missing_features};
+use crate::server::startup::log_options;
 use crate::server::{Replacement, Server};
 use crate::services::operator::resolver::Resolver;
 use ::jetstream::config::StorageType;
@@ -60,9 +60,6 @@ pub fn reload(server: &Arc<Server>) -> Result<(), String> {
         jetstream: server.jetstream().is_some(),
     };
     let changes = compare(&old, &new, running)?;
-    if let Some(feature) = missing_features(&new).first() {
-        return Err(format!("configured but not supported by this build: {}", feature.name));
-    }
     let log = if changes.iter().any(Change::concerns_log) {
         Some(server.log.open(&log_options(&new)).map_err(|e| e.to_string())?)
     } else {

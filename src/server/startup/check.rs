@@ -3,7 +3,6 @@
 //! What only a start can tell is left to it: whether ports are free, which a running server holds,
 //! and whether servers that are asked at start (resolvers, OCSP responders) answer.
 
-use super::missing_features;
 use crate::base::advertise::parse_host_port;
 use crate::base::config::cli::{Exit, PROGRAM, Startup};
 use crate::base::config::options::Options;
@@ -30,10 +29,6 @@ pub fn check(startup: Startup) -> Exit {
     let Startup { mut options, mut report } = startup;
     options.set_baseline();
     let mut found = findings(&mut options, &VerifiedClaims);
-    for feature in missing_features(&options) {
-        let text = format!("configured but not supported by this build: {}", feature.name);
-        found.push(Finding::new(feature.keys, text));
-    }
     found.extend(addresses(&options));
     found.extend(parts(&options));
     found.extend(files(&options));

@@ -19,6 +19,7 @@ pub use settings::{StartError, check as check_options};
 
 use crate::base::histogram::{Histogram, Snapshot};
 use crate::base::nkey::{self, KeyType};
+use crate::connections::server::HubEvent;
 use crate::core::internal::{Inbox, Mail};
 use crate::services::server::ServerServices;
 use cluster::server::Member;
@@ -170,7 +171,19 @@ impl Handle {
 
     /// In a cluster, hands over everything that this server leads. Returns when the successors have been told.
     pub fn hand_over_leadership(&self) {
-        self.ask(|member, now, out| member.enter_lame_duck(now, out));
+        if self.settings.clustered.is_some() {
+            self.ask(|member, now, out| member.enter_lame_duck(now, out));
+        }
+    }
+
+    /// Tells the worker about a leafnode connection to a hub.
+    pub fn hub_event(&self, event: HubEvent) {
+        // A worker that has ended leads nothing.
+        let _ = self.questions.send(Box::new(move |member, now, out| match event {
+            HubEvent::SharesDomain(shares) => member.set_extends_domain(shares, now, out),
+            HubEvent::Down(account, delay) => member.observe_account(&account, Some(delay), now, out),
+            HubEvent::Up(account) => member.observe_account(&account, None, now, out),
+        }));
     }
 
     /// Tells the worker that an account is deleted.
@@ -264,9 +277,11 @@ pub fn fetch_stored_accounts(server: &ServerServices) {
 /// What keeps it from starting, as the reference words it.
 pub fn start(server: &Arc<ServerServices>) -> Result<Option<Arc<Handle>>, StartError> {
     let options = server.options();
+    server.map_default_domains(domain::defaults(&options.default_js_domain));
     if !options.jetstream.enabled {
         return Ok(None);
     }
+    settings::check_cluster(server, &options)?;
     let settings = settings::of(server, &options)?;
     if let Some(domain) = &settings.domain {
         server.map_domain(domain::of_system(domain), domain::mappings(domain));

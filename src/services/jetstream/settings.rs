@@ -99,7 +99,22 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
 
 /// Whether streams are those of several servers (spec 08b §2).
 fn is_clustered(options: &Options) -> bool {
-    options.cluster.port.is_set() || options.gateway.port.is_set()
+    options.is_clustered() || options.may_extend_domain()
+}
+
+/// Refuses a cluster whose servers could not find each other, or could not talk.
+pub(super) fn check_cluster(server: &ServerServices, options: &Options) -> Result<(), StartError> {
+    let has_others = !options.routes.is_empty() || options.gateway.port.is_set() || options.shares_system_account_with_hub();
+    let problem = if !is_clustered(options) {
+        return Ok(());
+    } else if server.system_account().is_none() {
+        "JetStream cluster requires a system account"
+    } else if !has_others {
+        "JetStream cluster requires configured routes or solicited leafnode for the system account"
+    } else {
+        return Ok(());
+    };
+    Err(StartError(problem.to_owned()))
 }
 
 /// What JetStream has to know of the cluster, if there is one.
@@ -115,9 +130,10 @@ pub(super) fn of_cluster(server: &ServerCore, options: &Options) -> Option<Clust
         server_name: info.server_name.clone(),
         server_id: info.server_id.clone(),
         version: VERSION.to_owned(),
-        cluster: info.cluster.clone(),
+        // A single leafnode is a cluster of its own.
+        cluster: if info.cluster.is_empty() { &info.server_name } else { &info.cluster }.clone(),
         domain: options.jetstream.domain.clone(),
-        is_observer: false,
+        is_observer: options.may_extend_domain(),
         tags: options.server_tags.clone(),
         system_account: server.system_account_name(),
         expected_servers: u32::try_from(known).unwrap_or(u32::MAX).max(2),

@@ -227,6 +227,12 @@ impl Cluster {
         self.launch(n);
     }
 
+    /// Has a server load its configuration as it is now.
+    pub fn reload(&self, n: usize) {
+        std::fs::write(self[n].path("server.conf"), self.config(n)).expect("configuration file");
+        self[n].reload_file().expect("the reload succeeds");
+    }
+
     /// `kill -9`.
     pub fn kill(&mut self, n: usize) {
         let node = &mut self.nodes[n];

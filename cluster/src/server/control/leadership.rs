@@ -36,6 +36,8 @@ pub(super) struct Leadership {
     is_meta_observer: bool,
     /// Accounts whose leafnode connection is down.
     observed_accounts: BTreeSet<String>,
+    /// Accounts that will be among them at that time.
+    observed_from: BTreeMap<String, Time>,
     balancing: Option<Balancing>,
 }
 
@@ -45,6 +47,7 @@ impl Leadership {
             is_lame_duck: false,
             is_meta_observer: settings.is_observer,
             observed_accounts: BTreeSet::new(),
+            observed_from: BTreeMap::new(),
             balancing: None,
         }
     }
@@ -146,7 +149,27 @@ impl Cluster {
     }
 
     /// Keeps this server from leading the groups of an account, or lets it again (`jetstream_cluster_migrate`).
-    pub(crate) fn observe_account(&mut self, account: &str, observes: bool, turn: &mut Turn<'_>) {
+    pub(crate) fn observe_account(&mut self, account: &str, delay: Option<Time>, turn: &mut Turn<'_>) {
+        let pending = &mut self.control.leadership.observed_from;
+        match delay {
+            Some(delay) => {
+pending.entry(account.to_owned()).or_insert(turn.time + delay);
+}
+            None => {
+                pending.remove(account);
+                self.set_observed(account, false, turn);
+            }
+        }
+    }
+
+    pub(super) fn tick_observers(&mut self, turn: &mut Turn<'_>) {
+        let due = self.control.leadership.observed_from.iter().filter(|(_, from)| **from <= turn.time);
+        for account in due.map(|(account, _)| account.clone()).collect::<Vec<_>>() {
+            self.set_observed(&account, true, turn);
+        }
+    }
+
+    fn set_observed(&mut self, account: &str, observes: bool, turn: &mut Turn<'_>) {
         let accounts = &mut self.control.leadership.observed_accounts;
         let has_changed = if observes { accounts.insert(account.to_owned()) } else { accounts.remove(account) };
         if !has_changed {

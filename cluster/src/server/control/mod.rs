@@ -157,6 +157,7 @@ impl Cluster {
         self.tick_accounts(turn);
         self.tick_leaderless(turn);
         self.tick_orphans(turn);
+        self.tick_observers(turn);
         self.tick_balance(turn);
         self.tick_usage(turn);
     }

@@ -34,6 +34,7 @@ use crate::connections::websocket::close_code;
 use crate::connections::websocket::dialing::{Dialing, Request};
 use crate::connections::websocket::frames::Framing;
 use crate::connections::worker;
+use crate::connections::server::HubEvent;
 use crate::core::account::{Account, Mapped, Mappings, TrafficBatch};
 use crate::core::auth::callout::Outcome;
 use crate::core::auth::login::{Login, Occasion, Step};
@@ -401,23 +402,53 @@ impl Leaf {
 
     // ---- as both ----
 
+    /// Servers of one domain that share the system account have one JetStream. On all other connections the
+    /// requests of each side stay there (spec 05, JetStream over leafnodes).
+    fn join_or_separate_jetstream(&self, rules: &mut Rules, account: &Account, domain: &str) {
+        let server = &self.common.server;
+        let (options, is_system) = (server.options(), server.is_system_account(account));
+        let (own, defaults) = (&options.jetstream.domain, &options.default_js_domain);
+        let migrates = self.dialed.as_ref().is_some_and(|dialed| dialed.remote.options.jetstream_cluster_migrate);
+        if migrates {
+            server.hub_event(HubEvent::Up(account.name.clone()));
+        }
+        if defaults.get(&account.name).is_some_and(String::is_empty) {
+            return;
+        }
+        // A single server that dials has its own JetStream unless it was told to extend; a meta group would not
+        // know it, and it would answer every request a second time.
+        let can_share = if options.jetstream.enabled {
+            options.is_clustered() || options.may_extend_domain()
+        } else {
+            !own.is_empty() || options.jetstream.extension_hint.eq_ignore_ascii_case("will_extend")
+        };
+        let extends = is_system && own == domain && can_share && !defaults.values().any(String::is_empty);
+        if is_system && self.dialed.is_some() && options.shares_system_account_with_hub() {
+            server.hub_event(HubEvent::SharesDomain(extends));
+        }
+        let notice = |text: std::fmt::Arguments<'_>| self.common.log(Level::Notice, text);
+        if extends {
+            return notice(format_args!("Extending JetStream domain \"{domain}\" as System Account connected"));
+        }
+        rules.separate_jetstream(is_system, own, domain);
+        if is_system && own != domain {
+            notice(format_args!("JetStream not extended, domains differ"));
+        }
+        if !(own.is_empty() && domain.is_empty()) {
+            notice(format_args!("JetStream using domains: local \"{own}\", remote \"{domain}\""));
+        } else if options.jetstream.enabled && !is_system {
+            notice(format_args!(
+                "JetStream requests do not cross this connection; to reach the other side's streams, give it a \
+                 `domain` and name that in the client"
+            ));
+        }
+    }
+
     /// The connection is for that account from now on.
     fn bind(&mut self, io: &mut Io<'_>, bound: Bound, domain: &str) -> bool {
         let server = self.common.server.clone();
         let Bound { account, mut rules, hub, .. } = bound;
-        let own_domain = server.info().domain.clone();
-        if server.options().default_js_domain.get(&account.name).is_none_or(|d| !d.is_empty()) {
-            let is_system = server.is_system_account(&account);
-            rules.separate_jetstream(is_system, &own_domain, domain);
-            if !(own_domain.is_empty() && domain.is_empty()) {
-                self.common.log(
-                    Level::Notice,
-                    format_args!(
-                        "JetStream using domains: local \"{own_domain}\", remote \"{domain}\""
-                    ),
-                );
-            }
-        }
+        self.join_or_separate_jetstream(&mut rules, &account, domain);
         let link = Arc::new(Link {
             kind: Kind::Leaf,
             id: self.common.id,
