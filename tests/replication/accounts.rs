@@ -14,12 +14,17 @@ fn claims_are_loaded_where_they_are_needed_and_limit_each_tier() {
     let (realm, mut tenant) = (Realm::new(), Tenant::new("T"));
     let tiers = [("R1".to_owned(), tier(100 << 10, 2)), ("R3".to_owned(), tier(50 << 10, 1))];
     tenant.claims.nats.limits.tiered_limits = tiers.into();
-    let mut cluster = Cluster::plan(Layout { accounts: realm.memory(&[&tenant]).replace("debug: true", ""), ..Layout::of(3) });
+    let mut cluster = Cluster::plan(Layout {
+        accounts: realm.memory(&[&tenant]).replace("debug: true", ""),
+        ..Layout::of(3)
+    });
     (0..3).for_each(|n| cluster.launch(n));
     let user = tenant.user_with(|claims| claims.nats.bearer_token = true);
     // Only this server has a client of the account, and it is not the meta leader.
     let entry = cluster.other_than(&[cluster.meta_leader()]);
-    let connect = |cluster: &Cluster| Client::connect_with(cluster[entry].address(), json!({ "jwt": user.jwt }));
+    let connect = |cluster: &Cluster| {
+        Client::connect_with(cluster[entry].address(), json!({ "jwt": user.jwt }))
+    };
     let mut client = connect(&cluster);
     let stream = |name: &str, replicas: usize| json!({ "name": name, "num_replicas": replicas });
     client.create_stream(stream("THREE", 3));
@@ -35,9 +40,13 @@ fn claims_are_loaded_where_they_are_needed_and_limit_each_tier() {
     let payload = "x".repeat(30 << 10);
     client.publish("THREE", &payload);
     client.publish("ONE", &payload);
-    let bytes = |info: &Value, tier: &str| info["tiers"][tier]["storage"].as_u64().unwrap_or(0) >> 10;
+    let bytes =
+        |info: &Value, tier: &str| info["tiers"][tier]["storage"].as_u64().unwrap_or(0) >> 10;
     let info = client.api_until("INFO", |info| (bytes(info, "R1"), bytes(info, "R3")) == (30, 90));
-    assert_eq!((&info["tiers"]["R1"]["streams"], &info["tiers"]["R3"]["streams"]), (&json!(1), &json!(1)));
+    assert_eq!(
+        (&info["tiers"]["R1"]["streams"], &info["tiers"]["R3"]["streams"]),
+        (&json!(1), &json!(1))
+    );
     eventually("the tier is full", || {
         let ack = client.request("THREE", &payload).json();
         if error_code(&ack) == 10002 { Ok(()) } else { Err(ack.to_string()) }
@@ -60,19 +69,30 @@ system_account: SYS";
 
 #[test]
 fn requests_are_for_the_clients_account_or_the_one_it_imports_the_api_from() {
-    let mut cluster = Cluster::plan(Layout { accounts: THREE_ACCOUNTS.to_owned(), ..Layout::of(3) });
+    let mut cluster =
+        Cluster::plan(Layout { accounts: THREE_ACCOUNTS.to_owned(), ..Layout::of(3) });
     cluster.nodes[2].has_jetstream = false;
     cluster.start_all();
     for n in [0, 2] {
         let name = format!("S{n}");
         cluster.client_as(n, "guest").create_stream(json!({ "name": name, "num_replicas": 2 }));
         assert_eq!(cluster.client(1).publish(&name, "m"), 1);
-        assert_eq!(error_code(&cluster.client_as(n, "plain").api("STREAM.NAMES", Value::Null)), 10039);
+        assert_eq!(
+            error_code(&cluster.client_as(n, "plain").api("STREAM.NAMES", Value::Null)),
+            10039
+        );
         // A client cannot name another account in the header that servers add.
         let mut forger = cluster.client_as(n, "b");
-        for claim in [r#"{"acc":"A"}"#, r#"{"acc":"B","svc":"A"}"#, r#"{"acc":"B","SVC":"A"}"#, r#"{"acc":"B","ACC":"A"}"#] {
+        for claim in [
+            r#"{"acc":"A"}"#,
+            r#"{"acc":"B","svc":"A"}"#,
+            r#"{"acc":"B","SVC":"A"}"#,
+            r#"{"acc":"B","ACC":"A"}"#,
+        ] {
             let headers = [("Nats-Request-Info", claim), ("Nats-Request-Info", claim)];
-            let names = forger.try_request("$JS.API.STREAM.NAMES", &headers, b"", PATIENCE).expect("an answer");
+            let names = forger
+                .try_request("$JS.API.STREAM.NAMES", &headers, b"", PATIENCE)
+                .expect("an answer");
             assert_eq!(names.json()["total"], 0, "{claim} on server {n}: {}", names.text());
         }
     }
@@ -81,7 +101,8 @@ fn requests_are_for_the_clients_account_or_the_one_it_imports_the_api_from() {
 
 #[test]
 fn streams_stop_and_start_with_their_account() {
-    let with_b = ACCOUNTS.replace("  A {", "  B { jetstream: enabled, users: [{ user: b, password: p }] }\n  A {");
+    let with_b = ACCOUNTS
+        .replace("  A {", "  B { jetstream: enabled, users: [{ user: b, password: p }] }\n  A {");
     let mut cluster = Cluster::start_with(Layout { accounts: with_b.clone(), ..Layout::of(3) });
     let mut client = cluster.client_as(0, "b");
     client.create_stream(json!({ "name": "S", "num_replicas": 3 }));

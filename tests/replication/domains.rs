@@ -13,8 +13,12 @@ fn clusters_behind_gateways_share_one_meta_group() {
     let mut cluster = Cluster::start_with(Layout { sizes: vec![3, 3], ..Layout::of(0) });
     let (mut near, mut far) = (cluster.client(0), cluster.client(3));
     // A stream goes to its client's cluster unless its placement names another.
-    assert_eq!(cluster.peers_in(&far.create_stream(json!({ "name": "S", "num_replicas": 3 }))), [3, 4, 5]);
-    let mirror = json!({ "name": "M", "mirror": { "name": "S" }, "placement": { "cluster": "C0" } });
+    assert_eq!(
+        cluster.peers_in(&far.create_stream(json!({ "name": "S", "num_replicas": 3 }))),
+        [3, 4, 5]
+    );
+    let mirror =
+        json!({ "name": "M", "mirror": { "name": "S" }, "placement": { "cluster": "C0" } });
     assert_eq!(far.create_stream(mirror)["cluster"]["name"], "C0");
     near.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
     for n in 1..=3 {
@@ -25,7 +29,10 @@ fn clusters_behind_gateways_share_one_meta_group() {
     far.api_until("STREAM.INFO.M", |info| info["state"]["messages"] == 3);
     for (client, nearest) in [(&mut near, "M"), (&mut far, "S")] {
         assert_eq!(client.api_ok("STREAM.INFO.S", Value::Null)["alternates"][0]["name"], nearest);
-        assert_eq!(client.api_ok("STREAM.LIST", Value::Null)["streams"].as_array().map(Vec::len), Some(2));
+        assert_eq!(
+            client.api_ok("STREAM.LIST", Value::Null)["streams"].as_array().map(Vec::len),
+            Some(2)
+        );
     }
     far.subscribe("pushed");
     near.create_consumer("M", json!({ "name": "push", "deliver_subject": "pushed" }));
@@ -35,7 +42,9 @@ fn clusters_behind_gateways_share_one_meta_group() {
     for name in ["C0", "C1"] {
         system.api_ok("META.LEADER.STEPDOWN", json!({ "placement": { "cluster": name } }));
         eventually("a leader there", || {
-            (cluster.nodes[cluster.meta_leader()].cluster == name).then_some(()).ok_or(String::new())
+            (cluster.nodes[cluster.meta_leader()].cluster == name)
+                .then_some(())
+                .ok_or(String::new())
         });
     }
     near.api_ok("STREAM.UPDATE.S", in_cluster("S", 3, "C0"));
@@ -72,7 +81,9 @@ fn the_later_of_two_servers_with_one_name_gives_its_jetstream_up() {
     eventually("a refusal", || {
         let lines = cluster[twin].log_lines();
         let names_both = |line: &String| {
-            line.contains("DISABLED, server name \"S0\"") && line.contains("\"C0\"") && line.contains("\"C1\"")
+            line.contains("DISABLED, server name \"S0\"")
+                && line.contains("\"C0\"")
+                && line.contains("\"C1\"")
         };
         lines.iter().any(names_both).then_some(()).ok_or(String::new())
     });
@@ -87,7 +98,10 @@ fn servers_without_jetstream_forward_requests_and_do_not_count() {
     [3, 4].into_iter().for_each(|n| cluster.nodes[n].has_jetstream = false);
     cluster.start_all();
     let mut client = cluster.client(4);
-    assert_eq!(cluster.peers_in(&client.create_stream(json!({ "name": "S", "num_replicas": 3 }))), [0, 1, 2]);
+    assert_eq!(
+        cluster.peers_in(&client.create_stream(json!({ "name": "S", "num_replicas": 3 }))),
+        [0, 1, 2]
+    );
     client.create_consumer("S", json!({ "durable_name": "c" }));
     client.publish("S", "m");
     assert_eq!(client.fetch("S", "c").text(), "m");
@@ -116,7 +130,8 @@ fn remotes(hub: &Port, users: &[(&str, &str)], options: &str) -> String {
 
 /// Servers `L0`, `L1`, … of the cluster `LEAF`, which do not run yet.
 fn leaves(size: usize, jetstream: &str, extra: String) -> Cluster {
-    let mut leaves = Cluster::plan(Layout { jetstream: jetstream.to_owned(), extra, ..Layout::of(size) });
+    let mut leaves =
+        Cluster::plan(Layout { jetstream: jetstream.to_owned(), extra, ..Layout::of(size) });
     for (n, node) in leaves.nodes.iter_mut().enumerate() {
         (node.name, node.cluster) = (format!("L{n}"), "LEAF".to_owned());
     }
@@ -130,23 +145,33 @@ fn leafnodes_that_share_the_system_account_extend_the_domain() {
     let (hub, port) = hub("domain: one");
     let mut leaves = leaves(2, "domain: one", remotes(&port, &BOTH_ACCOUNTS, ""));
     leaves.start_all();
-    let mut single = self::leaves(1, "domain: one, extension_hint: will_extend", remotes(&port, &BOTH_ACCOUNTS, ""));
+    let mut single = self::leaves(
+        1,
+        "domain: one, extension_hint: will_extend",
+        remotes(&port, &BOTH_ACCOUNTS, ""),
+    );
     (single.nodes[0].name, single.nodes[0].is_clustered) = ("SINGLE".to_owned(), false);
     single.start_all();
     let mut client = hub.client(1);
     for (name, replicas, cluster) in [("S", 2, "LEAF"), ("T", 1, "SINGLE")] {
         eventually("a place", || {
-            let created = client.try_api(&format!("STREAM.CREATE.{name}"), &in_cluster(name, replicas, cluster))?;
+            let created = client
+                .try_api(&format!("STREAM.CREATE.{name}"), &in_cluster(name, replicas, cluster))?;
             if created["cluster"]["name"] == cluster { Ok(()) } else { Err(created.to_string()) }
         });
         assert_eq!(client.publish(name, "m"), 1);
     }
     assert_eq!(leaves.client(0).create_stream(json!({ "name": "U" }))["cluster"]["name"], "LEAF");
-    assert_eq!(single.client(0).api_ok("STREAM.NAMES", Value::Null)["streams"], json!(["S", "T", "U"]));
+    assert_eq!(
+        single.client(0).api_ok("STREAM.NAMES", Value::Null)["streams"],
+        json!(["S", "T", "U"])
+    );
     for _ in 0..2 {
         let before = hub.meta_leader();
         hub.system(0).api_ok("META.LEADER.STEPDOWN", Value::Null);
-        eventually("the other server of the hub", || (hub.meta_leader() != before).then_some(()).ok_or(String::new()));
+        eventually("the other server of the hub", || {
+            (hub.meta_leader() != before).then_some(()).ok_or(String::new())
+        });
     }
 }
 
@@ -164,7 +189,11 @@ fn leafnodes_with_their_own_domain_have_their_own_meta_group() {
         assert_eq!(client.api_ok("STREAM.NAMES", Value::Null)["streams"], json!([own]));
         eventually("the other domain", || {
             let names = client.request(&format!("$JS.{other}.API.STREAM.NAMES"), "");
-            if names.json()["streams"] == json!([other.to_uppercase()]) { Ok(()) } else { Err(names.text()) }
+            if names.json()["streams"] == json!([other.to_uppercase()]) {
+                Ok(())
+            } else {
+                Err(names.text())
+            }
         });
     }
     // They remember that they do not extend the hub, and elect a leader without it.
@@ -199,7 +228,10 @@ fn leaders_leave_a_leafnode_whose_connection_is_down() {
     client.create_stream(json!({ "name": "S", "num_replicas": 3 }));
     client.create_consumer("S", json!({ "durable_name": "c" }));
     let mut lead_on_first = || {
-        for (asset, call) in [("STREAM.INFO.S", "STREAM.LEADER.STEPDOWN.S"), ("CONSUMER.INFO.S.c", "CONSUMER.LEADER.STEPDOWN.S.c")] {
+        for (asset, call) in [
+            ("STREAM.INFO.S", "STREAM.LEADER.STEPDOWN.S"),
+            ("CONSUMER.INFO.S.c", "CONSUMER.LEADER.STEPDOWN.S.c"),
+        ] {
             eventually("L0 leads", || {
                 client.try_api(call, &json!({ "placement": { "preferred": "L0" } }))?;
                 let info = client.try_api(asset, &Value::Null)?;

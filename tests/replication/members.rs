@@ -15,7 +15,9 @@ fn stored(cluster: &Cluster, n: usize, path: &str) -> PathBuf {
 /// The streams in a directory of streams that were set aside.
 fn set_aside(cluster: &Cluster, n: usize, dir: &str) -> Vec<String> {
     let entries = std::fs::read_dir(stored(cluster, n, dir)).into_iter().flatten().flatten();
-    let name = |entry: std::fs::DirEntry| entry.file_name().to_string_lossy().rsplit('.').next().map(str::to_owned);
+    let name = |entry: std::fs::DirEntry| {
+        entry.file_name().to_string_lossy().rsplit('.').next().map(str::to_owned)
+    };
     let mut names: Vec<String> = entries.filter_map(name).collect();
     names.sort();
     names
@@ -23,7 +25,8 @@ fn set_aside(cluster: &Cluster, n: usize, dir: &str) -> Vec<String> {
 
 fn messages(cluster: &Cluster, stream: &str) -> Value {
     let mut client = cluster.client(cluster.other_than(&[]));
-    let info = client.api_until(&format!("STREAM.INFO.{stream}"), |info| info["cluster"]["leader"].is_string());
+    let info = client
+        .api_until(&format!("STREAM.INFO.{stream}"), |info| info["cluster"]["leader"].is_string());
     info["state"]["messages"].clone()
 }
 
@@ -108,11 +111,15 @@ fn a_removed_server_gives_its_streams_up() {
     let name = cluster.nodes[removed].name.clone();
     assert_eq!(system.api_ok("SERVER.REMOVE", json!({ "peer": name }))["success"], true);
     assert_eq!(system.next_message().json()["server"], name);
-    cluster.wait_for_log(removed, "JetStream being DISABLED, our server was removed from the cluster");
+    cluster
+        .wait_for_log(removed, "JetStream being DISABLED, our server was removed from the cluster");
     cluster.settled_on("S", |peers| peers.len() == 3 && !peers.contains(&removed));
     assert_eq!(set_aside(&cluster, removed, ".orphans"), ["S"]);
     // Its clients still reach the JetStream of the others.
-    assert_eq!(cluster.client(removed).api_ok("STREAM.INFO.S", Value::Null)["state"]["messages"], 1);
+    assert_eq!(
+        cluster.client(removed).api_ok("STREAM.INFO.S", Value::Null)["state"]["messages"],
+        1
+    );
     assert_eq!(error_code(&client.api("STREAM.CREATE.T", stream("T", 4))), 10005);
 
     cluster.restart(removed);
@@ -131,7 +138,10 @@ fn a_meta_group_that_has_lost_its_majority_is_rescued() {
     cluster.settled_peers("S", 3);
     let mut system = cluster.system(survivor);
     let refused = system.api("META.RESCUE", json!({ "quorum_needed": 1 }));
-    assert_eq!(refused["error"]["description"], "JetStream system rescue not applied: raft: leader is known");
+    assert_eq!(
+        refused["error"]["description"],
+        "JetStream system rescue not applied: raft: leader is known"
+    );
     let lost: Vec<usize> = (0..3).filter(|n| *n != survivor).collect();
     lost.iter().for_each(|n| cluster.kill(*n));
     system.subscribe("$JS.EVENT.ADVISORY.SERVER.META_RESCUE");
@@ -168,8 +178,13 @@ fn with_one_server_down_streams_are_created_and_its_replicas_are_filled_later() 
     cluster.launch(down);
     cluster.settled_peers("S", 3);
     cluster.settled_peers("S.c", 3);
-    client.api("STREAM.LEADER.STEPDOWN.S", json!({ "placement": { "preferred": cluster.nodes[down].name } }));
-    let info = client.api_until("STREAM.INFO.S", |info| cluster.number_of(&info["cluster"]["leader"]) == Some(down));
+    client.api(
+        "STREAM.LEADER.STEPDOWN.S",
+        json!({ "placement": { "preferred": cluster.nodes[down].name } }),
+    );
+    let info = client.api_until("STREAM.INFO.S", |info| {
+        cluster.number_of(&info["cluster"]["leader"]) == Some(down)
+    });
     assert_eq!(info["state"]["messages"], 1);
 }
 
@@ -186,8 +201,8 @@ fn single_servers_that_become_a_cluster_keep_their_streams() {
             client.create_stream(json!({ "name": "S", "retention": "interest" }));
             client.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
             for text in ["one", "two", "three"] {
-client.publish("S", text);
-}
+                client.publish("S", text);
+            }
             let first = client.fetch("S", "c");
             client.ack(&first);
         }
@@ -200,7 +215,10 @@ client.publish("S", text);
     let second = client.fetch("S", "c");
     assert_eq!(second.text(), "two");
     client.ack(&second);
-    client.api_ok("STREAM.UPDATE.S", json!({ "name": "S", "retention": "interest", "num_replicas": 3 }));
+    client.api_ok(
+        "STREAM.UPDATE.S",
+        json!({ "name": "S", "retention": "interest", "num_replicas": 3 }),
+    );
     cluster.settled_peers("S", 3);
     cluster.settled_peers("S.c", 3);
     // One of the two streams with the same name is the cluster's, and the other one is kept.
@@ -273,7 +291,10 @@ fn a_server_without_a_meta_quorum_serves_its_own_streams() {
 /// SCENARIOS 1, 5, 9: lame duck mode hands over at once, a kill after that harms nothing, and leaders spread again.
 #[test]
 fn a_rolling_restart_hands_leaders_over_and_they_spread_again() {
-    let mut cluster = Cluster::start_with(Layout { extra: "lame_duck_duration: 60s".to_owned(), ..Layout::of(3) });
+    let mut cluster = Cluster::start_with(Layout {
+        extra: "lame_duck_duration: 120s\nlame_duck_grace_period: 90s".to_owned(),
+        ..Layout::of(3)
+    });
     let names: Vec<String> = (0..12).map(|n| format!("S{n}")).collect();
     let mut client = cluster.client(0);
     for name in &names {
@@ -282,7 +303,9 @@ fn a_rolling_restart_hands_leaders_over_and_they_spread_again() {
     let leaders = |cluster: &Cluster, through: usize| {
         let list = cluster.client(through).api_ok("STREAM.LIST", Value::Null);
         let streams = list["streams"].as_array().cloned().unwrap_or_default();
-        [0, 1, 2].map(|n| streams.iter().filter(|s| cluster.number_of(&s["cluster"]["leader"]) == Some(n)).count())
+        [0, 1, 2].map(|n| {
+            streams.iter().filter(|s| cluster.number_of(&s["cluster"]["leader"]) == Some(n)).count()
+        })
     };
     for n in 0..3 {
         // Its connection keeps the server in lame duck mode.

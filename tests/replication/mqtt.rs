@@ -25,7 +25,8 @@ fn expect_retained(cluster: &Cluster, expected: &[(&str, &str)]) {
     for n in cluster.running() {
         let mut device = connect(cluster, n, &Hello::clean(&format!("reader{n}")));
         let retained = device.retained("state/#");
-        let mut found: Vec<(&str, &str)> = retained.iter().map(|m| (m.brief().0, m.brief().1)).collect();
+        let mut found: Vec<(&str, &str)> =
+            retained.iter().map(|m| (m.brief().0, m.brief().1)).collect();
         found.sort_unstable();
         assert_eq!(found, expected, "on server {n}");
         device.leave();
@@ -57,7 +58,8 @@ fn a_session_moves_between_servers_and_survives_the_loss_of_one() {
     let mut device = connect(&cluster, 2, &Hello::new("device"));
     assert!(device.present);
     // An acknowledgement that was under way at the kill may have been lost.
-    let kept = std::iter::repeat_with(|| device.receive()).find(|message| message.brief().1 != "live");
+    let kept =
+        std::iter::repeat_with(|| device.receive()).find(|message| message.brief().1 != "live");
     assert_eq!(kept.expect("a message").brief(), ("one/b", "kept", 1));
     device.leave();
     // SCENARIOS 16: new sessions need only a quorum.
@@ -70,7 +72,8 @@ fn a_session_moves_between_servers_and_survives_the_loss_of_one() {
 #[test]
 fn what_is_retained_is_the_same_on_every_server_and_after_restarts() {
     let mut cluster = start(3, "");
-    let mut devices: Vec<Device> = (0..3).map(|n| connect(&cluster, n, &Hello::clean(&format!("d{n}")))).collect();
+    let mut devices: Vec<Device> =
+        (0..3).map(|n| connect(&cluster, n, &Hello::clean(&format!("d{n}")))).collect();
     devices[0].publish("state/a", 1, true, "old");
     devices[0].publish("state/b", 1, true, "cleared");
     devices[1].publish("state/a", 1, true, "new");

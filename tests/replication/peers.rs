@@ -56,7 +56,7 @@ fn a_stream_scales_up_and_down_under_load_and_its_consumers_follow() {
         let publishing = scope.spawn(move || {
             let mut last = 5;
             // The sender is dropped when the test is done with scaling, or has failed.
-while stopped.try_recv() == Err(TryRecvError::Empty) {
+            while stopped.try_recv() == Err(TryRecvError::Empty) {
                 last += 1;
                 assert_eq!(publisher.publish("s", &last.to_string()), last);
             }
@@ -100,7 +100,9 @@ fn scaled_streams_and_consumers_survive_a_restart_of_all_servers() {
     let keeper = cluster.stream_leader("S");
     for node in (0..3).filter(|n| *n != keeper).map(|n| &cluster.nodes[n]) {
         let dir = node.store.path().join("jetstream/A/streams/S");
-        eventually("the replica is deleted", || if dir.exists() { Err(node.name.clone()) } else { Ok(()) });
+        eventually("the replica is deleted", || {
+            if dir.exists() { Err(node.name.clone()) } else { Ok(()) }
+        });
     }
 }
 
@@ -165,7 +167,8 @@ fn a_stream_moves_with_its_consumers_and_a_move_can_be_cancelled() {
     cluster.pause(1);
     cluster.pause(2);
     client.api_ok("STREAM.UPDATE.S", placed(3, "old"));
-    let moving = client.api_until("STREAM.INFO.S", |info| info["cluster"]["desired"]["status"].is_object());
+    let moving =
+        client.api_until("STREAM.INFO.S", |info| info["cluster"]["desired"]["status"].is_object());
     assert_eq!(moving["config"]["placement"]["tags"], json!(["old"]));
     assert_eq!(moving["cluster"]["desired"]["origin"]["placement"]["tags"], json!(["new"]));
     assert_eq!(error_code(&client.api("STREAM.UPDATE.S", placed(5, "old"))), 10124);
@@ -221,7 +224,9 @@ fn a_removed_peer_is_replaced_and_the_consumers_follow() {
     cluster.kill(dead);
     let mut client = cluster.client(spare);
     assert_eq!(client.publish("s", "6"), 6);
-    for (body, code) in [(Value::Null, 10003), (json!({ "peer": cluster.nodes[spare].name }), 10040)] {
+    for (body, code) in
+        [(Value::Null, 10003), (json!({ "peer": cluster.nodes[spare].name }), 10040)]
+    {
         assert_eq!(error_code(&client.api("STREAM.PEER.REMOVE.S", body)), code);
     }
     client.api_ok("STREAM.PEER.REMOVE.S", json!({ "peer": cluster.nodes[dead].name }));

@@ -32,7 +32,8 @@ impl Stream {
         if let Some(reason) = self.assignment.stream.unsupported() {
             return Some(reason.to_owned());
         }
-        let consumer = self.consumers.values().find(|found| found.consumer.unsupported().is_some())?;
+        let consumer =
+            self.consumers.values().find(|found| found.consumer.unsupported().is_some())?;
         Some(format!("stopped - unsupported consumer {:?}", consumer.name))
     }
 
@@ -148,7 +149,8 @@ impl Assignments {
                 loads.entry(*peer).or_default().add_stream(config, group.is_replicated());
             }
             let groups = stream.consumers.values().map(|consumer| &consumer.group);
-            for group in groups.take_while(|_| with_consumers).filter(|group| group.is_replicated()) {
+            for group in groups.take_while(|_| with_consumers).filter(|group| group.is_replicated())
+            {
                 group.peers.iter().for_each(|peer| loads.entry(*peer).or_default().groups += 1);
             }
         }

@@ -379,7 +379,8 @@ pub fn next_without_desired_state(view: &View<'_>) -> Step {
         return Step::StepDown(view.successor(target));
     }
     if let Kind::Stream(consumers) = &view.kind
-        && let Some((name, _)) = consumers.iter().find(|(_, on)| on.iter().any(|p| !target.contains(p)))
+        && let Some((name, _)) =
+            consumers.iter().find(|(_, on)| on.iter().any(|p| !target.contains(p)))
     {
         return Step::Wait("blocked", format!("waiting for consumer '{name}' to migrate"));
     }

@@ -201,7 +201,8 @@ impl Nodes {
 
     /// The names of servers, for the log.
     pub fn names(&self, peers: &[PeerId]) -> String {
-        let name = |peer: &PeerId| self.get(*peer).map_or(peer.to_string(), |node| node.name.clone());
+        let name =
+            |peer: &PeerId| self.get(*peer).map_or(peer.to_string(), |node| node.name.clone());
         peers.iter().map(name).collect::<Vec<_>>().join(", ")
     }
 
@@ -226,7 +227,10 @@ impl Nodes {
             if known.server_id == node.server_id {
                 node.reports = known.reports.saturating_add(1);
                 (node.has_left, node.online) = (known.has_left, !known.has_left);
-            } else if known.online && known.jetstream && (!node.jetstream || node.cluster != known.cluster) {
+            } else if known.online
+                && known.jetstream
+                && (!node.jetstream || node.cluster != known.cluster)
+            {
                 return false;
             }
         }
@@ -256,10 +260,16 @@ impl Nodes {
 
     /// Decides which of the other servers are online: those that have published statistics lately and that
     /// `is_reachable` accepts.
-    pub fn check(&mut self, own: PeerId, now: Time, mut is_reachable: impl FnMut(PeerId, &Node) -> bool) {
+    pub fn check(
+        &mut self,
+        own: PeerId,
+        now: Time,
+        mut is_reachable: impl FnMut(PeerId, &Node) -> bool,
+    ) {
         for (peer, node) in self.nodes.iter_mut().filter(|(peer, _)| **peer != own) {
-            node.online =
-                !node.has_left && now.saturating_sub(node.seen) < SILENT && is_reachable(*peer, node);
+            node.online = !node.has_left
+                && now.saturating_sub(node.seen) < SILENT
+                && is_reachable(*peer, node);
         }
     }
 }

@@ -92,9 +92,10 @@ impl NoPlace {
         self.not_unique |= other.not_unique;
         self.other |= other.other;
         self.no_jetstream |= other.no_jetstream;
-        for (own, others) in
-            [(&mut self.missing_tags, other.missing_tags), (&mut self.excluded_tags, other.excluded_tags)]
-        {
+        for (own, others) in [
+            (&mut self.missing_tags, other.missing_tags),
+            (&mut self.excluded_tags, other.excluded_tags),
+        ] {
             own.extend(others);
             own.sort_unstable();
             own.dedup();
@@ -205,7 +206,8 @@ impl Choice<'_> {
         let online = found.iter().filter(|(_, node)| node.online).count() + wanted.present.len();
         let lacks_quorum = online < wanted.replicas / 2 + 1;
         if found.len() < missing || lacks_quorum {
-            let is_in_cluster = |peer: &PeerId| self.nodes.get(*peer).is_some_and(|n| n.cluster == cluster);
+            let is_in_cluster =
+                |peer: &PeerId| self.nodes.get(*peer).is_some_and(|n| n.cluster == cluster);
             let has_servers = self.nodes.iter().any(|(_, node)| node.cluster == cluster);
             reasons.no_jetstream |= has_servers && !self.members.iter().any(is_in_cluster);
             reasons.offline |= found.len() >= missing;

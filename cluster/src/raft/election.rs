@@ -38,7 +38,8 @@ impl Raft {
         if self.log.last() != Position::START || !self.members.incomplete() {
             return;
         }
-        let members = super::types::PeerState { cluster_size: count, ..self.members.current().clone() };
+        let members =
+            super::types::PeerState { cluster_size: count, ..self.members.current().clone() };
         self.members.replace(members.clone());
         self.log.write(super::types::LogWrite::Peers(members), effects);
         self.check_recovery(now, effects);

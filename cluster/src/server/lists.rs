@@ -10,7 +10,9 @@ use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use bytes::Bytes;
 use jetstream::api::requests::PageRequest;
-use jetstream::api::responses::{ClusterInfo, ConsumerNames, LIST_LIMIT, List, NAMES_LIMIT, Nothing, Page, Response, StreamNames};
+use jetstream::api::responses::{
+    ClusterInfo, ConsumerNames, LIST_LIMIT, List, NAMES_LIMIT, Nothing, Page, Response, StreamNames,
+};
 use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::api_error::{ApiError, ErrorKind};
@@ -20,8 +22,8 @@ use jetstream::time::Timestamp;
 use jetstream::types::StreamState;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use sublist::subject::subjects_collide;
 use std::collections::BTreeMap;
+use sublist::subject::subjects_collide;
 
 /// How long answers are waited for.
 const PATIENCE: Time = Time::from_secs(4);
@@ -94,18 +96,28 @@ impl Lists {
 
 impl Cluster {
     /// The names of the streams that a request asks for, sorted.
-    fn stream_names(&self, request: &Request<'_>, turn: &mut Turn<'_>) -> Result<(Vec<String>, PageRequest), ApiError> {
+    fn stream_names(
+        &self,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(Vec<String>, PageRequest), ApiError> {
         request.admit(turn)?;
         let asked: PageRequest = request.read_optional(&shapes::STREAM_NAMES_REQUEST, turn)?;
         let collides = |own: &String| subjects_collide(own.as_bytes(), asked.subject.as_bytes());
         let streams = self.meta.assignments().streams(&request.account);
         let configs = streams.map(|stream| &stream.assignment.stream.config);
-        let wanted = configs.filter(|config| asked.subject.is_empty() || config.subjects.iter().any(collides));
+        let wanted = configs
+            .filter(|config| asked.subject.is_empty() || config.subjects.iter().any(collides));
         Ok((wanted.map(|config| config.name.clone()).collect(), asked))
     }
 
     /// The names of a stream's consumers, sorted, if the stream exists.
-    fn consumer_names(&self, stream: &str, request: &Request<'_>, turn: &mut Turn<'_>) -> Result<(Option<Vec<String>>, PageRequest), ApiError> {
+    fn consumer_names(
+        &self,
+        stream: &str,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(Option<Vec<String>>, PageRequest), ApiError> {
         request.admit(turn)?;
         let asked = request.read_optional(&shapes::CONSUMERS_REQUEST, turn)?;
         let found = self.meta.assignments().stream(&request.account, stream);
@@ -136,7 +148,12 @@ impl Cluster {
         self.list(Call::StreamList, "streams", named, request, &asset, turn);
     }
 
-    pub(super) fn list_consumers(&mut self, stream: &str, request: &Request<'_>, turn: &mut Turn<'_>) {
+    pub(super) fn list_consumers(
+        &mut self,
+        stream: &str,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) {
         let named = self.consumer_names(stream, request, turn);
         let named = named.map(|(names, asked)| (names.unwrap_or_default(), asked));
         let asset = |name: &str| asset(&request.account, stream, Some(name));
@@ -227,9 +244,15 @@ impl Cluster {
         let stream = self.meta.assignments().stream(&asset.account, &asset.stream)?;
         let (mut info, group) = match &asset.consumer {
             None => {
-                let state = StreamState { consumers: stream.consumers.len() as u64, ..StreamState::default() };
+                let state = StreamState {
+                    consumers: stream.consumers.len() as u64,
+                    ..StreamState::default()
+                };
                 let found = &stream.assignment;
-                (json!({ "config": found.stream.config, "created": found.created, "state": state }), &found.group)
+                (
+                    json!({ "config": found.stream.config, "created": found.created, "state": state }),
+                    &found.group,
+                )
             }
             Some(name) => {
                 let found = stream.consumers.get(name)?;
@@ -270,7 +293,12 @@ impl Cluster {
     }
 
     /// The meta leader is making a list.
-    pub(super) fn asked_for_info(&mut self, subject: &str, message: &Incoming, turn: &mut Turn<'_>) {
+    pub(super) fn asked_for_info(
+        &mut self,
+        subject: &str,
+        message: &Incoming,
+        turn: &mut Turn<'_>,
+    ) {
         let asset = match *subject.split('.').collect::<Vec<_>>() {
             ["$JSC", "SI", account, stream] => asset(account, stream, None),
             ["$JSC", "CI", account, stream, name] => asset(account, stream, Some(name)),
@@ -289,7 +317,9 @@ impl Cluster {
         let Some(list) = self.lists.pending.get_mut(&id) else { return };
         let Ok(named) = serde_json::from_slice::<Named>(&message.payload) else { return };
         let name = if list.assets == "streams" { &named.config.name } else { &named.name };
-        if let Some(found @ None) = list.found.get_mut(name).filter(|_| !list.offline.contains_key(name)) {
+        if let Some(found @ None) =
+            list.found.get_mut(name).filter(|_| !list.offline.contains_key(name))
+        {
             *found = Some(message.payload.clone());
             list.missing -= 1;
             if list.missing == 0
@@ -316,12 +346,24 @@ impl Cluster {
     }
 
     fn end_list(&mut self, list: Pending, turn: &mut Turn<'_>) {
-        let Pending { request, client, kind, assets, page, found, offline, unreachable, account, .. } = list;
+        let Pending {
+            request,
+            client,
+            kind,
+            assets,
+            page,
+            found,
+            offline,
+            unreachable,
+            account,
+            ..
+        } = list;
         let is_missing =
             |(name, found): (&String, &Option<Bytes>)| found.is_none().then(|| name.clone());
         let missing: Vec<String> = found.iter().filter_map(is_missing).chain(unreachable).collect();
         let empty: List<Nothing> = List::empty(assets);
-        let json = Response { kind, error: None, body: List { page, missing, offline, ..empty } }.to_json();
+        let json = Response { kind, error: None, body: List { page, missing, offline, ..empty } }
+            .to_json();
         let found: Vec<Bytes> = found.into_values().flatten().collect();
         let json = with_assets(&json, assets, &found);
         self.send_answer(&request.reply, &json, turn);

@@ -215,7 +215,13 @@ impl Member {
 
     /// Keeps this server from leading the streams and consumers of an account, after a delay. `None` lets it
     /// lead them again.
-    pub fn observe_account(&mut self, account: &str, delay: Option<Time>, now: Timestamp, out: &mut dyn Outside) {
+    pub fn observe_account(
+        &mut self,
+        account: &str,
+        delay: Option<Time>,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
             cluster.observe_account(account, delay, &mut turn);
         }
@@ -449,7 +455,9 @@ impl Cluster {
     /// What other servers say of themselves, ask of this one, or answer.
     fn heard(&mut self, message: &Incoming, turn: &mut Turn<'_>) {
         let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
-        if self.relay.pass_answer(message, turn.time, turn.out) || self.control_message(subject, message, turn) {
+        if self.relay.pass_answer(message, turn.time, turn.out)
+            || self.control_message(subject, message, turn)
+        {
             return;
         }
         if self.lists.is_for(subject) {

@@ -62,7 +62,15 @@ impl Relay {
         random.append_name(8, &mut prefix);
         prefix.push('.');
         let subject = format!("{prefix}*");
-        Relay { prefix, subject, last: 0, waiting: BTreeMap::new(), held: Vec::new(), next_look: Time::ZERO, sent: VecDeque::new() }
+        Relay {
+            prefix,
+            subject,
+            last: 0,
+            waiting: BTreeMap::new(),
+            held: Vec::new(),
+            next_look: Time::ZERO,
+            sent: VecDeque::new(),
+        }
     }
 
     /// The subject of all answers.
@@ -92,7 +100,9 @@ impl Relay {
 
     /// Passes an answer on to its client; `false` if the message is none.
     pub fn pass_answer(&mut self, answer: &Incoming, now: Time, out: &mut dyn Outside) -> bool {
-        let Some(number) = answer.subject.strip_prefix(self.prefix.as_bytes()) else { return false };
+        let Some(number) = answer.subject.strip_prefix(self.prefix.as_bytes()) else {
+            return false;
+        };
         let number = std::str::from_utf8(number).ok().and_then(|number| number.parse().ok());
         let Some(client) = number.and_then(|number| self.waiting.get(&number)) else { return true };
         let subject = client.creates.then(|| first_subject(&answer.payload)).flatten();
@@ -155,7 +165,8 @@ fn first_subject(info: &[u8]) -> Option<String> {
     let info: Value = serde_json::from_slice(info).ok()?;
     let config = info.get("config")?;
     if let Some(stream) = info.get("stream_name").and_then(Value::as_str) {
-        let name = info.get("name")?.as_str().filter(|_| config.get("deliver_subject").is_none())?;
+        let name =
+            info.get("name")?.as_str().filter(|_| config.get("deliver_subject").is_none())?;
         return Some(format!("{PREFIX}CONSUMER.MSG.NEXT.{stream}.{name}"));
     }
     // The leader subscribes to the subjects in their order.

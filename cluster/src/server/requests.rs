@@ -74,7 +74,11 @@ impl Request<'_> {
     pub fn admit_empty(&self, turn: &Turn<'_>) -> Result<(), ApiError> {
         self.admit(turn)?;
         let body = self.message.payload.trim_ascii();
-        if body.is_empty() || body == b"{}" { Ok(()) } else { Err(ErrorKind::NotEmptyRequest.into()) }
+        if body.is_empty() || body == b"{}" {
+            Ok(())
+        } else {
+            Err(ErrorKind::NotEmptyRequest.into())
+        }
     }
 
     /// Decodes the body.
@@ -92,7 +96,11 @@ impl Request<'_> {
         shape: &'static Object,
         turn: &mut Turn<'_>,
     ) -> Result<T, ApiError> {
-        if looks_like_json(&self.message.payload) { self.read(shape, turn) } else { Ok(T::default()) }
+        if looks_like_json(&self.message.payload) {
+            self.read(shape, turn)
+        } else {
+            Ok(T::default())
+        }
     }
 
     /// Decodes a body that must be there.
@@ -157,7 +165,9 @@ impl Cluster {
             _ => serde_json::Map::new(),
         };
         // Other servers match names in any case.
-        members.retain(|name, _| name != "svc" && name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'));
+        members.retain(|name, _| {
+            name != "svc" && name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_')
+        });
         if *members.entry("acc").or_insert_with(|| account.into()) != *account {
             // The client's account imports the API of this one.
             members.insert("svc".to_owned(), account.into());
@@ -240,7 +250,12 @@ impl Cluster {
         }
     }
 
-    fn serve_as_meta_leader(&mut self, call: &Call<'_>, request: &Request<'_>, turn: &mut Turn<'_>) {
+    fn serve_as_meta_leader(
+        &mut self,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) {
         let outcome = match *call {
             Call::AccountInfo => self.account_info(call, request, turn),
             Call::StreamNames => return self.name_streams(request, turn),
@@ -288,7 +303,9 @@ impl Cluster {
     /// `CONSUMER.RESET` is for the leader of the consumer.
     fn reset_consumer(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) {
         let names = request.subject.strip_prefix("$JS.API.CONSUMER.RESET.");
-        let Some((stream, consumer)) = names.and_then(|names| names.split_once('.')) else { return };
+        let Some((stream, consumer)) = names.and_then(|names| names.split_once('.')) else {
+            return;
+        };
         if self.leads_asset(&asset(&request.account, stream, Some(consumer)), turn.engine) {
             self.pass_on(request, turn);
         }
@@ -301,7 +318,13 @@ impl Cluster {
     }
 
     /// A request for the leader of a stream or consumer. Other servers answer only when the leader cannot.
-    fn ask_asset(&mut self, asset: &Asset, call: &Call<'_>, request: &Request<'_>, turn: &mut Turn<'_>) {
+    fn ask_asset(
+        &mut self,
+        asset: &Asset,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) {
         if self.leads_asset(asset, turn.engine) {
             return self.serve_as_leader(asset, call, request, turn);
         }
@@ -333,7 +356,9 @@ impl Cluster {
         let Some(name) = &asset.consumer else {
             return match stream.offline_reason() {
                 Some(reason) => Err(ErrorKind::StreamOfflineReason.with(reason)),
-                None if is_offline(&stream.assignment.group) => Err(ErrorKind::StreamOffline.into()),
+                None if is_offline(&stream.assignment.group) => {
+                    Err(ErrorKind::StreamOffline.into())
+                }
                 None => Ok(()),
             };
         };
@@ -356,7 +381,8 @@ impl Cluster {
             Call::Stream { call: StreamCall::LeaderStepdown, .. }
             | Call::Consumer { call: ConsumerCall::LeaderStepdown, .. } => {
                 let group = self.group_of(asset, turn.engine);
-                let outcome = request.admit(turn).and_then(|()| self.step_down(group, request, turn));
+                let outcome =
+                    request.admit(turn).and_then(|()| self.step_down(group, request, turn));
                 self.answer_success(call, request, outcome, turn);
             }
             Call::Stream { call: StreamCall::Info, .. }

@@ -3,8 +3,8 @@
 use super::Compaction;
 use crate::meta::nodes::Node;
 use crate::meta::placement::Rules;
-use crate::raft::types::PeerState;
 use crate::raft::Parameters;
+use crate::raft::types::PeerState;
 
 /// What the configuration says.
 #[derive(Clone, Debug, Default)]

@@ -72,7 +72,8 @@ impl Cluster {
         config.parameters = self.settings.raft.clone();
         config.assigned.clone_from(&group.peers);
         config.initializing = !self.meta.is_starting;
-        config.joining = group.scale_up && !self.meta.is_starting && group.preferred != Some(self.own);
+        config.joining =
+            group.scale_up && !self.meta.is_starting && group.preferred != Some(self.own);
         self.groups.open(id, config, Opening::new(id, options, turn.now));
         id
     }
@@ -201,5 +202,4 @@ impl Cluster {
         turn.engine.lead_stream(stream, true, turn.now, turn.out);
         self.update_standing(id, turn);
     }
-
 }

@@ -161,7 +161,9 @@ impl Cluster {
     fn trusts_assignments(&self, now: Time) -> bool {
         let Some(raft) = self.groups.raft(self.meta.id) else { return false };
         let is_current = raft.current(now) && raft.progress().1 == raft.last().index;
-        !self.meta.assignments().is_recovering() && !self.control.has_work() && (is_current || raft.leader().is_none())
+        !self.meta.assignments().is_recovering()
+            && !self.control.has_work()
+            && (is_current || raft.leader().is_none())
     }
 
     /// Tells interest and work-queue streams when the assignments become uncertain, or certain again.

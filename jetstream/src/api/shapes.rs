@@ -15,7 +15,8 @@ static PLACEMENT: Object =
     object("Placement", &[("cluster", Shape::Text), ("tags", TEXTS), ("preferred", Shape::Text)]);
 
 /// Removal or evacuation of a peer of a stream or consumer.
-pub static STREAM_PEER_REQUEST: Object = object("JSApiStreamRemovePeerRequest", &[("peer", Shape::Text)]);
+pub static STREAM_PEER_REQUEST: Object =
+    object("JSApiStreamRemovePeerRequest", &[("peer", Shape::Text)]);
 /// Removal or evacuation of a server.
 pub static SERVER_PEER_REQUEST: Object =
     object("JSApiMetaServerRemoveRequest", &[("peer", Shape::Text), ("peer_id", Shape::Text)]);
@@ -28,7 +29,8 @@ pub static STREAM_MOVE_REQUEST: Object = object(
     &[("server", Shape::Text), ("cluster", Shape::Text), ("domain", Shape::Text), ("tags", TEXTS)],
 );
 /// The rescue of the meta group.
-pub static META_RESCUE_REQUEST: Object = object("JSApiMetaRescueRequest", &[("quorum_needed", INT)]);
+pub static META_RESCUE_REQUEST: Object =
+    object("JSApiMetaRescueRequest", &[("quorum_needed", INT)]);
 
 static SUBJECT_TRANSFORM: Object =
     object("SubjectTransformConfig", &[("src", Shape::Text), ("dest", Shape::Text)]);

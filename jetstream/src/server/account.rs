@@ -401,12 +401,19 @@ impl JetStream {
     }
 
     /// Sets what the other servers hold for an account; its limits count that too.
-    pub fn set_remote_usage<'a>(&self, account: &str, servers: impl Iterator<Item = &'a LocalUsage> + Clone) {
+    pub fn set_remote_usage<'a>(
+        &self,
+        account: &str,
+        servers: impl Iterator<Item = &'a LocalUsage> + Clone,
+    ) {
         for tier in self.accounts.get(account).into_iter().flat_map(|found| found.usage.tiers()) {
             let all = servers.clone().flat_map(|server| &server.tiers);
             let same = all.filter(|other| tier.name == usage::UNTIERED || other.name == tier.name);
             let (memory, files) = same.fold((0_i64, 0_i64), |(memory, files), other| {
-                (memory.saturating_add(other.memory.max(0)), files.saturating_add(other.storage.max(0)))
+                (
+                    memory.saturating_add(other.memory.max(0)),
+                    files.saturating_add(other.storage.max(0)),
+                )
             });
             tier.used.set_remote(memory, files);
         }

@@ -199,12 +199,21 @@ impl JetStream {
         }
         if answer.is_counted {
             let (request, response, is_error) = (&message.payload, &answer.json, answer.is_error);
-            self.record_answer(&Answered { account, subject, request, response, is_error, requester }, now, out);
+            self.record_answer(
+                &Answered { account, subject, request, response, is_error, requester },
+                now,
+                out,
+            );
         }
     }
 
     /// Counts an answer and publishes its audit advisory.
-    pub fn record_answer(&mut self, answered: &Answered<'_>, now: Timestamp, out: &mut dyn Outside) {
+    pub fn record_answer(
+        &mut self,
+        answered: &Answered<'_>,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
         self.count_answer(answered.account, answered.is_error);
         self.audit(answered, now, out);
     }

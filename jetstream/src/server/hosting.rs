@@ -85,9 +85,12 @@ impl JetStream {
         let dir = layout::stream(&self.settings.store_dir, account, &config.name);
         let found = self.disk.exists(&dir).then(|| self.files().find_stream(account, &dir));
         // Files that cannot be read may be this stream's, and must not be replaced.
-        let has_messages = || self.disk.list(&dir.join("msgs")).is_ok_and(|blocks| !blocks.is_empty());
+        let has_messages =
+            || self.disk.list(&dir.join("msgs")).is_ok_and(|blocks| !blocks.is_empty());
         let found = match found {
-            Some(Err(error)) if has_messages() => return Err(ErrorKind::StreamCreate.with(error.trim())),
+            Some(Err(error)) if has_messages() => {
+                return Err(ErrorKind::StreamCreate.with(error.trim()));
+            }
             found => found.and_then(Result::ok),
         };
         let is_same = |meta: &crate::config::StreamMeta| {
@@ -188,7 +191,8 @@ impl JetStream {
         let open = || open_consumer(&directory, storage, name, created, config.clone());
         // A replica's state is in its log. Its files are from the time before there was one.
         let earlier = (is_copy && is_there).then(open).and_then(Result::ok);
-        let earlier = earlier.filter(ConsumerStore::has_state).and_then(|store| store.state().ok().cloned());
+        let earlier =
+            earlier.filter(ConsumerStore::has_state).and_then(|store| store.state().ok().cloned());
         let opened = if is_copy { ConsumerStore::in_memory(name, config.clone()) } else { open() };
         let store = &mut self.streams.get_mut(&stream).ok_or_else(not_found)?.stream;
         let made = opened.and_then(|own| {
@@ -196,10 +200,12 @@ impl JetStream {
             earlier.map_or(Ok(()), |state| made.restore_agreement(state))?;
             Ok(made)
         });
-        made.and_then(|made| self.add_consumer(stream, made, now, out)).map_err(|error: StoreError| {
-            out.log(Level::Error, &format!("Error creating consumer '{name}': {error}"));
-            ErrorKind::ConsumerCreate.with("error creating store for consumer")
-        })
+        made.and_then(|made| self.add_consumer(stream, made, now, out)).map_err(
+            |error: StoreError| {
+                out.log(Level::Error, &format!("Error creating consumer '{name}': {error}"));
+                ErrorKind::ConsumerCreate.with("error creating store for consumer")
+            },
+        )
     }
 
     /// Opens the files of a consumer that is a replica, with the state that its group has committed.
@@ -209,7 +215,8 @@ impl JetStream {
         let storage = self.stream(stream).ok_or(StoreError::Closed)?.config().storage;
         let consumer = &self.consumers.get(&id).ok_or(StoreError::Closed)?.consumer;
         let (name, config) = (consumer.name(), consumer.config().clone());
-        let mut store = open_consumer(&directory, storage, name, consumer.created(), config.clone())?;
+        let mut store =
+            open_consumer(&directory, storage, name, consumer.created(), config.clone())?;
         store.update_config(config)?;
         if let Some(state) = consumer.agreed_state() {
             store.force_update(state.clone(), now)?;
@@ -230,7 +237,13 @@ impl JetStream {
     ///
     /// # Errors
     /// Those of its files.
-    pub fn convert_consumer(&mut self, id: u64, is_replica: bool, now: Timestamp, out: &mut dyn Outside) -> StoreResult<()> {
+    pub fn convert_consumer(
+        &mut self,
+        id: u64,
+        is_replica: bool,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> StoreResult<()> {
         if self.consumers.get(&id).is_some_and(|entry| entry.unsent.is_some()) {
             self.lead_consumer(id, false, now, out)?;
         }
@@ -302,11 +315,16 @@ impl JetStream {
     ) {
         let is_new = announcement == Announcement::Created;
         let stream = self.stream_of_consumer(id).unwrap_or(id);
-        let Some(account) = self.streams.get(&stream).map(|entry| entry.account.clone()) else { return };
+        let Some(account) = self.streams.get(&stream).map(|entry| entry.account.clone()) else {
+            return;
+        };
         let (call, json, awaited) = if stream == id {
-            let shown = Shown { versions: true, cluster: true, did_create: is_new, ..Shown::default() };
+            let shown =
+                Shown { versions: true, cluster: true, did_create: is_new, ..Shown::default() };
             let Some(info) = self.stream_info(id, shown, now) else { return };
-            if let Some(replica) = self.replica(id).filter(|stream| is_new && stream.is_replicated()) {
+            if let Some(replica) =
+                self.replica(id).filter(|stream| is_new && stream.is_replicated())
+            {
                 replica.advise(Action::Create, now);
                 self.pump_stream(id, now, out);
             }
@@ -321,7 +339,14 @@ impl JetStream {
             (call, answer_or_error(&call, Ok(info)).json, awaited)
         };
         let ((subject, requester), account) = (request, account.as_str());
-        let answered = Answered { account, subject, request: b"", response: &json, is_error: false, requester };
+        let answered = Answered {
+            account,
+            subject,
+            request: b"",
+            response: &json,
+            is_error: false,
+            requester,
+        };
         self.record_answer(&answered, now, out);
         self.hold_answer(awaited, &call, asked, json, out);
     }

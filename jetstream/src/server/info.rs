@@ -2,8 +2,8 @@
 
 use super::{JetStream, Outside};
 use crate::api::responses::{Alternate, ClusterInfo, StreamInfo};
-use crate::config::{Placement, RetentionPolicy};
 use crate::api_level;
+use crate::config::{Placement, RetentionPolicy};
 use crate::consumers::ConsumerInfo;
 use crate::filter::SubjectFilter;
 use crate::store::Store;

@@ -111,7 +111,13 @@ impl JetStream {
     }
 
     /// Completes the atomic batch that a stream was committing when the server stopped, and drops other ones.
-    pub(super) fn finish_batches(&mut self, id: u64, dir: &Path, now: Timestamp, out: &mut dyn Outside) {
+    pub(super) fn finish_batches(
+        &mut self,
+        id: u64,
+        dir: &Path,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
         let batches = layout::batches(dir);
         // A stage that could not be read to its end is kept: the next start may succeed.
         if self.finish_batch(id, &batches, now, out)

@@ -297,7 +297,6 @@ impl JetStream {
         goes_on
     }
 
-
     /// What a stream holds.
     pub fn state_of_stream(&self, id: u64) -> Option<StreamState> {
         self.streams.get(&id).map(|entry| entry.stream.state())

@@ -38,7 +38,8 @@ impl JetStream {
     pub fn consumer_names_of(&self, account: &str, stream: &str) -> BTreeSet<String> {
         let running = self.stream_id(account, stream).and_then(|id| self.streams.get(&id));
         let running = running.into_iter().flat_map(|entry| &entry.consumers);
-        let is_direct = |id| self.consumers.get(id).is_some_and(|found| found.consumer.config().direct);
+        let is_direct =
+            |id| self.consumers.get(id).is_some_and(|found| found.consumer.config().direct);
         let running = running.filter(|(_, id)| !is_direct(*id)).map(|(name, _)| name.clone());
         let dir = layout::consumers(&self.stream_dir(account, stream));
         self.subdirectories(&dir).chain(running).collect()
@@ -52,7 +53,13 @@ impl JetStream {
     }
 
     /// Deletes the files of a consumer that does not run.
-    pub fn remove_stored_consumer(&self, account: &str, stream: &str, name: &str, out: &mut dyn Outside) {
+    pub fn remove_stored_consumer(
+        &self,
+        account: &str,
+        stream: &str,
+        name: &str,
+        out: &mut dyn Outside,
+    ) {
         let dir = layout::consumers(&self.stream_dir(account, stream)).join(name);
         if let Err(error) = remove_dir_if_exists(self.disk.as_ref(), &dir) {
             out.log(Level::Warn, &format!("Could not remove {}: {error}", dir.display()));

@@ -345,7 +345,10 @@ impl Leafnodes {
         let found = self.remotes.read().iter().find(|remote| remote.place == due.place).cloned();
         let Some(remote) = found else { return };
         if remote.options.jetstream_cluster_migrate && due.attempt > 1 {
-            let (account, delay) = (remote.options.local_account.clone(), remote.options.jetstream_cluster_migrate_delay);
+            let (account, delay) = (
+                remote.options.local_account.clone(),
+                remote.options.jetstream_cluster_migrate_delay,
+            );
             server.hub_event(HubEvent::Down(account, delay));
         }
         let (name, options) = (&due.endpoint.address, server.options());

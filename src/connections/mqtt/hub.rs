@@ -29,6 +29,7 @@ use crate::core::subscription::{Destination, Subscription};
 use parking_lot::{Mutex, RwLock};
 use parser::mqtt::QoS;
 use parser::mqtt::topic::from_subject;
+use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
@@ -211,12 +212,14 @@ fn domain(o: &Options, account: &str) -> Option<String> {
 
 /// The replicas of the streams that hold sessions: as configured, else one for each server of the cluster, three
 /// at most (spec 09 §19). One route may name many servers, so those that are connected count too.
-fn stream_replicas(o: &Options, server: &ServerConnections) -> usize {
+fn stream_replicas(o: &Options, server: &ServerCore) -> usize {
     match usize::try_from(o.mqtt.stream_replicas) {
         Ok(configured @ 1..) => configured,
         _ if !o.jetstream.enabled || domain_is_elsewhere(o) => 1,
         _ => {
-            let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
+            let routes = server.links.of_kind(Kind::Router);
+            let peers: BTreeSet<&str> =
+                routes.iter().map(|route| &*route.shown.server_name).collect();
             let connected = 1 + peers.len();
             connected.max(o.routes.len()).min(3)
         }

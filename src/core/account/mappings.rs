@@ -106,7 +106,9 @@ impl DomainMappings {
     /// The mappings of an account with those that are added; configured ones come first.
     pub fn complete(&self, account: &str, mappings: Option<Mappings>) -> Option<Mappings> {
         let mappings = match self.defaults.read().get(account) {
-            Some((source, destination)) => Mappings::with(mappings.as_ref(), source, destination).or(mappings),
+            Some((source, destination)) => {
+                Mappings::with(mappings.as_ref(), source, destination).or(mappings)
+            }
             None => mappings,
         };
         let added = self.added.read();

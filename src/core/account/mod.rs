@@ -14,7 +14,7 @@ pub mod shares;
 pub mod trust;
 
 pub use imports::{ServiceImport, StreamImport};
-pub use mappings::{Mapped, Mappings, Pairs};
+pub use mappings::{DefaultDomains, Mapped, Mappings, Pairs};
 pub use registry::Accounts;
 pub use responses::Responses;
 pub use shares::{Definition, ServiceExport};

@@ -247,10 +247,16 @@ impl Definition {
                 terms: Terms::default(),
             }));
         }
-        let uses_other_api = |w: &Wanted<ServiceImport>| is_subset_match(b"$JS.API.INFO", w.import.to.as_bytes());
+        let uses_other_api =
+            |w: &Wanted<ServiceImport>| is_subset_match(b"$JS.API.INFO", w.import.to.as_bytes());
         if account != system && !self.service_imports.iter().any(uses_other_api) {
             let (account, subject, to) = (system.to_owned(), API.to_owned(), API.to_owned());
-            self.service_imports.push(Wanted::automatic(ServiceImport { account, subject, to, share: true }));
+            self.service_imports.push(Wanted::automatic(ServiceImport {
+                account,
+                subject,
+                to,
+                share: true,
+            }));
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::{Notice, ServerCore};
 use crate::base::config::options::Options;
-use crate::core::account::{Account, Accounts, Pairs};
+use crate::core::account::{Account, Accounts, DefaultDomains, Pairs};
 use crate::core::auth::callout::Ask;
 use crate::core::auth::token_user::Done;
 use crate::core::peers::ClientShared;
@@ -74,7 +74,7 @@ impl ServerCore {
     }
 
     /// Adds the mappings of `default_js_domain` to their accounts.
-    pub(crate) fn map_default_domains(&self, defaults: crate::core::account::mappings::DefaultDomains) {
+    pub(crate) fn map_default_domains(&self, defaults: DefaultDomains) {
         if !defaults.is_empty() {
             self.accounts.map_default_domains(defaults);
         }

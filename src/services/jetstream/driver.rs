@@ -212,7 +212,11 @@ impl Outside for Driver<'_> {
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool {
         match self.subscriptions.accounts.get(account) {
             Some(found) => found.has_interest(subject),
-            None => self.publisher.server().account(account).is_some_and(|found| found.has_interest(subject)),
+            None => self
+                .publisher
+                .server()
+                .account(account)
+                .is_some_and(|found| found.has_interest(subject)),
         }
     }
 

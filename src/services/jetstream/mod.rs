@@ -181,7 +181,9 @@ impl Handle {
         // A worker that has ended leads nothing.
         let _ = self.questions.send(Box::new(move |member, now, out| match event {
             HubEvent::SharesDomain(shares) => member.set_extends_domain(shares, now, out),
-            HubEvent::Down(account, delay) => member.observe_account(&account, Some(delay), now, out),
+            HubEvent::Down(account, delay) => {
+                member.observe_account(&account, Some(delay), now, out)
+            }
             HubEvent::Up(account) => member.observe_account(&account, None, now, out),
         }));
     }

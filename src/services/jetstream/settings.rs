@@ -103,8 +103,10 @@ fn is_clustered(options: &Options) -> bool {
 }
 
 /// Refuses a cluster whose servers could not find each other, or could not talk.
-pub(super) fn check_cluster(server: &ServerServices, options: &Options) -> Result<(), StartError> {
-    let has_others = !options.routes.is_empty() || options.gateway.port.is_set() || options.shares_system_account_with_hub();
+pub(super) fn check_cluster(server: &ServerCore, options: &Options) -> Result<(), StartError> {
+    let has_others = !options.routes.is_empty()
+        || options.gateway.port.is_set()
+        || options.shares_system_account_with_hub();
     let problem = if !is_clustered(options) {
         return Ok(());
     } else if server.system_account().is_none() {

@@ -338,9 +338,11 @@ impl Cluster {
             let last = lines.find(|line| line.contains("metadata leader"));
             last.is_some_and(|line| line.contains("Self is new"))
         };
-        eventually("a meta leader", || match self.running().into_iter().filter(leads).collect::<Vec<_>>()[..] {
-            [leader] => Ok(leader),
-            ref leaders => Err(format!("{leaders:?} lead")),
+        eventually("a meta leader", || {
+            match self.running().into_iter().filter(leads).collect::<Vec<_>>()[..] {
+                [leader] => Ok(leader),
+                ref leaders => Err(format!("{leaders:?} lead")),
+            }
         })
     }
 
@@ -362,13 +364,14 @@ impl Cluster {
     #[track_caller]
     pub fn settled_on(&self, asset: &str, is: impl Fn(&[usize]) -> bool) -> Vec<usize> {
         let kind = if asset.contains('.') { "CONSUMER" } else { "STREAM" };
-        let info = self.client(self.other_than(&[])).api_until(&format!("{kind}.INFO.{asset}"), |info| {
-            let mut replicas = info["cluster"]["replicas"].as_array().into_iter().flatten();
-            info["cluster"]["leader"].is_string()
-                && info["cluster"]["desired"].is_null()
-                && replicas.all(|replica| replica["current"] == true)
-                && is(&self.peers_in(info))
-        });
+        let info =
+            self.client(self.other_than(&[])).api_until(&format!("{kind}.INFO.{asset}"), |info| {
+                let mut replicas = info["cluster"]["replicas"].as_array().into_iter().flatten();
+                info["cluster"]["leader"].is_string()
+                    && info["cluster"]["desired"].is_null()
+                    && replicas.all(|replica| replica["current"] == true)
+                    && is(&self.peers_in(info))
+            });
         self.peers_in(&info)
     }
 

@@ -37,7 +37,8 @@ impl Cluster {
     /// Accounts that may not make it get no answer.
     pub(crate) fn administer(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) {
         let tokens: Vec<&str> = request.subject.trim_start_matches(PREFIX).split('.').collect();
-        let is_owner = matches!(tokens[..], ["ACCOUNT", "STREAM", _, of, _] if of == request.account);
+        let is_owner =
+            matches!(tokens[..], ["ACCOUNT", "STREAM", _, of, _] if of == request.account);
         if request.account != self.settings.system_account && !is_owner {
             return;
         }
@@ -102,7 +103,11 @@ impl Cluster {
         member.ok_or(ErrorKind::ClusterServerNotMember.into())
     }
 
-    fn remove_server(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) -> Result<(), ApiError> {
+    fn remove_server(
+        &mut self,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
         if self.groups.raft(self.meta.id).is_some_and(|raft| raft.membership_change_in_progress()) {
             return Err(ErrorKind::ClusterServerMemberChangeInflight.into());
         }
@@ -129,7 +134,11 @@ impl Cluster {
     }
 
     /// Moves all streams away from a server, which stays a member of the meta group.
-    fn evacuate_server(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) -> Result<(), ApiError> {
+    fn evacuate_server(
+        &mut self,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
         let peer = self.read_server(request, turn)?;
         for old in self.supported_streams(|stream| stream.group.involves(peer)) {
             let group = self.plan(|p, _| p.replace_peers(&old, &[peer], Departure::Evacuate, &[]));

@@ -29,7 +29,13 @@ impl Cluster {
     }
 
     /// Publishes an advisory in the system account.
-    pub(super) fn advise_system(&mut self, subject: &str, kind: &str, fields: Value, turn: &mut Turn<'_>) {
+    pub(super) fn advise_system(
+        &mut self,
+        subject: &str,
+        kind: &str,
+        fields: Value,
+        turn: &mut Turn<'_>,
+    ) {
         let system = self.settings.system_account.clone();
         self.advise(&system, (subject, kind), |_| fields, turn);
     }
@@ -52,11 +58,15 @@ impl Cluster {
 
     /// Publishes an advisory about a group in its own account and in the system account.
     fn advise_group(&mut self, id: u64, event: &str, extra: &Value, turn: &mut Turn<'_>) {
-        let Some(asset) = self.control.assets.get(id).map(|group| group.asset.clone()) else { return };
+        let Some(asset) = self.control.assets.get(id).map(|group| group.asset.clone()) else {
+            return;
+        };
         let (token, stream) = (event.to_uppercase(), &asset.stream);
         let (subject, kind) = match &asset.consumer {
             None => (format!("STREAM.{token}.{stream}"), format!("stream_{event}")),
-            Some(name) => (format!("CONSUMER.{token}.{stream}.{name}"), format!("consumer_{event}")),
+            Some(name) => {
+                (format!("CONSUMER.{token}.{stream}.{name}"), format!("consumer_{event}"))
+            }
         };
         let (system, now) = (self.settings.system_account.clone(), turn.time);
         for account in [&asset.account, &system] {

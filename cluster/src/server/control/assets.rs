@@ -47,7 +47,10 @@ impl Reply {
         })
     }
 
-    pub fn of_consumer(new: &ConsumerAssignment, old: Option<&ConsumerAssignment>) -> Option<Reply> {
+    pub fn of_consumer(
+        new: &ConsumerAssignment,
+        old: Option<&ConsumerAssignment>,
+    ) -> Option<Reply> {
         let is_new = !new.reply.is_empty() && old.is_none_or(|old| old.reply != new.reply);
         is_new.then(|| Reply {
             subject: new.reply.clone(),
@@ -105,7 +108,8 @@ impl Assets {
     /// The groups of a stream and of its consumers.
     pub fn of_stream(&self, stream: &Asset) -> Vec<u64> {
         let from = self.by_asset.range(stream..);
-        let own = from.take_while(|(a, _)| a.account == stream.account && a.stream == stream.stream);
+        let own =
+            from.take_while(|(a, _)| a.account == stream.account && a.stream == stream.stream);
         own.map(|(_, id)| *id).collect()
     }
 
@@ -146,7 +150,13 @@ impl Cluster {
     }
 
     /// The group of a local asset is being opened.
-    pub(super) fn group_joined(&mut self, asset: Asset, local: u64, group: &Group, turn: &Turn<'_>) {
+    pub(super) fn group_joined(
+        &mut self,
+        asset: Asset,
+        local: u64,
+        group: &Group,
+        turn: &Turn<'_>,
+    ) {
         let Some(id) = self.groups_of.get(&local).copied() else { return };
         let preferred = group.desired.as_ref().map_or(group.preferred, |desired| desired.preferred);
         let assets = &mut self.control.assets;
@@ -186,9 +196,17 @@ impl Cluster {
     }
 
     /// A local asset is as its assignment says. Its leader answers the request for that.
-    pub(super) fn assignment_hosted(&mut self, asset: Asset, local: u64, reply: Option<Reply>, turn: &mut Turn<'_>) {
+    pub(super) fn assignment_hosted(
+        &mut self,
+        asset: Asset,
+        local: u64,
+        reply: Option<Reply>,
+        turn: &mut Turn<'_>,
+    ) {
         let Some(id) = self.groups_of.get(&local).copied() else {
-            return reply.into_iter().for_each(|reply| self.send_reply(&asset, local, &reply, turn));
+            return reply
+                .into_iter()
+                .for_each(|reply| self.send_reply(&asset, local, &reply, turn));
         };
         self.control.migrations.check_soon(id, turn.time);
         let assets = &mut self.control.assets;
@@ -207,9 +225,13 @@ impl Cluster {
     pub(super) fn send_replies(&mut self, turn: &mut Turn<'_>) {
         for id in std::mem::take(&mut self.control.assets.replying) {
             let assets = &mut self.control.assets;
-            let Some(group) = assets.groups.get_mut(&id).filter(|g| g.leads.is_some()) else { continue };
+            let Some(group) = assets.groups.get_mut(&id).filter(|g| g.leads.is_some()) else {
+                continue;
+            };
             let consumer = self.consumers.get(&id);
-            if consumer.is_some_and(|found| !found.delivers || !turn.engine.knows_consumer(group.local)) {
+            if consumer
+                .is_some_and(|found| !found.delivers || !turn.engine.knows_consumer(group.local))
+            {
                 assets.replying.insert(id);
                 continue;
             }
@@ -271,14 +293,18 @@ impl Cluster {
 
     /// A consumer that was unreplicated has a state that its new log lacks. Its first entry gives it to the peers.
     fn seed_consumer_log(&mut self, id: u64, local: u64, term: Term, turn: &mut Turn<'_>) {
-        let has_snapshot = self.groups.raft(id).is_some_and(|raft| raft.log_start().index > Index(0));
+        let has_snapshot =
+            self.groups.raft(id).is_some_and(|raft| raft.log_start().index > Index(0));
         if has_snapshot {
             return;
         }
         if let Some(state) = turn.engine.state_of_consumer(local, turn.now) {
-            let (entry, time) = (Entry { kind: EntryKind::Snapshot, data: state.into() }, turn.time);
+            let (entry, time) =
+                (Entry { kind: EntryKind::Snapshot, data: state.into() }, turn.time);
             // If the leadership has ended already, the state is proposed with the next one.
-            self.groups.call(id, time, turn.out, |raft, effects| raft.propose(term, [entry], time, effects));
+            self.groups.call(id, time, turn.out, |raft, effects| {
+                raft.propose(term, [entry], time, effects)
+            });
         }
     }
 

@@ -27,7 +27,8 @@ impl Cluster {
         stream: &str,
         name: &str,
     ) -> Result<ConsumerAssignment, ApiError> {
-        let stream = self.meta.planned().stream(account, stream).ok_or(ErrorKind::StreamNotFound)?;
+        let stream =
+            self.meta.planned().stream(account, stream).ok_or(ErrorKind::StreamNotFound)?;
         let found = stream.consumers.get(name).ok_or(ErrorKind::ConsumerNotFound)?;
         Ok(ConsumerAssignment { reply: String::new(), state: None, ..(**found).clone() })
     }
@@ -38,10 +39,14 @@ impl Cluster {
         request: &Request<'_>,
         turn: &mut Turn<'_>,
     ) -> Result<(), ApiError> {
-        let mut body: CreateConsumerRequest = request.read(&shapes::CREATE_CONSUMER_REQUEST, turn)?;
+        let mut body: CreateConsumerRequest =
+            request.read(&shapes::CREATE_CONSUMER_REQUEST, turn)?;
         request.admit(turn)?;
-        if let Err(error) = request::check(request.subject, &body.stream_name, &mut body.config) {
-            return error.map_or(Ok(()), Err);
+        match request::check(request.subject, &body.stream_name, &mut body.config) {
+            // The last check is for single servers.
+            Err(Some(error)) if error.is(ErrorKind::StreamReplicasNotSupported) => {}
+            Err(error) => return error.map_or(Ok(()), Err),
+            Ok(()) => {}
         }
         let account = &request.account;
         let parent = self.planned_stream(account, stream)?;
@@ -126,7 +131,8 @@ impl Cluster {
             return Err(ErrorKind::ConsumerOfflineReason.with(reason));
         }
         let mut config = old.consumer.config.clone();
-        config.pause_until = body.pause_until.filter(|until| !until.is_zero()).map(DateTime::to_utc);
+        config.pause_until =
+            body.pause_until.filter(|until| !until.is_zero()).map(DateTime::to_utc);
         let level = config.required_api_level();
         api_level::set_required(&mut config.metadata, level);
         let until = config.pause_until.map(DateTime::to_timestamp);

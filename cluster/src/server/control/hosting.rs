@@ -86,9 +86,11 @@ impl Cluster {
     /// Queues a stream and its consumers as they are assigned now.
     pub(super) fn requeue(&mut self, account: &str, name: Option<&str>) {
         let assignments = self.meta.assignments();
-        let origin = if assignments.is_recovering() { Origin::Unconfirmed } else { Origin::Recovery };
+        let origin =
+            if assignments.is_recovering() { Origin::Unconfirmed } else { Origin::Recovery };
         let streams = assignments.streams(account);
-        let streams = streams.filter(|found| name.is_none_or(|name| found.assignment.name() == name));
+        let streams =
+            streams.filter(|found| name.is_none_or(|name| found.assignment.name() == name));
         let changes = streams.flat_map(|stream| stream.as_changes()).collect();
         self.queue_changes(changes, origin);
     }
@@ -131,7 +133,10 @@ impl Cluster {
                 continue;
             }
             if !turn.engine.is_enabled(&stream.account) {
-                self.control.changes.missing_accounts.insert(stream.account, turn.time + ACCOUNT_RETRY);
+                self.control
+                    .changes
+                    .missing_accounts
+                    .insert(stream.account, turn.time + ACCOUNT_RETRY);
             }
             for change in blocked.changes.into_iter().rev() {
                 self.control.changes.queued.push_front(change);
@@ -142,7 +147,8 @@ impl Cluster {
     /// Starts the streams of accounts that have come, and stops the groups of accounts that have gone.
     pub(super) fn tick_accounts(&mut self, turn: &mut Turn<'_>) {
         let accounts = self.control.changes.accounts.iter();
-        let gone: Vec<String> = accounts.filter(|name| !turn.engine.has_streams(name)).cloned().collect();
+        let gone: Vec<String> =
+            accounts.filter(|name| !turn.engine.has_streams(name)).cloned().collect();
         for account in gone {
             self.control.changes.accounts.remove(&account);
             for id in self.control.assets.of_account(&account) {
@@ -216,7 +222,11 @@ impl Cluster {
     }
 
     /// Opens or updates a stream, and joins or leaves its group. Returns its id in the engine.
-    fn host_stream(&mut self, new: &StreamAssignment, turn: &mut Turn<'_>) -> Result<u64, ApiError> {
+    fn host_stream(
+        &mut self,
+        new: &StreamAssignment,
+        turn: &mut Turn<'_>,
+    ) -> Result<u64, ApiError> {
         if let Some(draining) = self.with_unreplayed_log(new, turn) {
             return self.host_stream(&draining, turn);
         }
@@ -231,7 +241,9 @@ impl Cluster {
             }
             None => {
                 let (created, is_replica) = (new.created, group.is_replicated());
-                let (id, is_new) = turn.engine.host_stream(account, config, created, is_replica, turn.now, turn.out)?;
+                let (id, is_new) = turn
+                    .engine
+                    .host_stream(account, config, created, is_replica, turn.now, turn.out)?;
                 if !is_new && !is_replica {
                     self.reopen_consumers(new, turn);
                     turn.engine.begin_hosted_stream(id, turn.now, turn.out);
@@ -275,20 +287,33 @@ impl Cluster {
 
     /// Records the name of the log that a stream is about to give up for running with one replica, or forgets it.
     /// Whether that is durable.
-    pub(super) fn note_last_log(&self, account: &str, stream: &str, log: Option<&str>, turn: &Turn<'_>) -> bool {
+    pub(super) fn note_last_log(
+        &self,
+        account: &str,
+        stream: &str,
+        log: Option<&str>,
+        turn: &Turn<'_>,
+    ) -> bool {
         let (disk, dir) = (turn.engine.disk(), turn.engine.stream_dir(account, stream));
         let path = dir.join(LAST_LOG_FILE);
         match log {
-            Some(log) if disk.exists(&dir) => disk.write_atomic(&path, log.as_bytes(), Durability::Synced).is_ok(),
+            Some(log) if disk.exists(&dir) => {
+                disk.write_atomic(&path, log.as_bytes(), Durability::Synced).is_ok()
+            }
             _ => remove_file_if_exists(disk.as_ref(), &path).is_ok(),
         }
     }
 
     /// A server that was killed as its stream became unreplicated has acknowledged messages in the old log alone.
     /// Returns the assignment with that log's group until the server leads it, and so has applied all of it.
-    fn with_unreplayed_log(&self, new: &StreamAssignment, turn: &Turn<'_>) -> Option<StreamAssignment> {
+    fn with_unreplayed_log(
+        &self,
+        new: &StreamAssignment,
+        turn: &Turn<'_>,
+    ) -> Option<StreamAssignment> {
         let stream = asset(new.account(), new.name(), None);
-        let running = self.group_of(&stream, turn.engine).and_then(|id| self.control.assets.get(id));
+        let running =
+            self.group_of(&stream, turn.engine).and_then(|id| self.control.assets.get(id));
         if new.group.is_replicated() || running.is_some_and(|group| group.leads.is_some()) {
             return None;
         }
@@ -310,7 +335,13 @@ impl Cluster {
     }
 
     /// Whether this server answers a request to delete an asset: its leader does, and the meta leader if none can.
-    fn answers_removal(&self, asset: &Asset, group: &Group, is_offline: bool, turn: &Turn<'_>) -> bool {
+    fn answers_removal(
+        &self,
+        asset: &Asset,
+        group: &Group,
+        is_offline: bool,
+        turn: &Turn<'_>,
+    ) -> bool {
         if self.meta.leads.is_some()
             && (is_offline || !group.peers.iter().any(|peer| self.nodes.is_online(*peer)))
         {
@@ -373,7 +404,8 @@ impl Cluster {
         let (account, name) = (assignment.account(), assignment.name());
         let stored = turn.engine.stored_stream(account, name);
         // A stream that is opened without one of its consumers would remove the messages that only this one needs.
-        let is_assigned = |consumer: &String| self.meta.assignments().consumer(account, name, consumer).is_some();
+        let is_assigned =
+            |consumer: &String| self.meta.assignments().consumer(account, name, consumer).is_some();
         self.has_log(group, turn)
             && (config.retention == RetentionPolicy::Limits
                 || turn.engine.consumer_names_of(account, name).iter().all(is_assigned))
@@ -403,12 +435,16 @@ impl Cluster {
             let reason = format!("stopped - unsupported consumer {:?}", new.name);
             return self.take_offline(&asset(new.account(), &new.stream, None), &reason, turn);
         }
-        if origin == Origin::Unconfirmed && !(new.group.has(self.own) && self.has_log(&new.group, turn)) {
+        if origin == Origin::Unconfirmed
+            && !(new.group.has(self.own) && self.has_log(&new.group, turn))
+        {
             return;
         }
         if self.meta.assignments().is_recovering() {
             let stored = turn.engine.stored_consumer(new.account(), &new.stream, &new.name);
-            if stored.is_some_and(|stored| stored.created.to_timestamp() > new.created.to_timestamp()) {
+            if stored
+                .is_some_and(|stored| stored.created.to_timestamp() > new.created.to_timestamp())
+            {
                 return;
             }
         }
@@ -437,8 +473,15 @@ impl Cluster {
         let (group, now) = (&new.group, turn.now);
         let (config, is_replica) = (new.consumer.config.clone(), group.is_replicated());
         let was_running = turn.engine.hosted_consumer(stream, &new.name).is_some();
-        let id =
-            turn.engine.host_consumer(stream, &new.name, config, new.created, is_replica, now, turn.out)?;
+        let id = turn.engine.host_consumer(
+            stream,
+            &new.name,
+            config,
+            new.created,
+            is_replica,
+            now,
+            turn.out,
+        )?;
         let has_left = self.leave_replaced_group(id, group, turn);
         let has_group = self.groups_of.contains_key(&id);
         if was_running && (has_left || (is_replica && !has_group)) {
@@ -448,13 +491,23 @@ impl Cluster {
         if is_replica {
             self.follow_consumer_group(id, new, turn);
             if !has_group {
-                self.group_joined(asset(new.account(), &new.stream, Some(&new.name)), id, group, turn);
+                self.group_joined(
+                    asset(new.account(), &new.stream, Some(&new.name)),
+                    id,
+                    group,
+                    turn,
+                );
             }
         }
         Ok(id)
     }
 
-    fn follow_consumer_removal(&mut self, gone: &ConsumerAssignment, reply: &str, turn: &mut Turn<'_>) {
+    fn follow_consumer_removal(
+        &mut self,
+        gone: &ConsumerAssignment,
+        reply: &str,
+        turn: &mut Turn<'_>,
+    ) {
         let consumer = asset(gone.account(), &gone.stream, Some(&gone.name));
         let is_offline = gone.consumer.unsupported().is_some();
         let answers = self.answers_removal(&consumer, &gone.group, is_offline, turn);

@@ -6,9 +6,7 @@ use crate::meta::group::Group;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::server::{Cluster, Turn};
-use jetstream::api::responses::{
-    Alternate, ClusterInfo, DesiredInfo, DesiredOrigin, ReplicaInfo,
-};
+use jetstream::api::responses::{Alternate, ClusterInfo, DesiredInfo, DesiredOrigin, ReplicaInfo};
 use jetstream::server::{JetStream, StreamView};
 
 /// A replica that has been silent for so long is not current, whatever it had then.
@@ -23,7 +21,9 @@ impl Cluster {
         if asset.consumer.is_some() {
             return turn.engine.show_consumer(local, cluster);
         }
-        let Some(stream) = self.meta.assignments().stream(&asset.account, &asset.stream) else { return };
+        let Some(stream) = self.meta.assignments().stream(&asset.account, &asset.stream) else {
+            return;
+        };
         let config = &stream.assignment.stream.config;
         let view = StreamView {
             cluster,
@@ -43,7 +43,8 @@ impl Cluster {
         let all = self.meta.assignments().streams(&stream.account).map(|found| &found.assignment);
         let related = all.filter(|other| {
             let mirror = other.stream.config.mirror.as_ref();
-            other.name() == stream.stream || mirror.is_some_and(|origin| origin.name == stream.stream)
+            other.name() == stream.stream
+                || mirror.is_some_and(|origin| origin.name == stream.stream)
         });
         let mut alternates: Vec<Alternate> = related
             .map(|other| Alternate {
@@ -59,9 +60,14 @@ impl Cluster {
     /// The peers of an asset as this server sees them.
     pub(crate) fn cluster_info(&self, asset: &Asset, engine: &JetStream, now: Time) -> ClusterInfo {
         let name = self.settings.cluster.clone();
-        let running = self.group_of(asset, engine).and_then(|id| Some((id, self.control.assets.get(id)?)));
+        let running =
+            self.group_of(asset, engine).and_then(|id| Some((id, self.control.assets.get(id)?)));
         let (Some((id, running)), Some((group, _))) = (running, self.assigned_group(asset)) else {
-            return ClusterInfo { name, leader: self.settings.server_name.clone(), ..ClusterInfo::default() };
+            return ClusterInfo {
+                name,
+                leader: self.settings.server_name.clone(),
+                ..ClusterInfo::default()
+            };
         };
         let leader = self.groups.raft(id).and_then(|raft| raft.leader());
         let mut replicas = self.replica_infos(id, &group.peers, now);
@@ -86,7 +92,10 @@ impl Cluster {
         let info = |peer: &PeerId| {
             let found = progress.iter().find(|replica| replica.peer == *peer);
             let silence = found.map(|found| now.saturating_sub(found.heard));
-            let lag = self.catch_up_lag(id, &peer.to_string()).or(found.map(|found| found.lag)).unwrap_or(0);
+            let lag = self
+                .catch_up_lag(id, &peer.to_string())
+                .or(found.map(|found| found.lag))
+                .unwrap_or(0);
             let is_member = raft.is_some_and(|raft| raft.members().peers.contains(peer));
             let keeps_up = lag == 0 && silence.is_some_and(|silence| silence < SILENT);
             let info = self.peer_info(*peer);
@@ -113,7 +122,9 @@ impl Cluster {
         let status = self.control.migrations.status(id).cloned();
         let Some(desired) = &group.desired else {
             let is_changing = self.groups.raft(id)?.members().peers.len() != group.peers.len();
-            return status.filter(|_| is_changing).map(|status| DesiredInfo { status: Some(status), ..DesiredInfo::default() });
+            return status
+                .filter(|_| is_changing)
+                .map(|status| DesiredInfo { status: Some(status), ..DesiredInfo::default() });
         };
         let peers = desired.peers.iter().filter(|_| !desired.scale_down);
         Some(DesiredInfo {

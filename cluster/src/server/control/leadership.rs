@@ -59,14 +59,21 @@ impl Leadership {
     /// A server has come that leads nothing yet.
     pub fn balance_soon(&mut self, now: Time) {
         let from = now + BALANCE_AFTER;
-        self.balancing = Some(Balancing { from, until: from + BALANCE_FOR, transferred: BTreeSet::new() });
+        self.balancing =
+            Some(Balancing { from, until: from + BALANCE_FOR, transferred: BTreeSet::new() });
     }
 }
 
 impl Cluster {
     /// Serves a request to step down as the leader of a group. An asset without a group goes on as it is.
-    pub(crate) fn step_down(&mut self, id: Option<u64>, request: &Request<'_>, turn: &mut Turn<'_>) -> Result<(), ApiError> {
-        let StepdownRequest { placement } = request.read_optional(&shapes::STEPDOWN_REQUEST, turn)?;
+    pub(crate) fn step_down(
+        &mut self,
+        id: Option<u64>,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
+        let StepdownRequest { placement } =
+            request.read_optional(&shapes::STEPDOWN_REQUEST, turn)?;
         let Some(id) = id else { return Ok(()) };
         let successor = placement.map(|placement| self.successor(id, &placement)).transpose()?;
         self.transfer(id, successor, turn);
@@ -74,7 +81,8 @@ impl Cluster {
     }
 
     fn successor(&mut self, id: u64, placement: &Placement) -> Result<PeerId, ApiError> {
-        let mut peers = self.groups.raft(id).map(|raft| raft.members().peers.clone()).unwrap_or_default();
+        let mut peers =
+            self.groups.raft(id).map(|raft| raft.members().peers.clone()).unwrap_or_default();
         let refuse = |text: String| ErrorKind::ClusterNoPeers.with(text);
         if !placement.preferred.is_empty() {
             let (name, peer) = (&placement.preferred, peer_id(&placement.preferred));
@@ -106,11 +114,15 @@ impl Cluster {
         peers.retain(|found| raft.members().peers.contains(&found.peer));
         shuffle(&mut peers, &mut self.random);
         // Leafnodes that extend the domain never lead the meta group; they are in other clusters.
-        let is_far = |peer| self.nodes.get(peer).is_none_or(|node| node.cluster != self.settings.cluster);
-        let best = peers.iter().min_by_key(|found| (!self.nodes.is_online(found.peer), is_far(found.peer), found.lag));
+        let is_far =
+            |peer| self.nodes.get(peer).is_none_or(|node| node.cluster != self.settings.cluster);
+        let best = peers
+            .iter()
+            .min_by_key(|found| (!self.nodes.is_online(found.peer), is_far(found.peer), found.lag));
         let (successor, time) = (successor.or(best.map(|found| found.peer)), turn.time);
         // It refuses if it does not lead.
-        self.groups.call(id, time, turn.out, |raft, effects| raft.step_down(successor, time, effects));
+        self.groups
+            .call(id, time, turn.out, |raft, effects| raft.step_down(successor, time, effects));
     }
 
     /// Whether this server must not lead a group.
@@ -149,12 +161,17 @@ impl Cluster {
     }
 
     /// Keeps this server from leading the groups of an account, or lets it again (`jetstream_cluster_migrate`).
-    pub(crate) fn observe_account(&mut self, account: &str, delay: Option<Time>, turn: &mut Turn<'_>) {
+    pub(crate) fn observe_account(
+        &mut self,
+        account: &str,
+        delay: Option<Time>,
+        turn: &mut Turn<'_>,
+    ) {
         let pending = &mut self.control.leadership.observed_from;
         match delay {
             Some(delay) => {
-pending.entry(account.to_owned()).or_insert(turn.time + delay);
-}
+                pending.entry(account.to_owned()).or_insert(turn.time + delay);
+            }
             None => {
                 pending.remove(account);
                 self.set_observed(account, false, turn);
@@ -163,7 +180,8 @@ pending.entry(account.to_owned()).or_insert(turn.time + delay);
     }
 
     pub(super) fn tick_observers(&mut self, turn: &mut Turn<'_>) {
-        let due = self.control.leadership.observed_from.iter().filter(|(_, from)| **from <= turn.time);
+        let due =
+            self.control.leadership.observed_from.iter().filter(|(_, from)| **from <= turn.time);
         for account in due.map(|(account, _)| account.clone()).collect::<Vec<_>>() {
             self.set_observed(&account, true, turn);
         }
@@ -171,7 +189,8 @@ pending.entry(account.to_owned()).or_insert(turn.time + delay);
 
     fn set_observed(&mut self, account: &str, observes: bool, turn: &mut Turn<'_>) {
         let accounts = &mut self.control.leadership.observed_accounts;
-        let has_changed = if observes { accounts.insert(account.to_owned()) } else { accounts.remove(account) };
+        let has_changed =
+            if observes { accounts.insert(account.to_owned()) } else { accounts.remove(account) };
         if !has_changed {
             return;
         }
@@ -209,7 +228,10 @@ pending.entry(account.to_owned()).or_insert(turn.time + delay);
     pub(super) fn tick_balance(&mut self, turn: &mut Turn<'_>) {
         let now = turn.time;
         self.control.leadership.balancing.take_if(|balancing| balancing.until <= now);
-        let Some(balancing) = self.control.leadership.balancing.as_ref().filter(|b| b.from <= now) else { return };
+        let Some(balancing) = self.control.leadership.balancing.as_ref().filter(|b| b.from <= now)
+        else {
+            return;
+        };
         // For each peer: how many more of the shared groups this server leads, and one that the peer could take.
         let mut surplus: BTreeMap<PeerId, (i64, Option<u64>)> = BTreeMap::new();
         for (id, group) in self.control.assets.iter() {
@@ -220,7 +242,8 @@ pending.entry(account.to_owned()).or_insert(turn.time + delay);
             let is_free = group.leads.is_some()
                 && !balancing.transferred.contains(&id)
                 && self.control.migrations.status(id).is_none();
-            for replica in raft.replicas().iter().filter(|r| raft.members().peers.contains(&r.peer)) {
+            for replica in raft.replicas().iter().filter(|r| raft.members().peers.contains(&r.peer))
+            {
                 let (count, candidate) = surplus.entry(replica.peer).or_default();
                 *count += 1;
                 let is_current = replica.lag == 0

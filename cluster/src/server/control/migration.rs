@@ -131,7 +131,8 @@ impl Cluster {
     fn migrate(&mut self, id: u64, turn: &mut Turn<'_>) -> bool {
         let Some(replicated) = self.control.assets.get(id) else { return false };
         let (asset, leads) = (replicated.asset.clone(), replicated.leads);
-        let assigned = self.assigned_group(&asset).filter(|(group, _)| group.name == replicated.group);
+        let assigned =
+            self.assigned_group(&asset).filter(|(group, _)| group.name == replicated.group);
         let Some((group, replicas)) = assigned else { return false };
         if self.meta.assignments().is_recovering() {
             return false;
@@ -158,7 +159,14 @@ impl Cluster {
         true
     }
 
-    fn next_step(&self, id: u64, asset: &Asset, (group, replicas): (&Group, usize), term: Term, now: Time) -> Step {
+    fn next_step(
+        &self,
+        id: u64,
+        asset: &Asset,
+        (group, replicas): (&Group, usize),
+        term: Term,
+        now: Time,
+    ) -> Step {
         let stream = self.meta.assignments().stream(&asset.account, &asset.stream);
         let (Some(raft), Some(stream)) = (self.groups.raft(id), stream) else { return Step::Done };
         let progress = raft.replicas();
@@ -169,9 +177,15 @@ impl Cluster {
             let (peer, is_own) = (*peer, *peer == self.own);
             let lag = if is_own { 0 } else { of(peer).map_or(u64::MAX, |replica| replica.lag) };
             let said = complete.and_then(|complete| complete.get(&peer));
-            let has_messages = asset.consumer.is_some() || said.is_some_and(|at| now < *at + RECENT);
+            let has_messages =
+                asset.consumer.is_some() || said.is_some_and(|at| now < *at + RECENT);
             let answers = self.nodes.is_online(peer) && heard(peer).is_some_and(|ago| ago < RECENT);
-            Member { peer, online: is_own || answers, lag, is_current: is_own || (lag == 0 && has_messages) }
+            Member {
+                peer,
+                online: is_own || answers,
+                lag,
+                is_current: is_own || (lag == 0 && has_messages),
+            }
         };
         let members: Vec<Member> = raft.members().peers.iter().map(member).collect();
         let is_changing = group.desired.is_some() || group.peers.len() > replicas;
@@ -203,7 +217,13 @@ impl Cluster {
     }
 
     /// Returns the type and the text of the status that the step gives the group (spec 10a §8).
-    fn take_step(&mut self, id: u64, asset: &Asset, step: Step, turn: &mut Turn<'_>) -> (&'static str, String) {
+    fn take_step(
+        &mut self,
+        id: u64,
+        asset: &Asset,
+        step: Step,
+        turn: &mut Turn<'_>,
+    ) -> (&'static str, String) {
         let time = turn.time;
         // RAFT refuses a change while another is under way; the next check tries again.
         match step {
@@ -214,33 +234,51 @@ impl Cluster {
                 ("snapshot", "installing snapshot".to_owned())
             }
             Step::Add(peer) => {
-                self.groups.call(id, time, turn.out, |raft, effects| raft.add_peer(peer, time, effects));
+                self.groups
+                    .call(id, time, turn.out, |raft, effects| raft.add_peer(peer, time, effects));
                 ("membership", format!("adding peer {}", self.nodes.name(peer)))
             }
             Step::Remove(peer) => {
-                self.groups.call(id, time, turn.out, |raft, effects| raft.remove_peer(peer, time, effects));
+                self.groups.call(id, time, turn.out, |raft, effects| {
+                    raft.remove_peer(peer, time, effects)
+                });
                 ("membership", format!("removing peer {}", self.nodes.name(peer)))
             }
             Step::StepDown(to) => {
-                self.groups.call(id, time, turn.out, |raft, effects| raft.step_down(to, time, effects));
+                self.groups
+                    .call(id, time, turn.out, |raft, effects| raft.step_down(to, time, effects));
                 ("membership", "stepping down before removing ourselves".to_owned())
             }
-            Step::Ask(_) | Step::Finish(_) if !self.is_durable_without_log(id, asset, &step, turn) => {
+            Step::Ask(_) | Step::Finish(_)
+                if !self.is_durable_without_log(id, asset, &step, turn) =>
+            {
                 ("snapshot", "waiting to flush stream before finalizing R1 assignment".to_owned())
             }
-            Step::Ask(_) | Step::Finish(_) => ("meta", self.request_step(id, asset, step, turn).to_owned()),
+            Step::Ask(_) | Step::Finish(_) => {
+                ("meta", self.request_step(id, asset, step, turn).to_owned())
+            }
         }
     }
 
     /// A step that leaves this server as the only peer deletes the log. Whether the asset is prepared for that.
-    fn is_durable_without_log(&mut self, id: u64, asset: &Asset, step: &Step, turn: &mut Turn<'_>) -> bool {
+    fn is_durable_without_log(
+        &mut self,
+        id: u64,
+        asset: &Asset,
+        step: &Step,
+        turn: &mut Turn<'_>,
+    ) -> bool {
         let ends_alone = match step {
             Step::Ask(request) => request.matches && request.meta_peers == Some(vec![self.own]),
             Step::Finish(peers) => *peers == [self.own],
             _ => false,
         };
-        let was_prepared = self.control.migrations.groups.get(&id).is_some_and(|found| found.is_prepared);
-        let Some(group) = self.control.assets.get(id).filter(|_| ends_alone && !was_prepared) else { return true };
+        let was_prepared =
+            self.control.migrations.groups.get(&id).is_some_and(|found| found.is_prepared);
+        let Some(group) = self.control.assets.get(id).filter(|_| ends_alone && !was_prepared)
+        else {
+            return true;
+        };
         let is_prepared = match asset.consumer {
             None => self.note_last_log(&asset.account, &asset.stream, Some(&group.group), turn),
             Some(_) => turn.engine.save_consumer(group.local, turn.now).is_ok(),
@@ -252,14 +290,28 @@ impl Cluster {
     }
 
     /// Sends a step to the meta leader, unless the same one was sent just now.
-    fn request_step(&mut self, id: u64, asset: &Asset, step: Step, turn: &mut Turn<'_>) -> &'static str {
+    fn request_step(
+        &mut self,
+        id: u64,
+        asset: &Asset,
+        step: Step,
+        turn: &mut Turn<'_>,
+    ) -> &'static str {
         let status = match &step {
-            Step::Ask(Reconcile { scale_down_peers: Some(_), .. }) => "selecting peers to scale down to",
-            Step::Ask(Reconcile { meta_peers: None, .. }) => "requesting desired state from meta leader",
+            Step::Ask(Reconcile { scale_down_peers: Some(_), .. }) => {
+                "selecting peers to scale down to"
+            }
+            Step::Ask(Reconcile { meta_peers: None, .. }) => {
+                "requesting desired state from meta leader"
+            }
             _ => "waiting for peer set to settle",
         };
         let Some(migration) = self.control.migrations.groups.get_mut(&id) else { return status };
-        if migration.requested.as_ref().is_some_and(|(last, at)| *last == step && turn.time < *at + REPEAT) {
+        if migration
+            .requested
+            .as_ref()
+            .is_some_and(|(last, at)| *last == step && turn.time < *at + REPEAT)
+        {
             return status;
         }
         migration.requested = Some((step.clone(), turn.time));
@@ -280,7 +332,9 @@ impl Cluster {
         let Some((old, _)) = self.assigned_group(asset) else { return };
         let cluster = self.settings.cluster.clone();
         let group = Group { peers, cluster, preferred: None, ..old.clone() };
-        let Some(stream) = self.meta.assignments().stream(&asset.account, &asset.stream) else { return };
+        let Some(stream) = self.meta.assignments().stream(&asset.account, &asset.stream) else {
+            return;
+        };
         let op = match asset.consumer.as_ref().and_then(|name| stream.consumers.get(name)) {
             Some(consumer) => Op::AssignConsumer(ConsumerAssignment {
                 group,
@@ -296,7 +350,8 @@ impl Cluster {
     /// Drops the peers that an operator has removed from a group that has no leader because of them. Whether it
     /// must be checked again.
     fn evict(&mut self, id: u64, asset: &Asset, removed: &[PeerId], turn: &mut Turn<'_>) -> bool {
-        let members = self.groups.raft(id).map(|raft| raft.committed_members().peers).unwrap_or_default();
+        let members =
+            self.groups.raft(id).map(|raft| raft.committed_members().peers).unwrap_or_default();
         if !members.contains(&self.own) || !removed.iter().any(|peer| members.contains(peer)) {
             return false;
         }
@@ -307,14 +362,19 @@ impl Cluster {
             })
         {
             let names = self.nodes.names(&evicted);
-            turn.out.log(Level::Info, &format!("JetStream cluster evicted peers [{names}] for {asset}"));
+            turn.out.log(
+                Level::Info,
+                &format!("JetStream cluster evicted peers [{names}] for {asset}"),
+            );
         }
         true
     }
 
     /// Asks the other members of a stream's group whether they have its messages.
     fn check_peers(&mut self, id: u64, asset: &Asset, turn: &mut Turn<'_>) {
-        let (Some(raft), system) = (self.groups.raft(id), &self.settings.system_account) else { return };
+        let (Some(raft), system) = (self.groups.raft(id), &self.settings.system_account) else {
+            return;
+        };
         let (account, stream) = (asset.account.clone(), asset.stream.clone());
         let check = json!(Check { account, stream, applied: raft.log_start().index.0 }).to_string();
         for peer in raft.members().peers.iter().filter(|peer| **peer != self.own) {
@@ -330,14 +390,20 @@ impl Cluster {
     }
 
     /// Handles such a question or its answer; `false` for other subjects.
-    pub(super) fn migration_message(&mut self, subject: &str, message: &Incoming, turn: &mut Turn<'_>) -> bool {
+    pub(super) fn migration_message(
+        &mut self,
+        subject: &str,
+        message: &Incoming,
+        turn: &mut Turn<'_>,
+    ) -> bool {
         if subject.starts_with(CHECK_PREFIX) {
             let check: Check = serde_json::from_slice(&message.payload).unwrap_or_default();
             let id = self.group_of(&super::asset(&check.account, &check.stream, None), turn.engine);
-            let is_complete = |replica: &Copy| {
-                replica.failure.is_none() && replica.progress.current_at.is_some()
-            };
-            let applied = id.filter(|id| self.copies.get(id).is_some_and(is_complete)).and_then(|id| self.groups.raft(id));
+            let is_complete =
+                |replica: &Copy| replica.failure.is_none() && replica.progress.current_at.is_some();
+            let applied = id
+                .filter(|id| self.copies.get(id).is_some_and(is_complete))
+                .and_then(|id| self.groups.raft(id));
             if applied.is_some_and(|raft| raft.progress().1.0 >= check.applied.max(1)) {
                 self.send_answer(&message.reply, br#"{"data":{"status":"ok"}}"#, turn);
             }

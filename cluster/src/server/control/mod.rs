@@ -93,7 +93,8 @@ impl Control {
 
     /// The subjects of the system account that [`Cluster::control_message`] handles.
     pub fn subjects(&self, own: PeerId) -> Vec<String> {
-        let events = ["STATSZ", "SHUTDOWN", "LAMEDUCK"].map(|event| format!("$SYS.SERVER.*.{event}"));
+        let events =
+            ["STATSZ", "SHUTDOWN", "LAMEDUCK"].map(|event| format!("$SYS.SERVER.*.{event}"));
         let mut subjects = events.to_vec();
         subjects.push(format!("{}>", usage::PREFIX));
         subjects.extend(self.migrations.subjects(own));
@@ -120,7 +121,12 @@ impl Control {
 
 impl Cluster {
     /// Handles a message of the system account; `false` if its subject is for another part.
-    pub(super) fn control_message(&mut self, subject: &str, message: &Incoming, turn: &mut Turn<'_>) -> bool {
+    pub(super) fn control_message(
+        &mut self,
+        subject: &str,
+        message: &Incoming,
+        turn: &mut Turn<'_>,
+    ) -> bool {
         if subject.starts_with("$SYS.SERVER.") {
             self.server_event(subject, &message.payload, turn);
         } else if let Some(source) = subject.strip_prefix(usage::PREFIX) {

@@ -66,14 +66,18 @@ impl Cluster {
             .create_dir_all(&self.logs_dir(turn))
             .and_then(|()| disk.write_atomic(&self.adoption_file(turn), b"", Durability::Synced));
         if let Err(error) = written {
-            turn.out.log(Level::Error, &format!("JetStream cannot offer its streams to the cluster: {error}"));
+            turn.out.log(
+                Level::Error,
+                &format!("JetStream cannot offer its streams to the cluster: {error}"),
+            );
         }
     }
 
     /// Compares what is stored with the confirmed assignments.
     pub(crate) fn check_orphans(&mut self, turn: &mut Turn<'_>) {
         let own = self.own;
-        let has_assets = self.meta.assignments().all().any(|stream| stream.assignment.group.has(own));
+        let has_assets =
+            self.meta.assignments().all().any(|stream| stream.assignment.group.has(own));
         if std::mem::take(&mut self.control.orphans.is_new_member) && has_assets {
             let text = format!(
                 "JetStream started with an empty meta state, but the cluster has streams on this server: \
@@ -85,7 +89,8 @@ impl Cluster {
         }
         let is_adopting = self.is_adopting(turn);
         let mut is_waiting = false;
-        let mut streams: BTreeSet<(String, String)> = turn.engine.stored_stream_names().into_iter().collect();
+        let mut streams: BTreeSet<(String, String)> =
+            turn.engine.stored_stream_names().into_iter().collect();
         streams.extend(turn.engine.hosted_streams());
         for (account, name) in streams {
             let assigned = self.meta.assignments().stream(&account, &name);
@@ -111,20 +116,35 @@ impl Cluster {
 
     /// Whether a stream that is being taken over has stored consumers without an assignment. Opened without them,
     /// an interest stream would drop its messages.
-    pub(super) fn awaits_adopted_consumers(&self, account: &str, stream: &str, turn: &Turn<'_>) -> bool {
-        let is_unknown = |name: &String| self.meta.assignments().consumer(account, stream, name).is_none();
+    pub(super) fn awaits_adopted_consumers(
+        &self,
+        account: &str,
+        stream: &str,
+        turn: &Turn<'_>,
+    ) -> bool {
+        let is_unknown =
+            |name: &String| self.meta.assignments().consumer(account, stream, name).is_none();
         turn.engine.hosted(account, stream).is_none()
             && self.is_adopting(turn)
             && turn.engine.consumer_names_of(account, stream).iter().any(is_unknown)
     }
 
     /// Removes or proposes the consumers of a stream that have no assignment. Whether any was proposed.
-    fn check_consumers(&mut self, account: &str, stream: &str, is_adopting: bool, turn: &mut Turn<'_>) -> bool {
+    fn check_consumers(
+        &mut self,
+        account: &str,
+        stream: &str,
+        is_adopting: bool,
+        turn: &mut Turn<'_>,
+    ) -> bool {
         let Some(found) = self.meta.assignments().stream(account, stream) else { return false };
         let parent = found.assignment.clone();
         let mut names = turn.engine.consumer_names_of(account, stream);
-        names.retain(|name| found.consumers.get(name).is_none_or(|known| !known.group.has(self.own)));
-        let stored = (is_adopting && !names.is_empty()).then(|| turn.engine.stored_stream(account, stream));
+        names.retain(|name| {
+            found.consumers.get(name).is_none_or(|known| !known.group.has(self.own))
+        });
+        let stored =
+            (is_adopting && !names.is_empty()).then(|| turn.engine.stored_stream(account, stream));
         let stored = stored.flatten().map(|stored| stored.created.to_timestamp());
         if stored.is_some_and(|created| created != parent.created.to_timestamp()) {
             // They belong to another stream of this name, and are set aside with it.
@@ -134,11 +154,19 @@ impl Cluster {
         let mut is_waiting = false;
         for name in names {
             let is_known = self.meta.assignments().consumer(account, stream, &name).is_some();
-            let stored = (adopts && !is_known).then(|| turn.engine.stored_consumer(account, stream, &name));
+            let stored =
+                (adopts && !is_known).then(|| turn.engine.stored_consumer(account, stream, &name));
             if let Some(mut stored) = stored.flatten().filter(|stored| !stored.config.direct) {
                 stored.config.num_replicas = stored.config.num_replicas.min(1);
                 let (client, group) = (parent.client.clone(), self.own_group('C'));
-                let new = ConsumerAssignment::new(client, stored.created, stream, &name, stored.config, group);
+                let new = ConsumerAssignment::new(
+                    client,
+                    stored.created,
+                    stream,
+                    &name,
+                    stored.config,
+                    group,
+                );
                 self.forward_proposal(Op::AssignConsumer(new), turn);
                 is_waiting = true;
             } else {
@@ -164,15 +192,22 @@ impl Cluster {
             let others = self.meta.assignments().streams(account);
             let mut taken = others.flat_map(|other| other.assignment.stream.config.subjects.iter());
             let own = &stored.config.subjects;
-            taken.any(|other| own.iter().any(|own| subjects_collide(own.as_bytes(), other.as_bytes())))
+            taken.any(|other| {
+                own.iter().any(|own| subjects_collide(own.as_bytes(), other.as_bytes()))
+            })
         };
         // A replica of a replicated stream is not that stream.
-        let Some(stored) = stored.filter(|stored| stored.config.num_replicas <= 1 && !collides(stored)) else {
+        let Some(stored) =
+            stored.filter(|stored| stored.config.num_replicas <= 1 && !collides(stored))
+        else {
             self.set_aside(account, name, true, turn);
             return false;
         };
         if self.meta_members().contains(&self.own) && self.meta.leader.is_some() {
-            turn.out.log(Level::Info, &format!("JetStream cluster takes over stream '{account} > {name}'"));
+            turn.out.log(
+                Level::Info,
+                &format!("JetStream cluster takes over stream '{account} > {name}'"),
+            );
             let cluster = self.settings.cluster.clone();
             let client = Requester { account: account.to_owned(), cluster, ..Requester::default() };
             let group = self.own_group('S');
@@ -188,7 +223,9 @@ impl Cluster {
         let created = match turn.engine.hosted(account, name) {
             Some(id) => turn.engine.stream(id).map(jetstream::stream::Stream::created),
             None if !assigned.group.has(self.own) => None,
-            None => turn.engine.stored_stream(account, name).map(|stored| stored.created.to_timestamp()),
+            None => {
+                turn.engine.stored_stream(account, name).map(|stored| stored.created.to_timestamp())
+            }
         };
         if created.is_some_and(|created| created != assigned.created.to_timestamp()) {
             let is_conflict = self.is_adopting(turn);
@@ -200,7 +237,10 @@ impl Cluster {
     pub(super) fn remove_stored_stream(&mut self, gone: &StreamAssignment, turn: &mut Turn<'_>) {
         let stored = turn.engine.stored_stream(gone.account(), gone.name());
         if stored.is_some_and(|stored| is_removed_by(stored.created, gone)) {
-            self.groups.remove_dir(turn.engine.disk().clone(), turn.engine.stream_dir(gone.account(), gone.name()));
+            self.groups.remove_dir(
+                turn.engine.disk().clone(),
+                turn.engine.stream_dir(gone.account(), gone.name()),
+            );
         }
     }
 
@@ -219,14 +259,22 @@ impl Cluster {
         if !disk.exists(&from) {
             return;
         }
-        let dir = turn.engine.settings().store_dir.join(if is_conflict { CONFLICTS_DIR } else { ORPHANS_DIR });
+        let dir = turn.engine.settings().store_dir.join(if is_conflict {
+            CONFLICTS_DIR
+        } else {
+            ORPHANS_DIR
+        });
         let to = dir.join(format!("{}.{account}.{name}", seconds(turn)));
         let moved = disk.create_dir_all(&dir).and_then(|()| disk.rename(&from, &to));
         let to = to.display();
         let text = match moved {
-            Err(error) => format!("Detected orphaned {stream}, which cannot be moved to {to}: {error}"),
+            Err(error) => {
+                format!("Detected orphaned {stream}, which cannot be moved to {to}: {error}")
+            }
             Ok(()) if is_conflict => {
-                format!("The cluster cannot take over {stream}: its name, subjects or replicas conflict; its files are kept in {to}")
+                format!(
+                    "The cluster cannot take over {stream}: its name, subjects or replicas conflict; its files are kept in {to}"
+                )
             }
             Ok(()) => format!("Detected orphaned {stream}; its files are kept for a day in {to}"),
         };
@@ -235,7 +283,8 @@ impl Cluster {
 
     /// The logs of groups that this server is not in any more must not vote or be used again.
     fn remove_orphaned_logs(&mut self, turn: &mut Turn<'_>) {
-        let mut used: BTreeSet<&str> = self.control.assets.iter().map(|(_, found)| &*found.group).collect();
+        let mut used: BTreeSet<&str> =
+            self.control.assets.iter().map(|(_, found)| &*found.group).collect();
         for stream in self.meta.assignments().all() {
             let consumers = stream.consumers.values().map(|consumer| &consumer.group);
             let groups = consumers.chain([&stream.assignment.group]);
@@ -267,8 +316,13 @@ impl Cluster {
         let is_low = disk.free_bytes(&dir).is_some_and(|free| free < LOW_SPACE_BYTES);
         for entry in disk.list(&dir).unwrap_or_default() {
             let since = entry.name.split('.').next().and_then(|since| since.parse::<i64>().ok());
-            if since.is_some_and(|since| is_low || since.saturating_add(KEPT_SECONDS) <= seconds(turn)) {
-                turn.out.log(Level::Info, &format!("Deleting the files of orphaned stream {}", entry.name));
+            if since
+                .is_some_and(|since| is_low || since.saturating_add(KEPT_SECONDS) <= seconds(turn))
+            {
+                turn.out.log(
+                    Level::Info,
+                    &format!("Deleting the files of orphaned stream {}", entry.name),
+                );
                 self.groups.remove_dir(disk.clone(), dir.join(entry.name));
             }
         }

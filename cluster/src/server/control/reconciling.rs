@@ -76,7 +76,11 @@ impl Cluster {
     }
 
     /// Proposes a consumer's new assignment.
-    pub(super) fn propose_consumer_change(&mut self, mut new: ConsumerAssignment, turn: &mut Turn<'_>) {
+    pub(super) fn propose_consumer_change(
+        &mut self,
+        mut new: ConsumerAssignment,
+        turn: &mut Turn<'_>,
+    ) {
         if let Ok(stream) = self.planned_stream(new.account(), &new.stream) {
             self.fit_to_old_peers(&mut new, &stream);
         }
@@ -115,7 +119,12 @@ impl Cluster {
         }
     }
 
-    fn reconcile_stream(&mut self, old: &StreamAssignment, request: &Reconcile, turn: &mut Turn<'_>) {
+    fn reconcile_stream(
+        &mut self,
+        old: &StreamAssignment,
+        request: &Reconcile,
+        turn: &mut Turn<'_>,
+    ) {
         let consumers =
             if old.group.desired.is_some() { self.remap_consumers(old) } else { Vec::new() };
         let stream = self.meta.planned().stream(old.account(), old.name());
@@ -135,7 +144,9 @@ impl Cluster {
     ) {
         let Ok(old) = self.planned_consumer(stream.account(), stream.name(), name) else { return };
         let can_host = |peer: &PeerId| old.group.has(*peer) || stream.group.has(*peer);
-        if old.consumer.unsupported().is_some() || !request.meta_peers.iter().flatten().all(can_host) {
+        if old.consumer.unsupported().is_some()
+            || !request.meta_peers.iter().flatten().all(can_host)
+        {
             return;
         }
         let replicas = consumer_replicas(&old.consumer.config, &stream.stream.config);
@@ -180,8 +191,9 @@ impl Cluster {
             gone.sort_unstable();
             gone.dedup();
             let needs_peers = !gone.is_empty() || old.target_peers().len() < old.replicas();
-            let group = needs_peers
-                .then(|| self.plan(|p, _| p.replace_peers(&old, &gone, Departure::Remove, &ignored)));
+            let group = needs_peers.then(|| {
+                self.plan(|p, _| p.replace_peers(&old, &gone, Departure::Remove, &ignored))
+            });
             match group.flatten() {
                 Some(group) => self.propose_stream_change(old.with_group(group), turn),
                 // A leader of version 2.14 is still moving the consumers itself.

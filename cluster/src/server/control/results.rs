@@ -32,7 +32,13 @@ struct Report {
 
 impl Cluster {
     /// Logs a failure, and reports it to the meta leader if a client waits.
-    pub(super) fn report_failure(&mut self, asset: &Asset, error: ApiError, reply: Option<Reply>, turn: &mut Turn<'_>) {
+    pub(super) fn report_failure(
+        &mut self,
+        asset: &Asset,
+        error: ApiError,
+        reply: Option<Reply>,
+        turn: &mut Turn<'_>,
+    ) {
         turn.out.log(Level::Warn, &format!("JetStream cluster could not run {asset}: {error}"));
         let Some(reply) = reply else { return };
         let is_update = reply.announcement != Announcement::Created;
@@ -53,7 +59,9 @@ impl Cluster {
     /// The meta leader gets such a report.
     pub(super) fn assignment_failed(&mut self, report: &[u8], turn: &mut Turn<'_>) {
         let Ok(report) = serde_json::from_slice::<Report>(report) else { return };
-        let Some(stream) = self.meta.planned().stream(&report.account, &report.stream) else { return };
+        let Some(stream) = self.meta.planned().stream(&report.account, &report.stream) else {
+            return;
+        };
         let is_new = |created: DateTime| {
             !report.is_update && turn.now.saturating_since(created.to_timestamp()) < NEW_FOR
         };

@@ -72,7 +72,11 @@ impl Cluster {
     pub(super) fn remember_extension(&self, extends: bool, turn: &mut Turn<'_>) {
         let (path, disk) = (self.logs_dir(turn).join(NOT_EXTENDED_FILE), turn.engine.disk());
         // Without the file the next start waits for its leafnode connection, as the first one did.
-        let _ = if extends { disk.remove_file(&path) } else { disk.write_atomic(&path, b"", Durability::Lazy) };
+        let _ = if extends {
+            disk.remove_file(&path)
+        } else {
+            disk.write_atomic(&path, b"", Durability::Lazy)
+        };
     }
 
     /// `STATSZ`, `SHUTDOWN` or `LAMEDUCK` of a server.
@@ -96,7 +100,8 @@ impl Cluster {
             return self.namesake_seen(&node, turn);
         }
         let before = self.nodes.get(peer).map(|known| known.server_id.clone());
-        let (has_jetstream, has_started) = (node.jetstream, before.as_ref() != Some(&node.server_id));
+        let (has_jetstream, has_started) =
+            (node.jetstream, before.as_ref() != Some(&node.server_id));
         if !self.nodes.update(node) || !has_jetstream {
             return;
         }
@@ -141,7 +146,8 @@ impl Cluster {
 
     /// An operator has removed this server. It keeps nothing that could come back under its old assignments.
     pub(crate) fn removed_from_cluster(&mut self, turn: &mut Turn<'_>) {
-        turn.out.log(Level::Error, "JetStream being DISABLED, our server was removed from the cluster");
+        turn.out
+            .log(Level::Error, "JetStream being DISABLED, our server was removed from the cluster");
         let settings = &self.settings;
         let fields = json!({
             "server": settings.server_name, "server_id": settings.server_id, "cluster": settings.cluster,
@@ -199,16 +205,23 @@ impl Cluster {
         self.save_names(turn);
         if self.meta.leader.is_some() || self.control.is_disabled() {
             self.control.servers.next_report = None;
-        } else if *self.control.servers.next_report.get_or_insert(turn.time + LEADERLESS_REPORT / 2) <= turn.time {
+        } else if *self.control.servers.next_report.get_or_insert(turn.time + LEADERLESS_REPORT / 2)
+            <= turn.time
+        {
             self.control.servers.next_report = Some(turn.time + LEADERLESS_REPORT);
-            turn.out.log(Level::Warn, &format!("JetStream cluster has no metadata leader: {}", self.quorum_report()));
+            turn.out.log(
+                Level::Warn,
+                &format!("JetStream cluster has no metadata leader: {}", self.quorum_report()),
+            );
         }
     }
 
     /// A server is offline when the connection to it has closed, or when it does not answer the meta leader.
     fn check_presence(&mut self, turn: &mut Turn<'_>) {
-        let progress = self.groups.raft(self.meta.id).map(|raft| raft.replicas()).unwrap_or_default();
-        let (system, connected) = (&self.settings.system_account, &mut self.control.servers.connected);
+        let progress =
+            self.groups.raft(self.meta.id).map(|raft| raft.replicas()).unwrap_or_default();
+        let (system, connected) =
+            (&self.settings.system_account, &mut self.control.servers.connected);
         self.nodes.check(self.own, turn.time, |peer, node| {
             let subject = format!("$SYS.REQ.SERVER.{}.STATSZ", node.server_id);
             let has_interest = turn.out.has_interest(system, subject.as_bytes());
@@ -222,13 +235,25 @@ impl Cluster {
     /// A new meta group expects a member for each configured route. Once all of these servers are known, those
     /// without JetStream are left out.
     fn leave_out_servers_without_jetstream(&mut self, turn: &mut Turn<'_>) {
-        let Some(raft) = self.groups.raft(self.meta.id).filter(|raft| raft.last().index == Index(0)) else { return };
+        let Some(raft) =
+            self.groups.raft(self.meta.id).filter(|raft| raft.last().index == Index(0))
+        else {
+            return;
+        };
         let expected = raft.members().cluster_size;
         // A server publishes its first statistics while JetStream may still be starting.
-        let settled = || self.nodes.iter().filter(|(_, node)| node.online && (node.jetstream || node.reports > 2));
-        let with_jetstream = u32::try_from(settled().filter(|(_, node)| node.jetstream).count()).unwrap_or(expected).max(2);
+        let settled = || {
+            self.nodes
+                .iter()
+                .filter(|(_, node)| node.online && (node.jetstream || node.reports > 2))
+        };
+        let with_jetstream = u32::try_from(settled().filter(|(_, node)| node.jetstream).count())
+            .unwrap_or(expected)
+            .max(2);
         if settled().count() >= expected as usize && with_jetstream < expected {
-            let text = format!("Adjusting JetStream expected peer set size to {with_jetstream} from original {expected}");
+            let text = format!(
+                "Adjusting JetStream expected peer set size to {with_jetstream} from original {expected}"
+            );
             turn.out.log(Level::Info, &text);
             let time = turn.time;
             self.groups.call(self.meta.id, time, turn.out, |raft, effects| {
@@ -250,7 +275,9 @@ impl Cluster {
 
     /// Which members of the meta group are missing, and what an operator can do about it.
     pub(crate) fn quorum_report(&self) -> String {
-        let Some(raft) = self.groups.raft(self.meta.id) else { return "its log is not open".to_owned() };
+        let Some(raft) = self.groups.raft(self.meta.id) else {
+            return "its log is not open".to_owned();
+        };
         if self.control.leadership.is_meta_observer() {
             return "this server waits for the leader behind its leafnode connection; \
                     set `extension_hint: no_extend` if it is to have its own"
@@ -259,9 +286,12 @@ impl Cluster {
         let (members, expected) = (&raft.members().peers, raft.members().cluster_size as usize);
         if members.len() < expected {
             let here = self.nodes.iter().filter(|(_, node)| node.online && node.jetstream).count();
-            return format!("{here} of {expected} servers here; a new or emptied server waits for all of them");
+            return format!(
+                "{here} of {expected} servers here; a new or emptied server waits for all of them"
+            );
         }
-        let missing: Vec<PeerId> = members.iter().copied().filter(|peer| !self.nodes.is_online(*peer)).collect();
+        let missing: Vec<PeerId> =
+            members.iter().copied().filter(|peer| !self.nodes.is_online(*peer)).collect();
         let (here, needed) = (expected.saturating_sub(missing.len()), raft.quorum());
         let mut report = format!("{here} of {expected} servers here, {needed} needed");
         if !missing.is_empty() {

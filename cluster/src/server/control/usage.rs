@@ -60,7 +60,9 @@ impl Cluster {
         if repeats {
             usage.repeat_at = turn.time + REPEAT;
         }
-        for (account, local) in turn.engine.local_usage(|account| usage.published.contains_key(account)) {
+        for (account, local) in
+            turn.engine.local_usage(|account| usage.published.contains_key(account))
+        {
             if repeats || usage.published.get(account) != Some(&local) {
                 turn.out.send_system(&format!("{PREFIX}{account}.{}", self.own), &encode(&local));
                 usage.published.insert(account.to_owned(), local);
@@ -108,8 +110,11 @@ fn decode(mut input: &[u8]) -> Option<LocalUsage> {
     let (memory, storage) = (input.try_get_i64_le().ok()?, input.try_get_i64_le().ok()?);
     let (api_total, api_errors) = (input.try_get_u64_le().ok()?, input.try_get_u64_le().ok()?);
     // Servers from before there were tiers end here.
-    let (further, first) =
-        if input.is_empty() { (0, String::new()) } else { (input.try_get_u32_le().ok()?, name(input)?) };
+    let (further, first) = if input.is_empty() {
+        (0, String::new())
+    } else {
+        (input.try_get_u32_le().ok()?, name(input)?)
+    };
     let mut tiers = vec![TierBytes { name: first, memory, storage }];
     for _ in 0..further {
         let (memory, storage) = (input.try_get_i64_le().ok()?, input.try_get_i64_le().ok()?);
@@ -125,7 +130,8 @@ mod tests {
     #[test]
     fn usage_is_read_as_it_was_written_and_no_part_of_it_passes_for_more() {
         let tier = |name: &str, storage| TierBytes { name: name.to_owned(), memory: 1, storage };
-        let usage = LocalUsage { tiers: vec![tier("R1", 2), tier("R3", 3)], api_total: 4, api_errors: 5 };
+        let usage =
+            LocalUsage { tiers: vec![tier("R1", 2), tier("R3", 3)], api_total: 4, api_errors: 5 };
         let bytes = encode(&usage);
         assert_eq!((bytes.len(), bytes[32], &bytes[44..46]), (72, 1, &b"R1"[..]));
         assert_eq!(decode(&bytes), Some(usage));

@@ -317,16 +317,20 @@ impl Options {
     /// Whether the server dials a leafnode connection for the system account that lets RAFT's traffic in.
     pub fn shares_system_account_with_hub(&self) -> bool {
         let system = if self.system_account.is_empty() { "$SYS" } else { &self.system_account };
-        let denies_raft = |denied: &String| sublist::subject::is_subset_match(b"$NRG.>", denied.as_bytes());
+        let denies_raft =
+            |denied: &String| sublist::subject::is_subset_match(b"$NRG.>", denied.as_bytes());
         let mut remotes = self.leafnode.remotes.iter();
-        remotes.any(|remote| remote.local_account == system && !remote.deny_imports.iter().any(denies_raft))
+        remotes.any(|remote| {
+            remote.local_account == system && !remote.deny_imports.iter().any(denies_raft)
+        })
     }
 
     /// Whether the server is told to join the JetStream domain of its hub, if that is its own (spec 08b §18). A
     /// cluster does so unless `extension_hint` forbids it, a single server only if that asks for it.
     pub fn may_extend_domain(&self) -> bool {
         let hint = self.jetstream.extension_hint.to_lowercase();
-        let is_wanted = if self.is_clustered() { hint != "no_extend" } else { hint == "will_extend" };
+        let is_wanted =
+            if self.is_clustered() { hint != "no_extend" } else { hint == "will_extend" };
         is_wanted && self.shares_system_account_with_hub()
     }
 }

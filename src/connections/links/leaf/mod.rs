@@ -29,12 +29,12 @@ use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
 use crate::base::tls::TlsState;
 use crate::base::tls::peer::Candidate;
 use crate::connections::client::changes::{Verdict, judge};
+use crate::connections::server::HubEvent;
 use crate::connections::server::ServerConnections;
 use crate::connections::websocket::close_code;
 use crate::connections::websocket::dialing::{Dialing, Request};
 use crate::connections::websocket::frames::Framing;
 use crate::connections::worker;
-use crate::connections::server::HubEvent;
 use crate::core::account::{Account, Mapped, Mappings, TrafficBatch};
 use crate::core::auth::callout::Outcome;
 use crate::core::auth::login::{Login, Occasion, Step};
@@ -404,11 +404,19 @@ impl Leaf {
 
     /// Servers of one domain that share the system account have one JetStream. On all other connections the
     /// requests of each side stay there (spec 05, JetStream over leafnodes).
-    fn join_or_separate_jetstream(&self, rules: &mut Rules, account: &Account, domain: &str) {
+    fn join_or_separate_jetstream(
+        &self,
+        rules: &mut rules::Rules,
+        account: &Account,
+        domain: &str,
+    ) {
         let server = &self.common.server;
         let (options, is_system) = (server.options(), server.is_system_account(account));
         let (own, defaults) = (&options.jetstream.domain, &options.default_js_domain);
-        let migrates = self.dialed.as_ref().is_some_and(|dialed| dialed.remote.options.jetstream_cluster_migrate);
+        let migrates = self
+            .dialed
+            .as_ref()
+            .is_some_and(|dialed| dialed.remote.options.jetstream_cluster_migrate);
         if migrates {
             server.hub_event(HubEvent::Up(account.name.clone()));
         }
@@ -422,13 +430,16 @@ impl Leaf {
         } else {
             !own.is_empty() || options.jetstream.extension_hint.eq_ignore_ascii_case("will_extend")
         };
-        let extends = is_system && own == domain && can_share && !defaults.values().any(String::is_empty);
+        let extends =
+            is_system && own == domain && can_share && !defaults.values().any(String::is_empty);
         if is_system && self.dialed.is_some() && options.shares_system_account_with_hub() {
             server.hub_event(HubEvent::SharesDomain(extends));
         }
         let notice = |text: std::fmt::Arguments<'_>| self.common.log(Level::Notice, text);
         if extends {
-            return notice(format_args!("Extending JetStream domain \"{domain}\" as System Account connected"));
+            return notice(format_args!(
+                "Extending JetStream domain \"{domain}\" as System Account connected"
+            ));
         }
         rules.separate_jetstream(is_system, own, domain);
         if is_system && own != domain {
