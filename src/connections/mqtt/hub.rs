@@ -366,7 +366,7 @@ impl Driver {
             server: hub.server_hash.clone(),
             domain,
             session_domain,
-            replicas: stream_replicas(&options, server),
+            replicas: stream_replicas(&options, &server),
             replicas_configured: replicas > 0,
             consumers: *hub.consumers.lock(),
             timeout_ms: hub.api_timeout_ms,
