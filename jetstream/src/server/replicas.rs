@@ -5,7 +5,6 @@
 
 use super::held::{Awaited, HeldAnswer};
 use super::{JetStream, Outside, StreamEntry};
-use crate::api::responses::ClusterInfo;
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::error::{StoreError, StoreResult};
@@ -303,13 +302,6 @@ impl JetStream {
         let goes_on = stream.review_part(!consumers.is_empty(), demand, now);
         self.pump_stream(id, now, out);
         goes_on
-    }
-
-    /// Sets which servers have replicas of a stream, for answers about it.
-    pub fn show_cluster(&mut self, id: u64, cluster: ClusterInfo) {
-        if let Some(entry) = self.streams.get_mut(&id) {
-            entry.cluster = Some(Box::new(cluster));
-        }
     }
 
     /// What a stream holds.
