@@ -6,7 +6,7 @@
 
 use super::catching_up::CatchUp;
 use super::{Cluster, Turn};
-use crate::raft::types::{Entry, EntryKind, Record};
+use crate::raft::types::{Entry, EntryKind, Index, Record};
 use crate::raft::{State, Time};
 use crate::replica::stream::{Asked, Purge, PurgeRequest, StreamOp};
 use bytes::Bytes;
@@ -32,6 +32,8 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
 pub(super) struct Progress {
     /// The group's log is open.
     pub is_open: bool,
+    /// The last entry that the log had then. Publishers of those are answered already, or have given up.
+    pub replayed_through: Index,
     /// A snapshot that the store has to take over before anything else.
     pub snapshot: Option<ReplicatedState>,
     /// A record that is not fully applied, and its next entry.
@@ -181,7 +183,7 @@ impl Cluster {
         copy.progress.bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         let role = match self.groups.raft(id).map(|raft| raft.state()) {
             _ if copy.leads.is_some() => Role::Leader,
-            Some(State::Leader) => Role::Successor,
+            Some(State::Leader) if record.entry.position().index > copy.progress.replayed_through => Role::Successor,
             _ => Role::Follower,
         };
         let next = (from..).zip(entries).find_map(|(at, entry)| {

@@ -374,6 +374,8 @@ impl Member {
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
             cluster.enter_lame_duck(&mut turn);
+            // Former leaders end their pull requests, and turn away what was queued.
+            cluster.go_on(&mut turn);
             cluster.snapshot_meta(&mut turn);
             // What the files of streams have need not be read from logs at the next start.
             cluster.compact_all(&mut turn);

@@ -273,7 +273,7 @@ impl Cluster {
                 StreamCall::ConsumerNames => return self.name_consumers(stream, request, turn),
                 StreamCall::ConsumerList => return self.list_consumers(stream, request, turn),
                 StreamCall::Restore => {
-                    Err(ErrorKind::StreamRestore.with("restore is not supported in a cluster"))
+                    self.assign_restore(stream, request, turn)
                 }
                 StreamCall::Info
                 | StreamCall::Purge

@@ -152,6 +152,7 @@ impl Cluster {
                     return self.fail_copy(id, error.to_string(), turn);
                 }
                 copy.progress.is_open = true;
+                copy.progress.replayed_through = self.groups.raft(id).map(|raft| raft.last().index).unwrap_or_default();
                 if let Some(snapshot) = snapshot {
                     self.restore_stream(id, &snapshot.data, turn);
                 }

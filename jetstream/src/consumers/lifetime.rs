@@ -117,7 +117,7 @@ impl Consumer {
     /// Ends the requests of clients because the server stops. A consumer with replicas goes on
     /// elsewhere: its requests are left alone.
     pub fn announce_shutdown(&mut self) {
-        if self.config().num_replicas <= 1 && !self.closed {
+        if !self.is_replica() && self.config().num_replicas <= 1 && !self.closed {
             self.end_all_requests(|request| ended(request, "409 Server Shutdown"));
         }
     }

@@ -115,6 +115,11 @@ impl Consumer {
         }
     }
 
+    /// Whether the consumer has replicas on other servers.
+    pub fn is_replica(&self) -> bool {
+        self.agreement.is_some()
+    }
+
     /// Whether another server delivers.
     pub fn is_asleep(&self) -> bool {
         self.agreement.as_ref().is_some_and(|agreement| agreement.asleep)

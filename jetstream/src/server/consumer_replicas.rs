@@ -4,13 +4,16 @@
 
 use super::consumers::unsubscribe;
 use super::held::HeldAnswer;
-use super::{ClientId, ConsumerEntry, JetStream, Outgoing, Outside};
-use crate::config::AckPolicy;
+use super::{ClientId, ConsumerEntry, JetStream, Level, Outgoing, Outside};
+use crate::config::{AckPolicy, ConsumerConfig, StorageType};
+use crate::stream::Stream;
+use super::commit::{Job, Owner};
+use super::files::open_consumer;
 use crate::consumer::ConsumerStore;
 use crate::consumer::codec;
 use crate::consumers::{AlwaysInterested, ConsumerEffect, ConsumerOp};
 use crate::error::{StoreError, StoreResult};
-use crate::time::Timestamp;
+use crate::time::{DateTime, Timestamp};
 use crate::types::StreamSequence;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -181,6 +184,40 @@ impl JetStream {
     /// The reply subjects of the pull requests that a consumer has not finished.
     pub fn open_requests(&self, id: u64) -> Vec<Bytes> {
         self.consumers.get(&id).map(|entry| entry.open_requests()).unwrap_or_default()
+    }
+
+    /// Name, time of creation and configuration of the consumers of a stream, but for those of mirrors and sources.
+    pub fn running_consumers(&self, stream: u64) -> Vec<(String, DateTime, ConsumerConfig)> {
+        let ids = self.streams.get(&stream).into_iter().flat_map(|entry| entry.consumers.values());
+        let consumers = ids.filter_map(|id| Some(&self.consumers.get(id)?.consumer));
+        let public = consumers.filter(|consumer| !consumer.config().direct);
+        public.map(|found| (found.name().to_owned(), found.created(), found.config().clone())).collect()
+    }
+
+    /// Writes the configuration of a replica to its directory, if its stream removes what no consumer needs. This
+    /// server reads it from the meta group. A reference server that takes the directory over looks there before
+    /// it has heard from that group, and would empty an interest stream that seems to have no consumers.
+    pub(super) fn store_replica_config(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
+        let Some(stream) = self.stream_of_consumer(id) else { return };
+        let is_needed = |found: &Stream| found.removes_acknowledged() && found.config().storage == StorageType::File;
+        if !self.stream(stream).is_some_and(is_needed) {
+            return;
+        }
+        let Some((directory, entry)) = self.consumer_directory(stream).zip(self.consumers.get(&id)) else { return };
+        let (consumer, config) = (&entry.consumer, entry.consumer.config());
+        let files = open_consumer(&directory, StorageType::File, consumer.name(), consumer.created(), config.clone());
+        let write = files.and_then(|mut files| {
+            files.update_config(config.clone())?;
+            Ok(files.start_stop(now))
+        });
+        match write {
+            Ok(write) => {
+                // Nobody waits for it.
+                let owner = Owner::Removal(self.next_id());
+                self.jobs.extend(write.map(|write| Job::disk(owner, write)));
+            }
+            Err(error) => out.log(Level::Warn, &format!("Could not write consumer '{}': {error}", consumer.name())),
+        }
     }
 
     /// The stream of a consumer.

@@ -708,7 +708,7 @@ impl JetStream {
                 let identity = entry.stream.identity();
                 headers::append(&mut header, headers::STREAM_IDENTITY, &identity);
             }
-            let answer = HeldAnswer::to_reset(account, message.reply.clone(), json);
+            let answer = HeldAnswer::to_reset(self.settings.answers_in(account), message.reply.clone(), json);
             let answer = answer.with_header(header);
             match self.consumers.get_mut(&id).and_then(|entry| entry.unsent.as_mut()) {
                 Some(unsent) => unsent.answer_when_committed(answer, out),

@@ -171,6 +171,9 @@ impl JetStream {
         if let Some(id) = self.hosted_consumer(stream, name) {
             if self.consumers.get(&id).is_some_and(|entry| *entry.consumer.config() != config) {
                 self.change_consumer(id, config, now, out)?;
+                if self.consumers.get(&id).is_some_and(|entry| entry.consumer.is_replica()) {
+                    self.store_replica_config(id, now, out);
+                }
             }
             return Ok(id);
         }
@@ -200,12 +203,15 @@ impl JetStream {
             earlier.map_or(Ok(()), |state| made.restore_agreement(state))?;
             Ok(made)
         });
-        made.and_then(|made| self.add_consumer(stream, made, now, out)).map_err(
-            |error: StoreError| {
-                out.log(Level::Error, &format!("Error creating consumer '{name}': {error}"));
-                ErrorKind::ConsumerCreate.with("error creating store for consumer")
-            },
-        )
+        let added = made.and_then(|made| self.add_consumer(stream, made, now, out));
+        let id = added.map_err(|error: StoreError| {
+            out.log(Level::Error, &format!("Error creating consumer '{name}': {error}"));
+            ErrorKind::ConsumerCreate.with("error creating store for consumer")
+        })?;
+        if is_copy && stored.is_none_or(|stored| !is_there || stored.config != config) {
+            self.store_replica_config(id, now, out);
+        }
+        Ok(id)
     }
 
     /// Opens the files of a consumer that is a replica, with the state that its group has committed.

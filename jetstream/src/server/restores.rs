@@ -29,7 +29,7 @@ use crate::disk::remove_dir_if_exists;
 use crate::stream::Action;
 use crate::stream::config::validate;
 use crate::text::friendly_bytes;
-use crate::time::Timestamp;
+use crate::time::{DateTime, Timestamp};
 use bytes::Bytes;
 use serde_json::Value;
 use std::collections::VecDeque;
@@ -50,6 +50,8 @@ pub(super) struct Restoring {
     account: String,
     /// What the stream is to be like.
     config: StreamConfig,
+    /// When it counts as created, if not as the archive says.
+    created: Option<DateTime>,
     /// Where the archive is unpacked.
     dir: PathBuf,
     /// What does the work, unless a task has it.
@@ -120,8 +122,22 @@ impl JetStream {
         if self.is_taken(account, name) {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
+        Ok(self.start_restore(account, config, None, request.requester.info(), now, out).1)
+    }
+
+    /// Starts to take the archive of a stream that is decided on. In a cluster the stream gets the time `created` of
+    /// its assignment. Returns the id of the restore, and the answer for the client.
+    pub fn start_restore(
+        &mut self,
+        account: &str,
+        config: StreamConfig,
+        created: Option<DateTime>,
+        client: Value,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> (u64, RestoreStarted) {
+        let name = &config.name.clone();
         out.log(Level::Info, &format!("Starting restore for stream '{account} > {name}'"));
-        let client = request.requester.info();
         self.advise_transfer(account, name, TransferEvent::RestoreCreate, &client, now, out);
         let id = self.next_id();
         let unique = self.random.id();
@@ -134,6 +150,7 @@ impl JetStream {
         let restoring = Restoring {
             account: account.to_owned(),
             config,
+            created,
             unpacker,
             task: None,
             chunks: VecDeque::new(),
@@ -148,7 +165,12 @@ impl JetStream {
         };
         self.restores.insert(id, restoring);
         self.schedule.arm(Asset::Restore(id), Some(deadline));
-        Ok(RestoreStarted { deliver_subject })
+        (id, RestoreStarted { deliver_subject })
+    }
+
+    /// Whether a restore has not ended yet.
+    pub fn is_restoring(&self, id: u64) -> bool {
+        self.restores.contains_key(&id)
     }
 
     /// How a stream is to be made.
@@ -322,7 +344,7 @@ impl JetStream {
     fn place_restored(
         &mut self,
         id: u64,
-        complete: Box<Complete>,
+        mut complete: Box<Complete>,
         now: Timestamp,
     ) -> Result<(), ApiError> {
         let Some(restoring) = self.restores.get(&id) else {
@@ -333,6 +355,7 @@ impl JetStream {
         if let Some(restoring) = self.restores.get_mut(&id) {
             restoring.is_placed = true;
             restoring.config = config.clone();
+            restoring.created.into_iter().for_each(|created| complete.set_created(created));
         }
         let task = Task::new(move || Step::Placed(complete.place(&config, now).map(Box::new)));
         self.start_restore_task(id, task);
@@ -377,7 +400,7 @@ impl JetStream {
         };
         restoring.is_placed = false;
         let (account, config) = (restoring.account.clone(), restoring.config.clone());
-        let account = account.as_str();
+        let (account, has_other_time) = (account.as_str(), restoring.created.is_some());
         // Other streams may have come meanwhile.
         if let Err(error) = self.check_restored(account, &config) {
             // The first error is the one to tell.
@@ -403,7 +426,7 @@ impl JetStream {
         });
         self.opened = Opened::default();
         let updated = recovered.and_then(|()| match self.streams.get_mut(&id) {
-            Some(entry) if meta.config != config => {
+            Some(entry) if meta.config != config || has_other_time => {
                 entry.stream.update_config(config, now).map_err(failed)
             }
             _ => Ok(()),

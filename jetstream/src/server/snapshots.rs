@@ -311,7 +311,9 @@ impl JetStream {
         let mut consumers = Vec::new();
         if !asked.no_consumers {
             let backups = self.stored_consumers(stream).map(|consumer| {
-                let state = consumer.store().state()?.clone();
+                // A follower has only the state that its group has committed.
+                let own = consumer.store().state()?;
+                let state = consumer.agreed_state().unwrap_or(own).clone();
                 let (name, created) = (consumer.name().to_owned(), Some(consumer.created()));
                 Ok(ConsumerBackup { name, created, config: consumer.config().clone(), state })
             });

@@ -350,7 +350,9 @@ impl JetStream {
         account: &str,
         config: &StreamConfig,
     ) -> Result<(), ApiError> {
-        check_replicas(config)?;
+        if self.settings.clustered.is_none() {
+            check_replicas(config)?;
+        }
         check_origin_filters(config)?;
         self.check_overlap(account, config)
     }

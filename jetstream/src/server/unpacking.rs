@@ -434,6 +434,11 @@ impl Filling {
 struct Refused(&'static str, String);
 
 impl Complete {
+    /// Gives the stream another time of creation than the archive's.
+    pub fn set_created(&mut self, created: DateTime) {
+        self.meta.created = created;
+    }
+
     /// Moves the stream to its place, and opens it there with the configuration that is right by now.
     pub fn place(self, config: &StreamConfig, now: Timestamp) -> Result<Placed, ApiError> {
         let Complete { meta, plan, memory, consumers, consumers_in_memory } = self;

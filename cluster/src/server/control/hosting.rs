@@ -205,6 +205,12 @@ impl Cluster {
         if self.awaits_adopted_consumers(account, name, turn) {
             return;
         }
+        if new.restore_state.is_some() && origin == Origin::Log && old.is_none() {
+            if let Some(waiting) = self.follow_restore(new, turn) {
+                self.follow_stream(&waiting, None, origin, turn);
+            }
+            return;
+        }
         let reply = Reply::of_stream(new, old);
         match self.host_stream(new, turn) {
             Ok(id) => {

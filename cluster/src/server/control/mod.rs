@@ -24,6 +24,7 @@ mod leadership;
 mod migration;
 mod orphans;
 mod reconciling;
+mod restoring;
 mod results;
 mod servers;
 mod stream_requests;
@@ -59,6 +60,7 @@ pub(super) struct Control {
     migrations: Migrations,
     orphans: Orphans,
     servers: Servers,
+    restores: Vec<restoring::Restore>,
     leadership: Leadership,
     pub usage: Usage,
     pub requests: Vec<WaitingRequest>,
@@ -82,6 +84,7 @@ impl Control {
             migrations: Migrations::new(random),
             orphans: Orphans::default(),
             servers: Servers::default(),
+            restores: Vec::new(),
             leadership: Leadership::new(settings),
             usage: Usage::default(),
             requests: Vec::new(),
@@ -144,6 +147,7 @@ impl Cluster {
     /// Follows up on what the groups have applied. Cheap when nothing has happened.
     pub(super) fn run_control(&mut self, turn: &mut Turn<'_>) {
         self.check_recovered(turn);
+        self.follow_restores(turn);
         self.host_queued(turn);
         self.send_replies(turn);
     }

@@ -124,6 +124,9 @@ fn messages_expire_on_a_replica_that_got_them_by_catch_up() {
     let mut net = Net::with_stream(json!({ "allow_msg_ttl": true }));
     let away = (net.leader_of("S") + 1) % 3;
     net.kill(away, false);
+    // A short log stays although a snapshot covers it.
+    let filler = "x".repeat(8_000);
+    net.send_all(&[("s.a", "Nats-TTL: 1s", filler.as_str()); 40]);
     net.send_all(&[("s.a", "Nats-TTL: 200s", "short"), ("s.a", "", "long")]);
     net.seconds(130);
     net.start(away);
@@ -331,4 +334,74 @@ fn a_consumer_with_one_replica_keeps_its_place_while_its_stream_refills() {
     assert_eq!(net.consume("c", 6), numbers(0..6));
     net.restart_all(true);
     assert_eq!(net.consume("c", 10), numbers(6..10));
+}
+
+/// Takes a backup of the stream; returns the answer to the request, and the chunks.
+fn back_up(net: &mut Net) -> (Value, Vec<bytes::Bytes>) {
+    let inbox = net.subscribe(0, "backup");
+    let answer = net.api(0, "STREAM.SNAPSHOT.S", r#"{"deliver_subject":"backup"}"#);
+    net.seconds(2);
+    let chunks = net.take(inbox).into_iter().map(|chunk| chunk.payload);
+    (answer, chunks.filter(|chunk| !chunk.is_empty()).collect())
+}
+
+/// Sends chunks to a new restore; returns the last answer.
+fn restore(net: &mut Net, config: &Value, chunks: &[bytes::Bytes]) -> Value {
+    let started = net.api(1, "STREAM.RESTORE.S", &json!({ "config": config, "state": {} }).to_string());
+    let subject = started["deliver_subject"].as_str().expect("a subject");
+    for chunk in chunks {
+        net.publish_bytes(1, subject, "ignored", chunk.clone());
+        net.run_for(Duration::from_millis(100));
+    }
+    net.ask(1, subject, "").expect("an answer")
+}
+
+#[test]
+fn a_backup_is_restored_to_all_replicas_with_its_consumers() {
+    for (storage, replicas) in [("file", 3), ("memory", 3), ("file", 1)] {
+        let mut net = Net::with_stream(json!({ "storage": storage, "num_replicas": replicas }));
+        net.add_consumer(json!({}));
+        net.fill(0..10);
+        assert_eq!(net.consume("c", 4), numbers(0..4));
+        let (backup, chunks) = back_up(&mut net);
+        let request = json!({ "config": backup["config"] }).to_string();
+        assert_eq!(error_code(&net.ask(0, "$JS.API.STREAM.RESTORE.S", &request).expect("an answer")), 10130);
+        net.api(0, "STREAM.DELETE.S", "");
+
+        assert_ne!(error_code(&restore(&mut net, &backup["config"], &["no archive".into()])), 0);
+        net.seconds(2);
+        assert_eq!(net.api(0, "STREAM.NAMES", "")["total"], 0, "a failed restore leaves nothing");
+
+        let restored = restore(&mut net, &backup["config"], &chunks);
+        assert_eq!(restored["state"]["messages"], 10, "{restored}\n{}", net.log());
+        net.seconds(3);
+        assert_eq!(net.content("S"), numbers(0..10));
+        if replicas > 1 {
+            net.step_down("S");
+            net.step_down("S.c");
+        }
+        assert_eq!(net.consume("c", 3), numbers(4..7), "{}", net.log());
+        if storage == "file" {
+            net.restart_all(true);
+        }
+        net.fill(10..11);
+        assert_eq!(net.consume("c", 10), numbers(7..11));
+        assert_eq!(net.content("S"), numbers(0..11));
+    }
+}
+
+/// A reference server that took over a directory without it emptied the interest stream.
+#[test]
+fn the_consumer_of_an_interest_stream_has_its_configuration_on_every_disk() {
+    use jetstream::disk::Disk;
+    let mut net = Net::with_stream(json!({ "retention": "interest" }));
+    let path = std::path::Path::new("/js/A/streams/S/obs/c/meta.inf");
+    for filter in ["s.a", "s.b"] {
+        net.add_consumer(json!({ "filter_subject": filter }));
+        net.seconds(1);
+        assert!((0..3).all(|server| text(&net.disk(server).read(path).expect("a file")).contains(filter)));
+    }
+    net.api(0, "CONSUMER.DELETE.S.c", "");
+    net.seconds(1);
+    assert!((0..3).all(|server| !net.disk(server).exists(path)));
 }

@@ -604,6 +604,12 @@ impl Net {
         });
     }
 
+    /// Publishes a payload that is no text.
+    pub fn publish_bytes(&mut self, server: usize, subject: &str, reply: &str, payload: Bytes) {
+        self.publish(server, subject, reply, "", "");
+        self.router.queue.back_mut().expect("the message").message.payload = payload;
+    }
+
     /// The answer to a request of a client of that server, if one comes within five seconds.
     pub fn ask(&mut self, server: usize, subject: &str, body: &str) -> Option<Value> {
         let inbox = format!("_INBOX.{}", self.clients + 1);

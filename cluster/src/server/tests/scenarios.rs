@@ -2,6 +2,7 @@
 
 use super::net::Net;
 use super::script::{SECOND, error_code, header, numbers, text};
+use crate::server::{Compaction, Settings};
 use jetstream::clock::WallClock;
 use serde_json::json;
 use std::time::Duration;
@@ -189,15 +190,17 @@ fn acknowledged_messages_go_from_all_replicas_and_stay_away() {
 /// Scenario 26: a member is gone, and a pull consumer is idle.
 #[test]
 fn snapshots_bound_logs_and_idle_consumers_write_nothing() {
-    let mut net = Net::with_stream(json!({ "max_msgs": 10 }));
+    let compaction = Compaction { stream_bytes: 400_000, ..Compaction::default() };
+    let mut net = Net::with(3, Settings { compaction, ..Settings::default() }, 0);
+    net.add_stream(json!({ "max_msgs": 10 }));
     net.add_consumer(json!({}));
     net.cut_off(2, true);
     net.seconds(12);
     let body = "x".repeat(8_000);
     net.leader_of("S");
     for _ in 0..10 {
-        assert_eq!(net.send_all(&vec![("s.a", "", body.as_str()); 1_000]).len(), 1_000);
-        assert!(net.log_bytes(0) < 50 << 20, "{} bytes", net.log_bytes(0));
+        assert_eq!(net.send_all(&vec![("s.a", "", body.as_str()); 40]).len(), 40);
+        assert!(net.log_bytes(0) < 1 << 20, "{} bytes", net.log_bytes(0));
     }
     net.cut_off(2, false);
     assert_eq!(net.content("S").len(), 10);
@@ -301,19 +304,18 @@ fn publishers_get_429_when_the_queue_is_full() {
     let mut net = Net::with_stream(json!({ "max_msgs": 5 }));
     let leader = net.leader_of("S");
     net.transit().job_time = (0..3).map(|server| (server, Duration::from_secs(6))).collect();
-    let (inbox, mut random) = (net.subscribe(leader, "acks"), jetstream::random::Random::new(1));
-    let mut body = String::new();
-    random.append_name(1 << 20, &mut body);
-    for _ in 0..170 {
-        net.publish(leader, "s.a", "acks", "", &body);
+    let (inbox, body) = (net.subscribe(leader, "acks"), "x".repeat(1 << 20));
+    // Each waits for the first one, whose id it repeats.
+    for _ in 0..140 {
+        net.publish(leader, "s.a", "acks", &header("Nats-Msg-Id: same"), &body);
     }
     net.run_for(Duration::from_millis(1));
     let refused = net.take(inbox);
     assert!(refused.iter().all(|answer| answer.header.starts_with(b"NATS/1.0 429")));
-    assert_eq!(refused.len(), 170 - 16 - 127, "16 MiB are in flight, and 128 MiB wait");
+    assert_eq!(refused.len(), 140 - 1 - 127, "one is in flight, and 128 MiB wait");
     net.transit().job_time.clear();
     net.seconds(20);
-    assert_eq!(net.take(inbox).len(), 16 + 127);
+    assert_eq!(net.take(inbox).len(), 1 + 127);
 }
 
 /// Scenario 48: the origin of a source is away for hours, and then made anew.

@@ -1,0 +1,162 @@
+//! Restoring a stream from a backup in a cluster (spec 08b §12).
+//!
+//! The meta leader assigns the stream with `restore_state`. The preferred peer unpacks the archive as a single server
+//! would, answers the client, and then joins the stream's group; the other peers do not campaign before they have heard
+//! from it, and fetch the messages by catch-up. It then proposes the archive's consumers, with itself as their first
+//! leader. Until the catch-up is over, the restored messages are on that one server.
+
+use super::asset;
+use super::assets::Reply;
+use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
+use crate::meta::group::Group;
+use crate::meta::op::Op;
+use crate::raft::Time;
+use crate::server::requests::Request;
+use crate::server::{Cluster, Turn};
+use bytes::Bytes;
+use jetstream::api::requests::RestoreRequest;
+use jetstream::api::responses::{Response, RestoreStarted};
+use jetstream::api::shapes;
+use jetstream::api::subjects::{Call, StreamCall};
+use jetstream::api_error::{ApiError, ErrorKind};
+use jetstream::server::{Level, Planned, Scope};
+use std::sync::Arc;
+
+/// How often restored consumers that have no assignment yet are proposed again.
+const PROPOSE_AGAIN: Time = Time::from_secs(1);
+
+/// A stream that this server restores.
+pub(super) struct Restore {
+    assignment: StreamAssignment,
+    /// The restore in the engine, until it has ended.
+    unpacking: Option<u64>,
+    /// The archive's consumers that have no assignment yet.
+    consumers: Vec<ConsumerAssignment>,
+    due: Time,
+}
+
+impl Cluster {
+    /// The meta leader places a stream that is to be restored.
+    pub(crate) fn assign_restore(
+        &mut self,
+        stream: &str,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
+        let RestoreRequest { mut config } = request.read_required(&shapes::RESTORE_REQUEST, turn)?;
+        if config.name.is_empty() {
+            stream.clone_into(&mut config.name);
+        }
+        if config.name != stream {
+            return Err(ErrorKind::StreamMismatch.into());
+        }
+        if stream.contains(['/', '\\']) {
+            return Err(ErrorKind::StreamNameContainsPathSeparators.into());
+        }
+        let (scope, account) = (Scope::Cluster(self.meta.planned()), &request.account);
+        if self.meta.planned().stream(account, stream).is_some() {
+            return Err(ErrorKind::StreamNameExistRestoreFailed.into());
+        }
+        // A backup of a sealed stream is restored as one.
+        let sealed = std::mem::take(&mut config.sealed);
+        let (Planned::New(mut config) | Planned::There(mut config)) =
+            turn.engine.plan_stream(scope, account, &config, false)?;
+        config.sealed = sealed;
+        let assignment = StreamAssignment {
+            subject: request.subject.to_owned(),
+            reply: request.reply(),
+            restore_state: Some(Arc::from(&b"{}"[..])),
+            ..self.assign_new_stream(config, request, turn)?
+        };
+        self.propose(Op::AssignStream(assignment), turn);
+        Ok(())
+    }
+
+    /// Follows the assignment of a stream that is to be restored. The preferred peer starts to take the archive; another
+    /// peer gets the assignment with which it waits for that one.
+    pub(super) fn follow_restore(
+        &mut self,
+        new: &StreamAssignment,
+        turn: &mut Turn<'_>,
+    ) -> Option<StreamAssignment> {
+        if new.group.preferred.or(new.group.peers.first().copied()) != Some(self.own) {
+            let group = Group { scale_up: true, ..new.group.clone() };
+            return Some(new.with_group(group));
+        }
+        let client = serde_json::from_slice(&new.client.encode_whole()).unwrap_or_default();
+        let (config, created) = (new.running_config(), Some(new.created));
+        let (id, body): (u64, RestoreStarted) =
+            turn.engine.start_restore(new.account(), config, created, client, turn.now, turn.out);
+        let kind = Call::Stream { stream: "", call: StreamCall::Restore }.response_type();
+        let json = Response { kind, error: None, body }.to_json();
+        self.send_answer(&Bytes::from(new.reply.clone()), &json, turn);
+        let (assignment, unpacking) = (new.clone(), Some(id));
+        self.control.restores.push(Restore { assignment, unpacking, consumers: Vec::new(), due: turn.time });
+        None
+    }
+
+    /// Goes on with the restores whose archives have ended.
+    pub(super) fn follow_restores(&mut self, turn: &mut Turn<'_>) {
+        for mut restore in std::mem::take(&mut self.control.restores) {
+            if restore.unpacking.take_if(|id| !turn.engine.is_restoring(*id)).is_some() {
+                restore.consumers = self.end_restore(&restore.assignment, turn);
+            }
+            let (account, stream) = (restore.assignment.account(), restore.assignment.name());
+            let assignments = self.meta.assignments();
+            restore.consumers.retain(|consumer| {
+                assignments.stream(account, stream).is_some()
+                    && assignments.consumer(account, stream, &consumer.name).is_none()
+            });
+            if restore.due <= turn.time && !restore.consumers.is_empty() {
+                restore.due = turn.time + PROPOSE_AGAIN;
+                for consumer in restore.consumers.clone() {
+                    self.forward_proposal(Op::AssignConsumer(consumer), turn);
+                }
+            }
+            if restore.unpacking.is_some() || !restore.consumers.is_empty() {
+                self.control.restores.push(restore);
+            }
+        }
+    }
+
+    /// Makes a restored stream a replica, or has its assignment removed. Returns the assignments for its consumers.
+    fn end_restore(&mut self, stream: &StreamAssignment, turn: &mut Turn<'_>) -> Vec<ConsumerAssignment> {
+        let (account, name) = (stream.account(), stream.name());
+        let assigned = self.meta.assignments().stream(account, name);
+        let is_assigned = assigned.is_some_and(|found| found.assignment.created == stream.created);
+        let Some(id) = turn.engine.hosted(account, name) else {
+            // The client has got the error with the end of its archive.
+            let error = ErrorKind::StreamRestore.with("the archive was not restored");
+            let reply = Reply::of_stream(stream, None).filter(|_| is_assigned);
+            self.report_failure(&asset(account, name, None), error, reply, turn);
+            return Vec::new();
+        };
+        if !is_assigned {
+            if turn.engine.stream(id).is_some_and(|found| found.created() == stream.created.to_timestamp()) {
+                // It was deleted meanwhile.
+                turn.engine.remove_hosted_stream(Some(id), None, turn.now, turn.out);
+            }
+            return Vec::new();
+        }
+        self.requeue(account, Some(name));
+        let mut consumers = Vec::new();
+        for (consumer, created, config) in turn.engine.running_consumers(id) {
+            let mut group = match self.plan(|planner, _| planner.consumer_group(stream, &config)) {
+                Ok(group) => group,
+                Err(error) => {
+                    let text = format!("Restored consumer '{account} > {name} > {consumer}' has no place: {error}");
+                    turn.out.log(Level::Warn, &text);
+                    continue;
+                }
+            };
+            // Only this server has its state.
+            if let Some(first) = group.peers.first().copied().filter(|_| !group.has(self.own)) {
+                group.peers.retain(|peer| *peer != first);
+                group.peers.push(self.own);
+            }
+            (group.preferred, group.scale_up) = (Some(self.own), group.peers.len() > 1);
+            consumers.push(ConsumerAssignment::new(stream.client.clone(), created, name, &consumer, config, group));
+        }
+        consumers
+    }
+}
