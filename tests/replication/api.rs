@@ -387,3 +387,24 @@ fn a_stream_or_consumer_that_a_server_cannot_create_leaves_nothing_behind() {
     assert_eq!(error_code(&client.api("CONSUMER.CREATE.S.c", body)), 10012);
     client.api_until("CONSUMER.NAMES.S", |names| names["total"] == 0);
 }
+
+#[test]
+fn replicas_are_spread_evenly_until_the_servers_are_full() {
+    let jetstream = "max_file_store: 20MB".to_owned();
+    let cluster = Cluster::start_with(Layout { jetstream, ..Layout::of(5) });
+    let mut client = cluster.client(0);
+    let large =
+        |n: usize| json!({ "name": format!("S{n}"), "num_replicas": 2, "max_bytes": 10 << 20 });
+    let mut replicas = [0; 5];
+    for n in 0..5 {
+        for peer in cluster.peers_in(&client.create_stream(large(n))) {
+            replicas[peer] += 1;
+        }
+    }
+    assert_eq!(replicas, [2; 5]);
+    let refusal = client.api("STREAM.CREATE.S5", large(5));
+    assert_eq!(
+        refusal["error"]["description"],
+        "no suitable peers for placement, insufficient storage"
+    );
+}

@@ -328,3 +328,54 @@ fn a_rolling_restart_hands_leaders_over_and_they_spread_again() {
         counts => Err(format!("{counts:?}")),
     });
 }
+
+/// SCENARIOS 13: a corrupt peer id does not become a member, and a corrupt term is not adopted.
+#[test]
+fn corrupt_raft_messages_change_neither_members_nor_term() {
+    let cluster = Cluster::start(3);
+    let leader = cluster.meta_leader();
+    let mut system = cluster.system(leader);
+    system.subscribe("$NRG.AE._meta_");
+    let inbox = system.next_message().reply;
+    for (term, success) in [(1_u64, 1_u8), (u64::MAX / 2, 0)] {
+        let response = [&term.to_le_bytes()[..], &1_u64.to_le_bytes(), b"XXXXXXXX", &[success]];
+        system.send(&inbox, "", &[], &response.concat());
+    }
+    cluster.wait_for_log(leader, "impossible term");
+    assert_eq!(error_code(&system.api("SERVER.REMOVE", json!({ "peer_id": "XXXXXXXX" }))), 10044);
+    assert_eq!(cluster.meta_leader(), leader);
+}
+
+/// SCENARIOS 29: a stream that needs a newer server is offline and keeps its files; others work.
+#[test]
+fn a_stream_of_a_newer_server_is_offline_and_untouched() {
+    let mut cluster = Cluster::plan(Layout::of(3));
+    for (n, node) in cluster.nodes.iter_mut().enumerate() {
+        node.name = format!("nats-{n}");
+    }
+    cluster.start_all();
+    let (mut client, mut system) = (cluster.client(0), cluster.system(cluster.meta_leader()));
+    let config = client.create_stream(stream("S", 3))["config"].clone();
+    client.publish("S", "kept");
+    let info = client.api_ok("STREAM.INFO.S", Value::Null);
+    // The test proposes updates as a meta leader of a newer version would.
+    let mut update = |config: &Value| {
+        let peers = ["S1Nunr6R", "yrzKKRBu", "cnrtt3eg"];
+        let assignment = json!({
+            "client": { "acc": "A" }, "created": info["created"], "stream": config, "sync": "$JSC.SYNC.test",
+            "group": { "name": info["cluster"]["raft_group"], "peers": peers, "store": "file", "cluster": "C0" },
+        });
+        system.send("$NRG.P._meta_", "", &[], format!("\x0b{assignment}").as_bytes());
+    };
+    let mut newer = config.clone();
+    newer["teleport"] = true.into();
+    update(&newer);
+    let offline = client.api_until("STREAM.INFO.S", |info| error_code(info) == 10194);
+    let reason = "unsupported - config error: unknown field \"teleport\"";
+    assert_eq!(offline["error"]["description"], format!("stream is offline: {reason}"));
+    assert_eq!(client.api_ok("STREAM.LIST", Value::Null)["offline"], json!({ "S": reason }));
+    client.create_stream(stream("T", 3));
+    assert_eq!(client.publish("T", "m"), 1);
+    update(&config);
+    assert_eq!(client.publish("S", "more"), 2);
+}

@@ -56,6 +56,8 @@ pub(super) struct Meta {
     /// The entry of the current leader that ends the recovery when it is applied.
     recovered_at: Option<(Term, Index)>,
     has_started_alone: bool,
+    /// This server has been a member since its recovery.
+    is_member: bool,
     snapshot_due: Option<Time>,
     snapshot_bytes: usize,
     /// The asset that is being started was assigned before this server started.
@@ -104,6 +106,7 @@ impl Meta {
             opened: None,
             recovered_at: None,
             has_started_alone: false,
+            is_member: false,
             snapshot_due: None,
             snapshot_bytes: 0,
             is_starting: false,
@@ -189,8 +192,8 @@ impl Cluster {
             News::Restore(snapshot) => {
                 self.restore(&snapshot.data, turn);
                 self.groups.applied(id, turn.time, turn.out);
-                let is_member = snapshot.peers.peers.contains(&self.own);
-                if !is_member && !self.meta.assignments.is_recovering() {
+                // The snapshot may have replaced the entry that removed this server.
+                if self.meta.is_member && !snapshot.peers.peers.contains(&self.own) {
                     self.removed_from_cluster(turn);
                 }
             }
@@ -337,6 +340,10 @@ impl Cluster {
 
     /// Replaces the log by a snapshot, if that is due.
     pub(super) fn tick_meta(&mut self, turn: &mut Turn<'_>) {
+        if !self.meta.is_member && !self.meta.assignments.is_recovering() {
+            let members = self.groups.raft(self.meta.id).map(|raft| raft.committed_members().peers);
+            self.meta.is_member = members.is_some_and(|members| members.contains(&self.own));
+        }
         if self.meta.snapshot_due.take_if(|due| *due <= turn.time).is_some() {
             self.snapshot_meta(turn);
         }
