@@ -19,7 +19,12 @@ fn with_stream() -> Cluster {
 }
 
 /// Publishes `<name>.<number>` through one server until `stop`; returns the payloads by acknowledged sequence.
-fn produce(address: SocketAddr, name: &str, count: &AtomicU64, stop: &AtomicBool) -> BTreeMap<u64, String> {
+fn produce(
+    address: SocketAddr,
+    name: &str,
+    count: &AtomicU64,
+    stop: &AtomicBool,
+) -> BTreeMap<u64, String> {
     let (mut client, mut acknowledged) = (Client::connect(address, "a"), BTreeMap::new());
     while !stop.load(Ordering::Relaxed) {
         let payload = format!("{name}.{}", acknowledged.len());
@@ -31,7 +36,12 @@ fn produce(address: SocketAddr, name: &str, count: &AtomicU64, stop: &AtomicBool
 }
 
 /// Runs `disturb` on a server while two producers publish through another one. Returns what was acknowledged.
-fn under_load(cluster: &mut Cluster, victim: usize, round: usize, disturb: fn(&mut Cluster, usize)) -> BTreeMap<u64, String> {
+fn under_load(
+    cluster: &mut Cluster,
+    victim: usize,
+    round: usize,
+    disturb: fn(&mut Cluster, usize),
+) -> BTreeMap<u64, String> {
     let address = cluster[cluster.other_than(&[victim])].address();
     let (count, stop) = (AtomicU64::new(0), AtomicBool::new(false));
     let wait_for_more = || {
@@ -61,7 +71,9 @@ fn under_load(cluster: &mut Cluster, victim: usize, round: usize, disturb: fn(&m
 fn wait_until_current(cluster: &Cluster) {
     cluster.client(cluster.other_than(&[])).api_until("STREAM.INFO.S", |info| {
         let replicas = info["cluster"]["replicas"].as_array();
-        replicas.is_some_and(|replicas| replicas.len() == 2 && replicas.iter().all(|r| r["current"] == true))
+        replicas.is_some_and(|replicas| {
+            replicas.len() == 2 && replicas.iter().all(|r| r["current"] == true)
+        })
     });
 }
 
@@ -75,7 +87,9 @@ fn content_on(cluster: &Cluster, server: usize) -> BTreeMap<u64, String> {
         let wanted = json!({ "placement": { "preferred": cluster.nodes[server].name } });
         Err(client.try_api("STREAM.LEADER.STEPDOWN.S", &wanted)?.to_string())
     });
-    let last = client.api_ok("STREAM.INFO.S", Value::Null)["state"]["last_seq"].as_u64().expect("a sequence");
+    let last = client.api_ok("STREAM.INFO.S", Value::Null)["state"]["last_seq"]
+        .as_u64()
+        .expect("a sequence");
     let read = |sequence: u64| {
         let message = client.api_ok("STREAM.MSG.GET.S", json!({ "seq": sequence }));
         let data = message["message"]["data"].as_str().expect("a payload").as_bytes();
@@ -108,7 +122,8 @@ fn every_replica_has_each_acknowledged_message_once_after_leaders_were_killed() 
 #[test]
 fn a_rolling_restart_under_load_loses_no_message_and_no_acknowledgement() {
     let (mut cluster, mut acknowledged) = (with_stream(), BTreeMap::new());
-    let config = json!({ "durable_name": "c", "ack_policy": "explicit", "ack_wait": 2_000_000_000 });
+    let config =
+        json!({ "durable_name": "c", "ack_policy": "explicit", "ack_wait": 2_000_000_000 });
     cluster.client(0).create_consumer(STREAM, config);
     let mut consumed = Vec::new();
     for server in 0..3 {
@@ -155,7 +170,9 @@ fn a_replica_with_a_damaged_block_is_repaired() {
 fn batches_purges_sources_and_work_queues_survive_a_restart_of_all() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
-    client.create_stream(json!({ "name": "S", "subjects": ["s"], "num_replicas": 3, "allow_atomic": true }));
+    client.create_stream(
+        json!({ "name": "S", "subjects": ["s"], "num_replicas": 3, "allow_atomic": true }),
+    );
     client.create_stream(json!({ "name": "M", "mirror": { "name": "S" }, "num_replicas": 3 }));
     client.create_stream(json!({
         "name": "Q", "sources": [{ "name": "S" }], "num_replicas": 3, "retention": "workqueue",
@@ -165,14 +182,24 @@ fn batches_purges_sources_and_work_queues_survive_a_restart_of_all() {
     for round in 0..3 {
         let id = format!("batch{round}");
         eventually("a batch", || {
-            client.send("s", "", &[("Nats-Batch-Id", &id), ("Nats-Batch-Sequence", "1")], large.as_bytes());
-            let last = [("Nats-Batch-Id", &*id), ("Nats-Batch-Sequence", "2"), ("Nats-Batch-Commit", "1")];
-            let ack = client.try_request("s", &last, b"end", Duration::from_secs(20)).ok_or("no reply")?;
+            client.send(
+                "s",
+                "",
+                &[("Nats-Batch-Id", &id), ("Nats-Batch-Sequence", "1")],
+                large.as_bytes(),
+            );
+            let last =
+                [("Nats-Batch-Id", &*id), ("Nats-Batch-Sequence", "2"), ("Nats-Batch-Commit", "1")];
+            let ack = client
+                .try_request("s", &last, b"end", Duration::from_secs(20))
+                .ok_or("no reply")?;
             if ack.json()["count"] == 2 { Ok(()) } else { Err(ack.text()) }
         });
         let message = client.fetch("Q", "c");
         client.ack(&message);
-        for call in ["STREAM.LEADER.STEPDOWN.S", "STREAM.LEADER.STEPDOWN.Q", "CONSUMER.LEADER.STEPDOWN.Q.c"] {
+        for call in
+            ["STREAM.LEADER.STEPDOWN.S", "STREAM.LEADER.STEPDOWN.Q", "CONSUMER.LEADER.STEPDOWN.Q.c"]
+        {
             client.api(call, Value::Null);
         }
     }
@@ -185,12 +212,25 @@ fn batches_purges_sources_and_work_queues_survive_a_restart_of_all() {
         for server in 0..3 {
             eventually("the replicas of a server", || {
                 let report = cluster[server].monitor("/jsz?accounts=true&streams=true&acc=A");
-                let streams = report["account_details"][0]["stream_detail"].as_array().cloned().unwrap_or_default();
-                let states: BTreeMap<_, _> = streams.iter().map(|stream| {
-                    let number = |name: &str| stream["state"][name].as_u64().unwrap_or(0);
-                    (stream["name"].as_str().unwrap_or(""), (number("first_seq"), number("last_seq"), number("messages")))
-                }).collect();
-                if states == expected { Ok(()) } else { Err(format!("server {server}: {states:?}")) }
+                let streams = report["account_details"][0]["stream_detail"]
+                    .as_array()
+                    .cloned()
+                    .unwrap_or_default();
+                let states: BTreeMap<_, _> = streams
+                    .iter()
+                    .map(|stream| {
+                        let number = |name: &str| stream["state"][name].as_u64().unwrap_or(0);
+                        (
+                            stream["name"].as_str().unwrap_or(""),
+                            (number("first_seq"), number("last_seq"), number("messages")),
+                        )
+                    })
+                    .collect();
+                if states == expected {
+                    Ok(())
+                } else {
+                    Err(format!("server {server}: {states:?}"))
+                }
             });
         }
         if restarts {

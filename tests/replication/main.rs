@@ -16,6 +16,7 @@ mod accounts;
 mod api;
 mod domains;
 mod durability;
+mod extensions;
 mod forming;
 mod members;
 mod mqtt;

@@ -183,7 +183,11 @@ impl Cluster {
         copy.progress.bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         let role = match self.groups.raft(id).map(|raft| raft.state()) {
             _ if copy.leads.is_some() => Role::Leader,
-            Some(State::Leader) if record.entry.position().index > copy.progress.replayed_through => Role::Successor,
+            Some(State::Leader)
+                if record.entry.position().index > copy.progress.replayed_through =>
+            {
+                Role::Successor
+            }
             _ => Role::Follower,
         };
         let next = (from..).zip(entries).find_map(|(at, entry)| {

@@ -135,7 +135,9 @@ impl Cluster {
 
     fn report_catch_up(&self, id: u64, turn: &mut Turn<'_>) {
         let Some(copy) = self.copies.get(&id) else { return };
-        let Some(catch_up) = copy.progress.catch_up.as_ref().filter(|c| c.repair.is_none()) else { return };
+        let Some(catch_up) = copy.progress.catch_up.as_ref().filter(|c| c.repair.is_none()) else {
+            return;
+        };
         let stored = turn.engine.stream(copy.stream).map(Stream::last_sequence).unwrap_or_default();
         let (label, last) = (copy.label(), catch_up.last);
         let text = format!("Catchup for stream {label} is at sequence {stored} of {last}");
@@ -148,7 +150,9 @@ impl Cluster {
         self.close_inbox(id, turn);
         let Some(copy) = self.copies.get_mut(&id) else { return };
         let Some(catch_up) = &mut copy.progress.catch_up else { return };
-        let Some((stream, raft)) = turn.engine.stream(copy.stream).zip(self.groups.raft(id)) else { return };
+        let Some((stream, raft)) = turn.engine.stream(copy.stream).zip(self.groups.raft(id)) else {
+            return;
+        };
         if copy.failure.is_some() || self.replication.inboxes.len() >= MAX_ASKED {
             return;
         }
@@ -162,7 +166,9 @@ impl Cluster {
         };
         let mut subject = copy.sync.clone();
         if let Some(repair) = &mut catch_up.repair {
-            let Some((first, last)) = repair::wanted(stream, !catch_up.last.is_zero()) else { return };
+            let Some((first, last)) = repair::wanted(stream, !catch_up.last.is_zero()) else {
+                return;
+            };
             (request.first_seq, request.last_seq) = (first.get(), last.get());
             request.min_applied = self.groups.handed_over(id).0;
             let peers = || raft.members().peers.iter().copied().filter(|peer| *peer != self.own);
@@ -271,7 +277,8 @@ impl Cluster {
         }
         let mut is_complete = replica.last_sequence() >= catch_up.last;
         if let Some(repair) = &mut catch_up.repair {
-            let members = self.groups.raft(id).map_or(usize::MAX, |raft| raft.members().peers.len());
+            let members =
+                self.groups.raft(id).map_or(usize::MAX, |raft| raft.members().peers.len());
             failure = repair.take(replica, &for_repair, members.saturating_sub(1)).err();
             is_complete = repair::wanted(replica, !catch_up.last.is_zero()).is_none();
         }
@@ -279,7 +286,9 @@ impl Cluster {
         if is_complete && failure.is_none() {
             match catch_up.repair.take() {
                 Some(repair) => self.report_repair(id, &repair, turn),
-                None => turn.out.log(Level::Info, &format!("Catchup for stream {} complete", copy.label())),
+                None => turn
+                    .out
+                    .log(Level::Info, &format!("Catchup for stream {} complete", copy.label())),
             }
             self.end_catch_up(id, turn);
         } else if is_over {
@@ -295,15 +304,24 @@ impl Cluster {
         let Ok(request) = serde_json::from_slice::<SyncRequest>(&message.payload) else { return };
         let is_repair = subject.starts_with(repair::PREFIX);
         let is_asked = |copy: &Copy| match is_repair {
-            true => copy.group == request.group && copy.progress.is_open && copy.progress.snapshot.is_none(),
+            true => {
+                copy.group == request.group
+                    && copy.progress.is_open
+                    && copy.progress.snapshot.is_none()
+            }
             false => copy.sync == subject && copy.leads.is_some(),
         };
-        let Some((&group, copy)) = self.copies.iter().find(|(_, copy)| is_asked(copy)) else { return };
+        let Some((&group, copy)) = self.copies.iter().find(|(_, copy)| is_asked(copy)) else {
+            return;
+        };
         let stream = turn.engine.stream(copy.stream);
         let stored = stream.map(|stream| stream.position().min(stream.last_sequence()));
         let applied = self.groups.raft(group).map_or(0, |raft| raft.progress().1.0);
         // The replica asks again.
-        if stored < Some(request.last_seq.into()) || applied < request.min_applied || message.reply.is_empty() {
+        if stored < Some(request.last_seq.into())
+            || applied < request.min_applied
+            || message.reply.is_empty()
+        {
             return;
         }
         let is_earlier = |served: &Served| served.group == group && served.peer == request.peer;
@@ -438,7 +456,9 @@ impl Cluster {
         let now = turn.time;
         let is_over = |served: &Served| {
             let is_done = served.next > served.last && served.under_way == 0;
-            is_done || served.heard + SILENT_FOR <= now || !(served.is_repair || led.contains(&served.group))
+            is_done
+                || served.heard + SILENT_FOR <= now
+                || !(served.is_repair || led.contains(&served.group))
         };
         self.stop_serving(is_over, turn);
     }

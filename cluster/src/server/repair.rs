@@ -90,7 +90,10 @@ pub(super) fn also_lost(sequence: StreamSequence) -> Bytes {
 
 /// The range that a replica asks for next. Replay brings back what is lost behind its position, unless the replica
 /// is up to date already.
-pub(super) fn wanted(stream: &Stream, is_up_to_date: bool) -> Option<(StreamSequence, StreamSequence)> {
+pub(super) fn wanted(
+    stream: &Stream,
+    is_up_to_date: bool,
+) -> Option<(StreamSequence, StreamSequence)> {
     let (first, last) = stream.lost()?;
     let last = last.min(StreamSequence::new(first.get().saturating_add(SPAN - 1)));
     let last = if is_up_to_date { last } else { last.min(stream.position()) };
@@ -114,7 +117,9 @@ impl Repair {
                 continue;
             }
             match StreamOp::decode(payload) {
-                Ok(StreamOp::Message(agreed)) if agreed.subject.is_empty() => gone.push((agreed.after, 1)),
+                Ok(StreamOp::Message(agreed)) if agreed.subject.is_empty() => {
+                    gone.push((agreed.after, 1))
+                }
                 Ok(StreamOp::Message(agreed)) => messages.push(agreed),
                 Ok(StreamOp::Gap { first, count }) => gone.push((first, count)),
                 _ => {}
@@ -136,7 +141,9 @@ impl Cluster {
         }
         let is_up_to_date = self.is_up_to_date(id, turn.time);
         let stream = turn.engine.stream(copy.stream).filter(|_| progress.is_open);
-        let Some(stream) = stream.filter(|stream| wanted(stream, is_up_to_date).is_some()) else { return };
+        let Some(stream) = stream.filter(|stream| wanted(stream, is_up_to_date).is_some()) else {
+            return;
+        };
         let (first, last) = stream.lost().unwrap_or_default();
         let text = format!(
             "JetStream stream {} is damaged on this server between sequences {first} and {last}: \
@@ -145,7 +152,12 @@ impl Cluster {
         );
         turn.out.log(Level::Warn, &text);
         self.replication.repairs.damaged += 1;
-        self.advise_repair(id, "REPLICA_DAMAGED", json!({ "first_seq": first, "last_seq": last }), turn);
+        self.advise_repair(
+            id,
+            "REPLICA_DAMAGED",
+            json!({ "first_seq": first, "last_seq": last }),
+            turn,
+        );
         let end = if is_up_to_date { last } else { StreamSequence::ZERO };
         self.start_fetching(id, end, Some(Repair::default()), turn);
     }
@@ -169,8 +181,16 @@ impl Cluster {
     }
 
     /// Publishes an advisory of our own in the stream's account and in the system account.
-    fn advise_repair(&mut self, id: u64, kind: &str, mut advisory: serde_json::Value, turn: &mut Turn<'_>) {
-        let Some((copy, fields)) = self.copies.get(&id).zip(advisory.as_object_mut()) else { return };
+    fn advise_repair(
+        &mut self,
+        id: u64,
+        kind: &str,
+        mut advisory: serde_json::Value,
+        turn: &mut Turn<'_>,
+    ) {
+        let Some((copy, fields)) = self.copies.get(&id).zip(advisory.as_object_mut()) else {
+            return;
+        };
         let mut nuid = String::new();
         self.random.append_name(22, &mut nuid);
         let name = format!("io.nats.jetstream.advisory.v1.stream_{}", kind.to_lowercase());
@@ -181,7 +201,11 @@ impl Cluster {
         fields.extend(common.as_object().cloned().unwrap_or_default());
         let subject = format!("$JS.EVENT.ADVISORY.STREAM.{kind}.{}", copy.name);
         let json = advisory.to_string();
-        turn.out.send(&copy.account, ClientId::API, Outgoing::plain(subject.as_bytes(), json.as_bytes()));
+        turn.out.send(
+            &copy.account,
+            ClientId::API,
+            Outgoing::plain(subject.as_bytes(), json.as_bytes()),
+        );
         turn.out.send_system(&subject, json.as_bytes());
     }
 
@@ -192,11 +216,14 @@ impl Cluster {
             return;
         }
         let is_on_disk = |stream: u64| {
-            turn.engine.stream(stream).is_some_and(|stream| stream.config().storage == StorageType::File)
+            turn.engine
+                .stream(stream)
+                .is_some_and(|stream| stream.config().storage == StorageType::File)
         };
         let next = self.copies.range(cursor.group..).find(|(_, copy)| is_on_disk(copy.stream));
         let Some((&group, copy)) = next else {
-            *cursor = ScrubCursor { due: Some(turn.time + settings.pause), ..ScrubCursor::default() };
+            *cursor =
+                ScrubCursor { due: Some(turn.time + settings.pause), ..ScrubCursor::default() };
             return;
         };
         if group != cursor.group {

@@ -272,9 +272,7 @@ impl Cluster {
                 }
                 StreamCall::ConsumerNames => return self.name_consumers(stream, request, turn),
                 StreamCall::ConsumerList => return self.list_consumers(stream, request, turn),
-                StreamCall::Restore => {
-                    self.assign_restore(stream, request, turn)
-                }
+                StreamCall::Restore => self.assign_restore(stream, request, turn),
                 StreamCall::Info
                 | StreamCall::Purge
                 | StreamCall::MessageGet

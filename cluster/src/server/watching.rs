@@ -202,8 +202,10 @@ impl Cluster {
         let Some(copy) = self.copies.get_mut(&id) else { return };
         let Some(stream) = turn.engine.stream(copy.stream) else { return };
         let progress = &mut copy.progress;
-        let is_whole =
-            progress.is_open && progress.snapshot.is_none() && progress.catch_up.is_none() && stream.lost().is_none();
+        let is_whole = progress.is_open
+            && progress.snapshot.is_none()
+            && progress.catch_up.is_none()
+            && stream.lost().is_none();
         if !is_whole || copy.failure.is_some() {
             progress.current_at = None;
         } else if is_up_to_date {

@@ -24,8 +24,10 @@ impl FileStore {
     pub(super) fn expect_repairs(&mut self, is_replica: bool) {
         self.lost.come_back = is_replica;
         let remembered = self.disk.read(&self.paths.lost_db()).ok();
-        if let Some((set, _)) = remembered.as_ref().and_then(|file| SequenceSet::decode(file).ok()) {
-            let is_absent = |seq: &u64| *seq <= self.totals.last.seq && self.position_of(*seq).is_none();
+        if let Some((set, _)) = remembered.as_ref().and_then(|file| SequenceSet::decode(file).ok())
+        {
+            let is_absent =
+                |seq: &u64| *seq <= self.totals.last.seq && self.position_of(*seq).is_none();
             let absent: Vec<u64> = set.iter().take(MAX_SPAN as usize).filter(is_absent).collect();
             self.lost.sequences.extend(absent);
         }
@@ -168,7 +170,8 @@ impl FileStore {
                 block.first = mark;
             }
             let (subject, header) = (message.subject, message.header);
-            let bytes = super::record::stored_len(subject.len(), header.len(), message.payload.len());
+            let bytes =
+                super::record::stored_len(subject.len(), header.len(), message.payload.len());
             block.deleted.remove(seq);
             block.displaced.remove(seq);
             block.file_first = block.file_first.min(seq);
@@ -191,7 +194,8 @@ impl FileStore {
             let now = Timestamp::from_nanos(self.now);
             self.expiry.on_stored(seq, *timestamp, message, &self.config, now);
             self.lost.sequences.remove(&seq);
-            self.effects.push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes });
+            self.effects
+                .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes });
         }
         block.counted = None;
         if self.lost.sequences.is_empty() {

@@ -16,9 +16,9 @@ use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;
 use crate::positions::{SourcePosition, SourcePositions};
-use crate::store::{Restored, Scrubbed, 
-    DiscardNewCheck, Lookup, NewMessage, Pending, PurgeRequest, RandomSource, Snapshot,
-    SnapshotRequest, Store, StoreEffect, Stored,
+use crate::store::{
+    DiscardNewCheck, Lookup, NewMessage, Pending, PurgeRequest, RandomSource, Restored, Scrubbed,
+    Snapshot, SnapshotRequest, Store, StoreEffect, Stored,
 };
 use crate::time::Timestamp;
 use crate::types::{SimpleState, StreamSequence, StreamState};

@@ -43,7 +43,8 @@ impl Cluster {
         request: &Request<'_>,
         turn: &mut Turn<'_>,
     ) -> Result<(), ApiError> {
-        let RestoreRequest { mut config } = request.read_required(&shapes::RESTORE_REQUEST, turn)?;
+        let RestoreRequest { mut config } =
+            request.read_required(&shapes::RESTORE_REQUEST, turn)?;
         if config.name.is_empty() {
             stream.clone_into(&mut config.name);
         }
@@ -91,7 +92,12 @@ impl Cluster {
         let json = Response { kind, error: None, body }.to_json();
         self.send_answer(&Bytes::from(new.reply.clone()), &json, turn);
         let (assignment, unpacking) = (new.clone(), Some(id));
-        self.control.restores.push(Restore { assignment, unpacking, consumers: Vec::new(), due: turn.time });
+        self.control.restores.push(Restore {
+            assignment,
+            unpacking,
+            consumers: Vec::new(),
+            due: turn.time,
+        });
         None
     }
 
@@ -120,7 +126,11 @@ impl Cluster {
     }
 
     /// Makes a restored stream a replica, or has its assignment removed. Returns the assignments for its consumers.
-    fn end_restore(&mut self, stream: &StreamAssignment, turn: &mut Turn<'_>) -> Vec<ConsumerAssignment> {
+    fn end_restore(
+        &mut self,
+        stream: &StreamAssignment,
+        turn: &mut Turn<'_>,
+    ) -> Vec<ConsumerAssignment> {
         let (account, name) = (stream.account(), stream.name());
         let assigned = self.meta.assignments().stream(account, name);
         let is_assigned = assigned.is_some_and(|found| found.assignment.created == stream.created);
@@ -132,7 +142,11 @@ impl Cluster {
             return Vec::new();
         };
         if !is_assigned {
-            if turn.engine.stream(id).is_some_and(|found| found.created() == stream.created.to_timestamp()) {
+            if turn
+                .engine
+                .stream(id)
+                .is_some_and(|found| found.created() == stream.created.to_timestamp())
+            {
                 // It was deleted meanwhile.
                 turn.engine.remove_hosted_stream(Some(id), None, turn.now, turn.out);
             }
@@ -144,7 +158,9 @@ impl Cluster {
             let mut group = match self.plan(|planner, _| planner.consumer_group(stream, &config)) {
                 Ok(group) => group,
                 Err(error) => {
-                    let text = format!("Restored consumer '{account} > {name} > {consumer}' has no place: {error}");
+                    let text = format!(
+                        "Restored consumer '{account} > {name} > {consumer}' has no place: {error}"
+                    );
                     turn.out.log(Level::Warn, &text);
                     continue;
                 }
@@ -155,7 +171,14 @@ impl Cluster {
                 group.peers.push(self.own);
             }
             (group.preferred, group.scale_up) = (Some(self.own), group.peers.len() > 1);
-            consumers.push(ConsumerAssignment::new(stream.client.clone(), created, name, &consumer, config, group));
+            consumers.push(ConsumerAssignment::new(
+                stream.client.clone(),
+                created,
+                name,
+                &consumer,
+                config,
+                group,
+            ));
         }
         consumers
     }

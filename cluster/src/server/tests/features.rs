@@ -10,7 +10,8 @@ fn codes(answers: &[Value]) -> Vec<u64> {
 }
 
 fn batched(id: &str, place: usize, commit: &str) -> String {
-    let commit = if commit.is_empty() { String::new() } else { format!("\r\nNats-Batch-Commit: {commit}") };
+    let commit =
+        if commit.is_empty() { String::new() } else { format!("\r\nNats-Batch-Commit: {commit}") };
     format!("Nats-Batch-Id: {id}\r\nNats-Batch-Sequence: {place}{commit}")
 }
 
@@ -19,9 +20,14 @@ fn atomic_batches_are_stored_whole_or_not_at_all() {
     let transform = json!({ "src": "s.>", "dest": "s.t.>" });
     let mut net = Net::with_stream(json!({ "allow_atomic": true, "subject_transform": transform }));
     let expects = format!("{}\r\nNats-Expected-Last-Sequence: 1", batched("a", 1, ""));
-    let acks = net.send_all(&[("s.a", "", "0"), ("s.a", &expects, "1"), ("s.b", &batched("a", 2, "1"), "2")]);
+    let acks = net.send_all(&[
+        ("s.a", "", "0"),
+        ("s.a", &expects, "1"),
+        ("s.b", &batched("a", 2, "1"), "2"),
+    ]);
     assert_eq!(acks[1], json!({ "stream": "S", "seq": 3, "batch": "a", "count": 2 }));
-    let acks = net.send_all(&[("s.a", &batched("b", 1, ""), "3"), ("s.a", &batched("b", 2, "eob"), "")]);
+    let acks =
+        net.send_all(&[("s.a", &batched("b", 1, ""), "3"), ("s.a", &batched("b", 2, "eob"), "")]);
     assert_eq!(acks, [json!({ "stream": "S", "seq": 4, "batch": "b", "count": 1 })]);
     let acks = net.send_all(&[("s.a", &expects, "x"), ("s.a", &batched("a", 2, "1"), "x")]);
     assert_eq!(codes(&acks), [10071]);
@@ -38,11 +44,20 @@ fn a_fast_batch_goes_on_with_the_next_leader() {
     let mut net = Net::with_stream(json!({ "allow_batched": true }));
     let inbox = net.subscribe(0, "fast.>");
     let send = |net: &mut Net, place: usize, operation: u8| {
-        net.publish(0, "s.a", &format!("fast.id.2.fail.{place}.{operation}.$FI"), "", &(place - 1).to_string());
+        net.publish(
+            0,
+            "s.a",
+            &format!("fast.id.2.fail.{place}.{operation}.$FI"),
+            "",
+            &(place - 1).to_string(),
+        );
     };
     let answers = |net: &mut Net| -> Vec<Value> {
         net.seconds(1);
-        net.take(inbox).iter().map(|answer| serde_json::from_slice(&answer.payload).expect("JSON")).collect()
+        net.take(inbox)
+            .iter()
+            .map(|answer| serde_json::from_slice(&answer.payload).expect("JSON"))
+            .collect()
     };
     (1..=4).for_each(|place| send(&mut net, place, u8::from(place > 1)));
     let flow: Vec<Value> = answers(&mut net).iter().map(|ack| ack["seq"].clone()).collect();
@@ -60,7 +75,11 @@ fn a_fast_batch_goes_on_with_the_next_leader() {
 fn counters_count_what_is_in_flight() {
     let mut net = Net::with_stream(json!({ "allow_msg_counter": true }));
     for round in 0..2 {
-        let acks = net.send_all(&[("s.a", "Nats-Incr: 2", ""), ("s.b", "Nats-Incr: -1", ""), ("s.a", "Nats-Incr: 3", "")]);
+        let acks = net.send_all(&[
+            ("s.a", "Nats-Incr: 2", ""),
+            ("s.b", "Nats-Incr: -1", ""),
+            ("s.a", "Nats-Incr: 3", ""),
+        ]);
         let values: Vec<&str> = acks.iter().filter_map(|ack| ack["val"].as_str()).collect();
         assert_eq!(values, [["2", "-1", "5"], ["7", "-2", "10"]][round]);
         net.step_down("S");
@@ -73,7 +92,8 @@ fn limits_that_discard_new_messages_count_what_is_in_flight() {
     let mut net = Net::with_stream(json!({
         "discard": "new", "max_msgs": 3, "max_msgs_per_subject": 1, "discard_new_per_subject": true,
     }));
-    let acks = net.send_all(&["s.a", "s.a", "s.b", "s.c", "s.d"].map(|subject| (subject, "", subject)));
+    let acks =
+        net.send_all(&["s.a", "s.a", "s.b", "s.c", "s.d"].map(|subject| (subject, "", subject)));
     assert_eq!(codes(&acks), [0, 10077, 0, 0, 10077]);
     assert_eq!(acks[1]["error"]["description"], "maximum messages per subject exceeded");
     net.api(0, "STREAM.MSG.DELETE.S", r#"{"seq":1}"#);
@@ -86,10 +106,16 @@ fn limits_that_discard_new_messages_count_what_is_in_flight() {
 fn refused_messages_leave_no_trace() {
     let mut net = Net::with_stream(json!({ "allow_msg_ttl": true, "max_msg_size": 200 }));
     let large = "x".repeat(300);
-    let acks = net.send_all(&[("s.a", "Nats-Msg-Id: 1\r\nNats-TTL: soon", "x"), ("s.a", "Nats-Msg-Id: 1", &large)]);
+    let acks = net.send_all(&[
+        ("s.a", "Nats-Msg-Id: 1\r\nNats-TTL: soon", "x"),
+        ("s.a", "Nats-Msg-Id: 1", &large),
+    ]);
     assert_eq!(codes(&acks), [10165, 10054]);
     let acks = net.send_all(&[("s.a", "Nats-Msg-Id: 1", "0"), ("s.a", "Nats-Msg-Id: 1", "x")]);
-    assert_eq!(acks, [json!({ "stream": "S", "seq": 1 }), json!({ "stream": "S", "seq": 1, "duplicate": true })]);
+    assert_eq!(
+        acks,
+        [json!({ "stream": "S", "seq": 1 }), json!({ "stream": "S", "seq": 1, "duplicate": true })]
+    );
     assert_eq!(net.content("S"), ["0"]);
 }
 
@@ -97,7 +123,11 @@ fn refused_messages_leave_no_trace() {
 fn a_schedule_fires_once_whoever_leads() {
     let mut net = Net::with_stream(json!({ "allow_msg_schedules": true }));
     let at = net.now.saturating_add(Duration::from_secs(5));
-    net.send("s.plan", &format!("Nats-Schedule: @at {at}\r\nNats-Schedule-Target: s.target"), "due");
+    net.send(
+        "s.plan",
+        &format!("Nats-Schedule: @at {at}\r\nNats-Schedule-Target: s.target"),
+        "due",
+    );
     net.step_down("S");
     net.seconds(6);
     net.step_down("S");
@@ -109,7 +139,9 @@ fn a_schedule_fires_once_whoever_leads() {
 
 #[test]
 fn an_expired_subject_leaves_one_marker() {
-    let mut net = Net::with_stream(json!({ "allow_msg_ttl": true, "subject_delete_marker_ttl": 20 * SECOND, "max_age": 25 * SECOND }));
+    let mut net = Net::with_stream(
+        json!({ "allow_msg_ttl": true, "subject_delete_marker_ttl": 20 * SECOND, "max_age": 25 * SECOND }),
+    );
     net.fill(0..3);
     net.step_down("S");
     net.seconds(27);
@@ -146,10 +178,12 @@ fn purges_and_rollups_are_replayed_at_their_place_in_the_log() {
         let purge = json!({ "filter": "s.a", "keep": 2 }).to_string();
         assert_eq!(net.api(1, "STREAM.PURGE.S", &purge)["purged"], count - 2);
         assert_eq!(net.api(1, "STREAM.PURGE.S", r#"{"filter":"s.c","seq":9999}"#)["purged"], 0);
-        let beyond = net.ask(1, "$JS.API.STREAM.MSG.DELETE.S", &json!({ "seq": count + 3 }).to_string());
+        let beyond =
+            net.ask(1, "$JS.API.STREAM.MSG.DELETE.S", &json!({ "seq": count + 3 }).to_string());
         assert_eq!(beyond.expect("an answer")["error"]["description"], "stream store EOF");
         net.send_all(&[("s.c", "", "later"), ("s.a", "", "last")]);
-        let expected = [&(count - 2).to_string(), &(count - 1).to_string(), "rolled", "later", "last"];
+        let expected =
+            [&(count - 2).to_string(), &(count - 1).to_string(), "rolled", "later", "last"];
         for power in [false, true] {
             assert_eq!(net.content("S"), expected);
             net.restart_all(power);
@@ -179,7 +213,10 @@ fn only_the_leader_republishes() {
     net.step_down("S");
     net.fill(2..4);
     net.restart_all(false);
-    assert_eq!(net.take(inbox).iter().map(|message| text(&message.payload)).collect::<Vec<_>>(), numbers(0..4));
+    assert_eq!(
+        net.take(inbox).iter().map(|message| text(&message.payload)).collect::<Vec<_>>(),
+        numbers(0..4)
+    );
 }
 
 #[test]
@@ -187,8 +224,15 @@ fn an_interest_stream_keeps_only_what_a_consumer_takes() {
     let mut net = Net::with_stream(json!({ "retention": "interest" }));
     assert_eq!(net.send("s.a", "", "nobody")["seq"], 1);
     net.add_consumer(json!({ "filter_subjects": ["s.a", "s.b"] }));
-    net.add_consumer(json!({ "name": "d", "durable_name": "d", "filter_subject": "s.a", "ack_policy": "all" }));
-    net.send_all(&[("s.a", "", "both"), ("s.b", "", "one"), ("s.c", "", "nobody"), ("s.a", "", "both too")]);
+    net.add_consumer(
+        json!({ "name": "d", "durable_name": "d", "filter_subject": "s.a", "ack_policy": "all" }),
+    );
+    net.send_all(&[
+        ("s.a", "", "both"),
+        ("s.b", "", "one"),
+        ("s.c", "", "nobody"),
+        ("s.a", "", "both too"),
+    ]);
     assert_eq!(net.content("S"), ["both", "one", "both too"]);
     net.add_consumer(json!({ "filter_subject": "s.a" }));
     assert_eq!(net.content("S"), ["both", "both too"]);
@@ -242,7 +286,9 @@ fn mirrors_and_sources_drain_a_work_queue_over_changes_of_leader() {
 fn a_source_waits_for_room_in_a_full_stream() {
     let mut net = Net::with_stream(json!({}));
     net.fill(0..10);
-    net.add_stream(json!({ "name": "FULL", "sources": [{ "name": "S" }], "max_msgs": 5, "discard": "new" }));
+    net.add_stream(
+        json!({ "name": "FULL", "sources": [{ "name": "S" }], "max_msgs": 5, "discard": "new" }),
+    );
     net.seconds(5);
     assert_eq!(net.content("FULL"), numbers(0..5));
     net.api(0, "STREAM.PURGE.FULL", "");
@@ -279,7 +325,10 @@ fn the_next_leader_knows_what_is_pending_and_how_often_it_was_delivered() {
         net.seconds(2);
         let messages = net.fetch("c", 5);
         assert_eq!(messages.len(), 1);
-        assert!(text(&messages[0].reply).starts_with(&format!("$JS.ACK.S.c.{count}.3.{count}.")), "{messages:?}");
+        assert!(
+            text(&messages[0].reply).starts_with(&format!("$JS.ACK.S.c.{count}.3.{count}.")),
+            "{messages:?}"
+        );
     }
     net.restart_all(true);
     assert!(net.fetch("c", 5).is_empty());
@@ -347,7 +396,8 @@ fn back_up(net: &mut Net) -> (Value, Vec<bytes::Bytes>) {
 
 /// Sends chunks to a new restore; returns the last answer.
 fn restore(net: &mut Net, config: &Value, chunks: &[bytes::Bytes]) -> Value {
-    let started = net.api(1, "STREAM.RESTORE.S", &json!({ "config": config, "state": {} }).to_string());
+    let started =
+        net.api(1, "STREAM.RESTORE.S", &json!({ "config": config, "state": {} }).to_string());
     let subject = started["deliver_subject"].as_str().expect("a subject");
     for chunk in chunks {
         net.publish_bytes(1, subject, "ignored", chunk.clone());
@@ -365,7 +415,10 @@ fn a_backup_is_restored_to_all_replicas_with_its_consumers() {
         assert_eq!(net.consume("c", 4), numbers(0..4));
         let (backup, chunks) = back_up(&mut net);
         let request = json!({ "config": backup["config"] }).to_string();
-        assert_eq!(error_code(&net.ask(0, "$JS.API.STREAM.RESTORE.S", &request).expect("an answer")), 10130);
+        assert_eq!(
+            error_code(&net.ask(0, "$JS.API.STREAM.RESTORE.S", &request).expect("an answer")),
+            10130
+        );
         net.api(0, "STREAM.DELETE.S", "");
 
         assert_ne!(error_code(&restore(&mut net, &backup["config"], &["no archive".into()])), 0);
@@ -399,7 +452,10 @@ fn the_consumer_of_an_interest_stream_has_its_configuration_on_every_disk() {
     for filter in ["s.a", "s.b"] {
         net.add_consumer(json!({ "filter_subject": filter }));
         net.seconds(1);
-        assert!((0..3).all(|server| text(&net.disk(server).read(path).expect("a file")).contains(filter)));
+        assert!(
+            (0..3)
+                .all(|server| text(&net.disk(server).read(path).expect("a file")).contains(filter))
+        );
     }
     net.api(0, "CONSUMER.DELETE.S.c", "");
     net.seconds(1);

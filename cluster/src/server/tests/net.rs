@@ -367,23 +367,43 @@ impl Net {
         let mut replicas = Vec::new();
         for (server, member) in self.members.iter_mut().enumerate() {
             let Some(member) = member else { continue };
-            let Some(replica) = member.hosted(ACCOUNT, stream).and_then(|id| member.replica(id)) else { continue };
+            let Some(replica) = member.hosted(ACCOUNT, stream).and_then(|id| member.replica(id))
+            else {
+                continue;
+            };
             if !replica.standing().is_current {
                 return Err(format!("{stream} is not current on {server}"));
             }
             let (mut messages, mut next) = (Vec::new(), 1.into());
             let all = jetstream::filter::SubjectFilter::All;
-            while let Some(message) = replica.store().load_next(&all, next).map_err(|e| e.to_string())?.found() {
+            while let Some(message) =
+                replica.store().load_next(&all, next).map_err(|e| e.to_string())?.found()
+            {
                 next = message.sequence().next();
-                messages.push((message.sequence().get(), message.timestamp(), text(message.subject()), text(message.payload())));
+                messages.push((
+                    message.sequence().get(),
+                    message.timestamp(),
+                    text(message.subject()),
+                    text(message.payload()),
+                ));
             }
-            replicas.push((server, replica.config().num_replicas, replica.last_sequence(), messages));
+            replicas.push((
+                server,
+                replica.config().num_replicas,
+                replica.last_sequence(),
+                messages,
+            ));
         }
-        let (first, wanted, last, messages) = replicas.first().ok_or(format!("{stream} is nowhere"))?;
-        if let Some((server, _, end, other)) = replicas.iter().find(|other| (other.2, &other.3) != (*last, messages)) {
+        let (first, wanted, last, messages) =
+            replicas.first().ok_or(format!("{stream} is nowhere"))?;
+        if let Some((server, _, end, other)) =
+            replicas.iter().find(|other| (other.2, &other.3) != (*last, messages))
+        {
             let differing = messages.iter().zip(other).find(|(a, b)| a != b);
             let counts = (messages.len(), other.len());
-            return Err(format!("{stream} differs on {first} and {server}: last {last} and {end}, {counts:?}, {differing:?}"));
+            return Err(format!(
+                "{stream} differs on {first} and {server}: last {last} and {end}, {counts:?}, {differing:?}"
+            ));
         }
         if replicas.len() as i64 != *wanted {
             return Err(format!("{stream} has {} replicas", replicas.len()));
@@ -442,9 +462,15 @@ impl Net {
                 idle = false;
                 for (server, to) in self.router.receivers(&sent) {
                     // Each account has its connection, and RAFT's inboxes may be on another one than its subjects.
-                    let kind = if sent.account == SYSTEM { 1 + sent.to.starts_with("$NRG.CR") as usize } else { 0 };
+                    let kind = if sent.account == SYSTEM {
+                        1 + sent.to.starts_with("$NRG.CR") as usize
+                    } else {
+                        0
+                    };
                     let ends = (sent.server, server);
-                    if let Some((to, sent)) = self.router.transit.send(ends, kind, (to, sent.clone()), self.now) {
+                    if let Some((to, sent)) =
+                        self.router.transit.send(ends, kind, (to, sent.clone()), self.now)
+                    {
                         self.arrive(server, to, sent);
                     }
                 }
@@ -458,9 +484,13 @@ impl Net {
                 let Some(member) = &mut self.members[server] else { continue };
                 let mut port = Port { router: &mut self.router, server };
                 member.start_commit(self.now, &mut port);
-                while let Some(work) = self.members[server].as_mut().and_then(|m| m.next_job(self.now)) {
+                while let Some(work) =
+                    self.members[server].as_mut().and_then(|m| m.next_job(self.now))
+                {
                     idle = false;
-                    if let Some(job) = self.router.transit.defer(server, Pending::Job(work), self.now) {
+                    if let Some(job) =
+                        self.router.transit.defer(server, Pending::Job(work), self.now)
+                    {
                         self.advance(server, job);
                     }
                 }
@@ -482,11 +512,14 @@ impl Net {
 
     fn arrive(&mut self, server: usize, to: To, sent: Sent) {
         match to {
-            To::Client(id) => self.router.arrived.entry(id).or_default().push_back((sent.to, sent.message)),
+            To::Client(id) => {
+                self.router.arrived.entry(id).or_default().push_back((sent.to, sent.message))
+            }
             To::Engine(_, target) => {
                 let Some(member) = &mut self.members[server] else { return };
                 let mut port = Port { router: &mut self.router, server };
-                let sender: &dyn Requester = if sent.from.is_none() { &Client } else { &NoRequester };
+                let sender: &dyn Requester =
+                    if sent.from.is_none() { &Client } else { &NoRequester };
                 member.received(target, &sent.account, sent.message, sender, self.now, &mut port);
             }
         }
@@ -498,7 +531,8 @@ impl Net {
             Pending::Message((to, sent)) => self.arrive(server, to, sent),
             Pending::Job(mut work) => {
                 work.run();
-                if let Some(done) = self.router.transit.defer(server, Pending::Done(work), self.now) {
+                if let Some(done) = self.router.transit.defer(server, Pending::Done(work), self.now)
+                {
                     self.advance(server, done);
                 }
             }
@@ -544,7 +578,8 @@ impl Net {
         while self.now < end {
             let deadlines =
                 self.members.iter().flatten().filter_map(|member| member.next_deadline());
-            let next = deadlines.chain(self.router.transit.next_deadline()).min().unwrap_or(end).min(end);
+            let next =
+                deadlines.chain(self.router.transit.next_deadline()).min().unwrap_or(end).min(end);
             let least = self.now.saturating_add(Duration::from_millis(1));
             self.now = next.max(least);
             self.tick();

@@ -44,7 +44,10 @@ fn the_scrub_finds_damage_and_just_those_messages_are_fetched() {
     assert_eq!(counts(&mut net), [(0, 0), (3, 0), (0, 0)], "{}", net.log());
     let told = net.take(advisories).into_iter().map(|advisory| text(&advisory.subject));
     let told: Vec<String> = told.filter(|subject| subject.contains("REPLICA")).collect();
-    assert_eq!(told, ["DAMAGED", "REPAIRED"].map(|kind| format!("$JS.EVENT.ADVISORY.STREAM.REPLICA_{kind}.S")));
+    assert_eq!(
+        told,
+        ["DAMAGED", "REPAIRED"].map(|kind| format!("$JS.EVENT.ADVISORY.STREAM.REPLICA_{kind}.S"))
+    );
     assert_eq!(net.content("S"), payloads());
     // The files have them too.
     net.kill(1, true);

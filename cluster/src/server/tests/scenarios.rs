@@ -16,9 +16,14 @@ fn pull_requests_of_a_former_leader_end_with_a_status() {
         let leader = net.consumer_leader();
         let inbox = net.pull_at((leader + 1) % 3, "c", "waiting", json!({ "batch": 1 }));
         net.seconds(1);
-        if is_killed { net.kill(leader, true) } else { net.stop(leader) }
+        if is_killed {
+            net.kill(leader, true)
+        } else {
+            net.stop(leader)
+        }
         net.seconds(2);
-        let statuses: Vec<String> = net.take(inbox).iter().map(|status| text(&status.header)).collect();
+        let statuses: Vec<String> =
+            net.take(inbox).iter().map(|status| text(&status.header)).collect();
         assert!(!statuses.is_empty(), "killed: {is_killed}\n{}", net.log());
         assert!(statuses.iter().all(|status| status == "NATS/1.0 409 Leadership Change\r\n\r\n"));
         net.fill(0..3);
@@ -40,7 +45,10 @@ fn a_catch_up_goes_on_behind_what_it_has_stored() {
     net.start(away);
     let stored = |net: &Net| {
         let member = net.running(away);
-        member.hosted("A", "S").and_then(|id| member.state_of_stream(id)).map_or(0, |state| state.messages)
+        member
+            .hosted("A", "S")
+            .and_then(|id| member.state_of_stream(id))
+            .map_or(0, |state| state.messages)
     };
     net.wait_until("a part", |net| stored(net) > 300);
     assert!(stored(&net) < 1_500);
@@ -48,7 +56,9 @@ fn a_catch_up_goes_on_behind_what_it_has_stored() {
     net.start(away);
     assert_eq!(net.content("S").len(), 1_500);
     let log = net.log();
-    let begins = log.lines().filter_map(|line| line.split_once("is at sequence ")?.1.strip_suffix(" of 1500"));
+    let begins = log
+        .lines()
+        .filter_map(|line| line.split_once("is at sequence ")?.1.strip_suffix(" of 1500"));
     let begins: Vec<u64> = begins.map(|sequence| sequence.parse().expect("a number")).collect();
     assert!(matches!(begins[..], [0, second] if second >= 200), "{begins:?}");
 }
@@ -117,8 +127,12 @@ fn a_follower_never_decides_otherwise_than_its_leader() {
     let mut net = Net::with_stream(json!({ "max_msgs_per_subject": 1 }));
     for revision in 0..6 {
         let follower = (net.leader_of("S") + 1 + revision % 2) % 3;
-        let expects = format!("Nats-Expected-Last-Subject-Sequence: {revision}\r\nNats-Msg-Id: {revision}");
-        let acks = net.send_all(&[("s.key", &expects, "won"), ("s.key", &expects.replace("Id: ", "Id: x"), "lost")]);
+        let expects =
+            format!("Nats-Expected-Last-Subject-Sequence: {revision}\r\nNats-Msg-Id: {revision}");
+        let acks = net.send_all(&[
+            ("s.key", &expects, "won"),
+            ("s.key", &expects.replace("Id: ", "Id: x"), "lost"),
+        ]);
         assert_eq!(acks.iter().map(error_code).collect::<Vec<_>>(), [0, 10071]);
         net.kill(follower, true);
         net.start(follower);
@@ -143,7 +157,13 @@ fn only_current_replicas_answer_direct_gets() {
     let away = (net.leader_of("S") + 1) % 3;
     let read = |net: &mut Net, server| {
         let inbox = net.subscribe(server, &format!("read.{}", net.now.nanos()));
-        net.publish(server, "$JS.API.DIRECT.GET.S.s.key", &format!("read.{}", net.now.nanos()), "", "");
+        net.publish(
+            server,
+            "$JS.API.DIRECT.GET.S.s.key",
+            &format!("read.{}", net.now.nanos()),
+            "",
+            "",
+        );
         net.run_for(Duration::from_millis(20));
         net.take(inbox).pop().map(|answer| text(&answer.payload))
     };
@@ -206,7 +226,8 @@ fn snapshots_bound_logs_and_idle_consumers_write_nothing() {
     assert_eq!(net.content("S").len(), 10);
     assert_eq!(net.consume("c", 10).len(), 10);
     net.seconds(300);
-    let writes = |net: &Net| (0..3).map(|server| net.disk(server).sync_counts().writes).sum::<u64>();
+    let writes =
+        |net: &Net| (0..3).map(|server| net.disk(server).sync_counts().writes).sum::<u64>();
     let before = writes(&net);
     for _ in 0..50 {
         assert!(net.fetch("c", 1).is_empty());
@@ -233,11 +254,19 @@ fn only_what_is_stored_is_a_duplicate() {
     }
     net.cut_off(leader, false);
     net.content("S");
-    net.api(0, "STREAM.LEADER.STEPDOWN.S", &json!({ "placement": { "preferred": format!("s{leader}") } }).to_string());
+    net.api(
+        0,
+        "STREAM.LEADER.STEPDOWN.S",
+        &json!({ "placement": { "preferred": format!("s{leader}") } }).to_string(),
+    );
     net.seconds(1);
     assert_eq!(net.send("s.a", "Nats-Msg-Id: lost", "1"), json!({ "stream": "S", "seq": 2 }));
     let again = net.send("s.a", "Nats-Msg-Id: stored", "0");
-    assert_eq!(again, json!({ "stream": "S", "seq": 1, "duplicate": true }), "though it was consumed");
+    assert_eq!(
+        again,
+        json!({ "stream": "S", "seq": 1, "duplicate": true }),
+        "though it was consumed"
+    );
 }
 
 /// Scenario 28: the last leader's clock was ahead.
@@ -246,7 +275,8 @@ fn time_stamps_never_run_backwards() {
     let mut net = Net::with_stream(json!({}));
     net.fill(0..1);
     let earlier = net.now.saturating_sub(Duration::from_secs(30));
-    let step = WallClock::new(net.now, Duration::ZERO).look(earlier, Duration::ZERO).expect("a step");
+    let step =
+        WallClock::new(net.now, Duration::ZERO).look(earlier, Duration::ZERO).expect("a step");
     (0..3).for_each(|server| net.member(server).clock_stepped(step));
     net.now = earlier;
     net.step_down("S");

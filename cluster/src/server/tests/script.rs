@@ -65,7 +65,8 @@ impl Net {
     }
 
     fn leader_where(&mut self, leads: impl Fn(&Net, usize) -> bool) -> usize {
-        let find = |net: &Net| (0..net.servers()).find(|at| net.is_reachable(*at) && leads(net, *at));
+        let find =
+            |net: &Net| (0..net.servers()).find(|at| net.is_reachable(*at) && leads(net, *at));
         self.wait_until("a leader", |net| find(net).is_some());
         find(self).expect("a leader")
     }
@@ -113,7 +114,12 @@ impl Net {
         let bodies: Vec<String> = numbers.map(|n| n.to_string()).collect();
         let messages: Vec<_> = bodies.iter().map(|body| ("s.a", "", body.as_str())).collect();
         let acks = self.send_all(&messages);
-        assert_eq!(acks.iter().filter(|ack| error_code(ack) == 0).count(), bodies.len(), "{}", self.log());
+        assert_eq!(
+            acks.iter().filter(|ack| error_code(ack) == 0).count(),
+            bodies.len(),
+            "{}",
+            self.log()
+        );
     }
 
     /// Sends a pull request to a consumer; returns the subscription for what comes.
@@ -169,9 +175,15 @@ impl Net {
     pub fn log_bytes(&self, server: usize) -> u64 {
         use jetstream::disk::Disk;
         let (disk, groups) = (self.disk(server), std::path::Path::new("/js/$SYS/_js_"));
-        let names = |dir: &std::path::Path| disk.list(dir).unwrap_or_default().into_iter().map(|entry| entry.name);
-        let logs = names(groups).filter(|name| name.contains("-R")).map(|name| groups.join(name).join("msgs"));
-        let blocks = logs.flat_map(|dir| names(&dir).filter(|name| name.ends_with(".blk")).map(move |name| dir.join(name)));
+        let names = |dir: &std::path::Path| {
+            disk.list(dir).unwrap_or_default().into_iter().map(|entry| entry.name)
+        };
+        let logs = names(groups)
+            .filter(|name| name.contains("-R"))
+            .map(|name| groups.join(name).join("msgs"));
+        let blocks = logs.flat_map(|dir| {
+            names(&dir).filter(|name| name.ends_with(".blk")).map(move |name| dir.join(name))
+        });
         blocks.map(|block| disk.metadata(&block).map_or(0, |file| file.len)).sum()
     }
 }

@@ -56,7 +56,13 @@ impl<M> Transit<M> {
     }
 
     /// Takes a message from one server to another. Returns it if it arrives at once.
-    pub fn send(&mut self, (from, to): (usize, usize), kind: usize, message: M, now: Timestamp) -> Option<M> {
+    pub fn send(
+        &mut self,
+        (from, to): (usize, usize),
+        kind: usize,
+        message: M,
+        now: Timestamp,
+    ) -> Option<M> {
         if from == to || self.delay.is_zero() {
             return Some(message);
         }

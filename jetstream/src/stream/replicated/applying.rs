@@ -453,7 +453,9 @@ impl Stream {
 
     /// Counts the lost messages among these runs (first sequence, length) as deleted.
     pub fn give_up_lost(&mut self, runs: &[(u64, u64)]) {
-        for joined in runs.chunk_by(|(first, count), (next, _)| first.saturating_add(*count) == *next) {
+        for joined in
+            runs.chunk_by(|(first, count), (next, _)| first.saturating_add(*count) == *next)
+        {
             if let Some(((first, _), (last, count))) = joined.first().zip(joined.last()) {
                 let last = StreamSequence::new(last.saturating_add(*count)).previous();
                 self.store.forget_lost((*first).into(), last);

@@ -204,7 +204,9 @@ impl Stream {
     pub fn matches_log(&self) -> bool {
         let matches =
             |replica: &Replica| replica.position == self.last_sequence && replica.batch.is_none();
-        self.replica.as_deref().is_some_and(matches) && self.write_error.is_none() && self.lost().is_none()
+        self.replica.as_deref().is_some_and(matches)
+            && self.write_error.is_none()
+            && self.lost().is_none()
     }
 
     /// Whether this follower must itself remove messages that no consumer takes.

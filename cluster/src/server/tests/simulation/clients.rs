@@ -21,7 +21,14 @@ use xxhash_rust::xxh64::xxh64;
 
 /// The outcomes that the coverage must have seen.
 pub(super) const OUTCOMES: [&str; 8] = [
-    "acknowledged", "duplicate", "batch", "swapped", "wrong revision", "read", "redelivered", "leadership change",
+    "acknowledged",
+    "duplicate",
+    "batch",
+    "swapped",
+    "wrong revision",
+    "read",
+    "redelivered",
+    "leadership change",
 ];
 /// How long a client waits for an answer.
 const TIMEOUT: Duration = Duration::from_millis(400);
@@ -79,26 +86,38 @@ impl Clients {
     /// Creates the streams and consumers.
     pub fn start(net: &mut Net, in_memory: bool, mut random: Random) -> Clients {
         let storage = if in_memory { "memory" } else { "file" };
-        let (hour, replicas) = (3_600_000_000_000_i64, if random.below(2) == 0 { net.servers() } else { 3 });
+        let (hour, replicas) =
+            (3_600_000_000_000_i64, if random.below(2) == 0 { net.servers() } else { 3 });
         let retention = ["workqueue", "interest"][random.below(2) as usize];
-        let origin = [json!({ "mirror": { "name": "LOG" } }), json!({ "sources": [{ "name": "LOG" }] })];
+        let origin =
+            [json!({ "mirror": { "name": "LOG" } }), json!({ "sources": [{ "name": "LOG" }] })];
         for (name, mut config) in [
-            ("LOG", json!({ "subjects": ["LOG.>"], "duplicate_window": hour, "allow_atomic": true })),
-            ("KV", json!({ "subjects": ["KV.>"], "max_msgs_per_subject": 1 + random.below(3), "allow_direct": true })),
+            (
+                "LOG",
+                json!({ "subjects": ["LOG.>"], "duplicate_window": hour, "allow_atomic": true }),
+            ),
+            (
+                "KV",
+                json!({ "subjects": ["KV.>"], "max_msgs_per_subject": 1 + random.below(3), "allow_direct": true }),
+            ),
             ("QUEUE", json!({ "subjects": ["QUEUE.>"], "retention": retention })),
             ("COPY", origin[random.below(2) as usize].clone()),
         ] {
-            (config["name"], config["num_replicas"], config["storage"]) = (json!(name), json!(replicas), json!(storage));
+            (config["name"], config["num_replicas"], config["storage"]) =
+                (json!(name), json!(replicas), json!(storage));
             net.api(0, &format!("STREAM.CREATE.{name}"), &config.to_string());
         }
         for stream in CONSUMED {
-            let config = json!({ "durable_name": "c", "ack_policy": "explicit", "ack_wait": 700_000_000 });
+            let config =
+                json!({ "durable_name": "c", "ack_policy": "explicit", "ack_wait": 700_000_000 });
             let request = json!({ "stream_name": stream, "config": config });
             net.api(1, &format!("CONSUMER.DURABLE.CREATE.{stream}.c"), &request.to_string());
         }
         Clients {
             random,
-            inboxes: (0..net.servers()).map(|server| net.subscribe(server, &format!("R.{server}.*"))).collect(),
+            inboxes: (0..net.servers())
+                .map(|server| net.subscribe(server, &format!("R.{server}.*")))
+                .collect(),
             requests: Vec::new(),
             unanswered: BTreeMap::new(),
             histories: BTreeMap::new(),
@@ -125,9 +144,16 @@ impl Clients {
         }
     }
 
-    fn send_at(&mut self, net: &mut Net, server: usize, request: Request, message: (&str, &str, &str)) {
+    fn send_at(
+        &mut self,
+        net: &mut Net,
+        server: usize,
+        request: Request,
+        message: (&str, &str, &str),
+    ) {
         let (subject, header, body) = message;
-        let header = if header.is_empty() { String::new() } else { format!("NATS/1.0\r\n{header}\r\n\r\n") };
+        let header =
+            if header.is_empty() { String::new() } else { format!("NATS/1.0\r\n{header}\r\n\r\n") };
         net.publish(server, subject, &format!("R.{server}.{}", self.requests.len()), &header, body);
         self.requests.push((request, net.now));
     }
@@ -137,7 +163,8 @@ impl Clients {
         for inbox in self.inboxes.clone() {
             for (to, answer) in net.take_routed(inbox) {
                 self.trace = xxh64(&answer.payload, self.trace);
-                let number: usize = to.rsplit('.').next().and_then(|n| n.parse().ok()).expect("a number");
+                let number: usize =
+                    to.rsplit('.').next().and_then(|n| n.parse().ok()).expect("a number");
                 if let Some(outcome) = self.answered(net, number, &answer) {
                     *coverage.entry(outcome).or_default() += 1;
                 }
@@ -149,7 +176,8 @@ impl Clients {
         for (id, (stream, sent)) in self.unanswered.clone() {
             if net.now.saturating_since(sent) >= TIMEOUT {
                 self.unanswered.insert(id.clone(), (stream, net.now));
-                let (subject, header) = (format!("{stream}.{}", id.len()), format!("Nats-Msg-Id: {id}"));
+                let (subject, header) =
+                    (format!("{stream}.{}", id.len()), format!("Nats-Msg-Id: {id}"));
                 self.send(net, Request::Publish { stream, id: id.clone() }, &subject, &header, &id);
             }
         }
@@ -157,7 +185,13 @@ impl Clients {
             self.last_pull = net.now;
             for stream in CONSUMED {
                 let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.c");
-                self.send(net, Request::Pull(stream), &subject, "", r#"{"batch":20,"expires":300000000}"#);
+                self.send(
+                    net,
+                    Request::Pull(stream),
+                    &subject,
+                    "",
+                    r#"{"batch":20,"expires":300000000}"#,
+                );
             }
         }
     }
@@ -167,21 +201,31 @@ impl Clients {
         match self.random.below(10) {
             choice @ 0..=4 if self.unanswered.len() < 8 => {
                 let stream = if choice < 3 { "LOG" } else { "QUEUE" };
-                self.unanswered.insert(format!("m{}", self.random.next()), (stream, Timestamp::ZERO));
+                self.unanswered
+                    .insert(format!("m{}", self.random.next()), (stream, Timestamp::ZERO));
             }
             5 => {
                 let Some(server) = self.any_server(net) else { return };
                 for place in 1..=BATCH {
                     let commit = if place == BATCH { "\r\nNats-Batch-Commit: 1" } else { "" };
-                    let header = format!("Nats-Batch-Id: b{number}\r\nNats-Batch-Sequence: {place}{commit}");
+                    let header =
+                        format!("Nats-Batch-Id: b{number}\r\nNats-Batch-Sequence: {place}{commit}");
                     let body = format!("b{number}.{place}");
-                    self.send_at(net, server, Request::Batch(number), ("LOG.batch", &header, &body));
+                    self.send_at(
+                        net,
+                        server,
+                        Request::Batch(number),
+                        ("LOG.batch", &header, &body),
+                    );
                 }
             }
             6..=8 => {
                 // Two clients race for the key.
                 for client in 0..2 {
-                    let (expected, value) = (self.revisions.get(&key).copied().unwrap_or(0), format!("v{number}.{client}"));
+                    let (expected, value) = (
+                        self.revisions.get(&key).copied().unwrap_or(0),
+                        format!("v{number}.{client}"),
+                    );
                     let header = format!("Nats-Expected-Last-Subject-Sequence: {expected}");
                     let request = Request::Swap { key, expected, value: value.clone() };
                     self.send(net, request, &format!("KV.{key}"), &header, &value);
@@ -191,7 +235,12 @@ impl Clients {
         }
     }
 
-    fn answered(&mut self, net: &mut Net, number: usize, answer: &Incoming) -> Option<&'static str> {
+    fn answered(
+        &mut self,
+        net: &mut Net,
+        number: usize,
+        answer: &Incoming,
+    ) -> Option<&'static str> {
         let (request, sent) = self.requests[number].clone();
         let json: Value = serde_json::from_slice(&answer.payload).unwrap_or_default();
         let sequence = json["seq"].as_u64().filter(|_| json["error"].is_null());
@@ -210,7 +259,9 @@ impl Clients {
             }
             Request::Swap { key, expected, value } => {
                 let Some(sequence) = sequence else {
-                    let actual = json["error"]["description"].as_str()?.strip_prefix("wrong last sequence: ")?;
+                    let actual = json["error"]["description"]
+                        .as_str()?
+                        .strip_prefix("wrong last sequence: ")?;
                     self.revisions.insert(key, actual.parse().expect("a sequence"));
                     return Some("wrong revision");
                 };
@@ -219,13 +270,20 @@ impl Clients {
                 let swaps = self.swaps.entry(key).or_default();
                 swaps.insert(sequence, expected);
                 for ((before, _), (after, expected)) in swaps.iter().zip(swaps.iter().skip(1)) {
-                    assert!(expected >= before, "key {key}: write {after} expected {expected}, and missed write {before}");
+                    assert!(
+                        expected >= before,
+                        "key {key}: write {after} expected {expected}, and missed write {before}"
+                    );
                 }
                 Some("swapped")
             }
             Request::Read => {
                 let sequence = jetstream::headers::value(&answer.header, "Nats-Sequence")?;
-                note(&mut self.values, text(sequence).parse().expect("a sequence"), text(&answer.payload));
+                note(
+                    &mut self.values,
+                    text(sequence).parse().expect("a sequence"),
+                    text(&answer.payload),
+                );
                 Some("read")
             }
             Request::Pull(_) if answer.reply.is_empty() => {
@@ -233,11 +291,16 @@ impl Clients {
             }
             Request::Pull(stream) => {
                 let reply = text(&answer.reply);
-                let numbers: Vec<u64> = reply.rsplit('.').map_while(|token| token.parse().ok()).collect();
+                let numbers: Vec<u64> =
+                    reply.rsplit('.').map_while(|token| token.parse().ok()).collect();
                 let (sequence, deliveries) = (numbers[3], numbers[4]);
                 let history = self.histories.entry(stream).or_default();
-                let is_done = history.confirmed.get(&sequence).is_some_and(|confirmed| *confirmed < sent);
-                assert!(!is_done, "{stream}: {sequence} is delivered after its acknowledgement was confirmed");
+                let is_done =
+                    history.confirmed.get(&sequence).is_some_and(|confirmed| *confirmed < sent);
+                assert!(
+                    !is_done,
+                    "{stream}: {sequence} is delivered after its acknowledgement was confirmed"
+                );
                 note(&mut history.delivered, sequence, text(&answer.payload));
                 if self.random.below(10) > 0 {
                     self.send(net, Request::Ack { stream, sequence }, &reply, "", "+ACK");
@@ -245,7 +308,12 @@ impl Clients {
                 (deliveries > 1).then_some("redelivered")
             }
             Request::Ack { stream, sequence } => {
-                self.histories.entry(stream).or_default().confirmed.entry(sequence).or_insert(net.now);
+                self.histories
+                    .entry(stream)
+                    .or_default()
+                    .confirmed
+                    .entry(sequence)
+                    .or_insert(net.now);
                 None
             }
         }
@@ -258,18 +326,28 @@ impl Clients {
         }
         let log = net.agreed_content("LOG")?;
         let payloads: Vec<&String> = log.values().collect();
-        assert_eq!(payloads.iter().collect::<BTreeSet<_>>().len(), log.len(), "a message is doubled: {log:?}");
-        for (at, payload) in payloads.iter().enumerate().filter(|(_, payload)| payload.starts_with('b')) {
+        assert_eq!(
+            payloads.iter().collect::<BTreeSet<_>>().len(),
+            log.len(),
+            "a message is doubled: {log:?}"
+        );
+        for (at, payload) in
+            payloads.iter().enumerate().filter(|(_, payload)| payload.starts_with('b'))
+        {
             let (batch, place) = payload.split_once('.').expect("a place");
-            let first = (at + 1).checked_sub(place.parse().expect("a number")).expect("a whole batch");
-            let whole = (0..BATCH as usize).all(|n| payloads.get(first + n) == Some(&&format!("{batch}.{}", n + 1)));
+            let first =
+                (at + 1).checked_sub(place.parse().expect("a number")).expect("a whole batch");
+            let whole = (0..BATCH as usize)
+                .all(|n| payloads.get(first + n) == Some(&&format!("{batch}.{}", n + 1)));
             assert!(whole, "batch {batch} is torn: {log:?}");
         }
         let history = self.histories.entry("LOG").or_default();
         for (sequence, payload) in history.stored.iter().chain(&history.delivered) {
             assert_eq!(log.get(sequence), Some(payload), "LOG has lost sequence {sequence}");
         }
-        if let Some(sequence) = log.keys().find(|sequence| !history.delivered.contains_key(sequence)) {
+        if let Some(sequence) =
+            log.keys().find(|sequence| !history.delivered.contains_key(sequence))
+        {
             return Err(format!("LOG: {sequence} is not delivered"));
         }
         let values = net.agreed_content("KV")?;
@@ -279,7 +357,9 @@ impl Clients {
         }
         values.into_iter().for_each(|(sequence, value)| note(&mut self.values, sequence, value));
         let history = self.histories.entry("QUEUE").or_default();
-        if let Some(missing) = history.stored.iter().find(|(sequence, id)| history.delivered.get(sequence) != Some(id)) {
+        if let Some(missing) =
+            history.stored.iter().find(|(sequence, id)| history.delivered.get(sequence) != Some(id))
+        {
             return Err(format!("QUEUE: {missing:?} is not delivered"));
         }
         let (queue, copy) = (net.agreed_content("QUEUE")?, net.agreed_content("COPY")?);

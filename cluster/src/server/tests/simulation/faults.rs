@@ -30,15 +30,37 @@ enum Fault {
 const ALL: [Fault; 13] = {
     use Fault::*;
     [
-        Kill, PowerLoss, PowerLossEverywhere, PowerLossInAWrite, Restart, Isolation, CutLink, LostMessages,
-        SlowDisk, FullDisk, WipedDisk, FlippedBit, StepDown,
+        Kill,
+        PowerLoss,
+        PowerLossEverywhere,
+        PowerLossInAWrite,
+        Restart,
+        Isolation,
+        CutLink,
+        LostMessages,
+        SlowDisk,
+        FullDisk,
+        WipedDisk,
+        FlippedBit,
+        StepDown,
     ]
 };
 
 /// The names of the faults in the coverage, in the order of [`ALL`].
 pub(super) const NAMES: [&str; 13] = [
-    "kill", "power loss", "power loss everywhere", "power loss in a write", "restart", "isolation", "cut link",
-    "lost messages", "slow disk", "full disk", "wiped disk", "flipped bit", "step-down",
+    "kill",
+    "power loss",
+    "power loss everywhere",
+    "power loss in a write",
+    "restart",
+    "isolation",
+    "cut link",
+    "lost messages",
+    "slow disk",
+    "full disk",
+    "wiped disk",
+    "flipped bit",
+    "step-down",
 ];
 
 const USUAL_JOB: Duration = Duration::from_millis(4);
@@ -57,7 +79,8 @@ pub(super) struct Faults {
 impl Faults {
     pub fn choose(servers: usize, mut random: Random) -> Faults {
         let spares_memory = random.below(6) == 0;
-        let mut chosen: Vec<Fault> = (0..4).map(|_| ALL[random.below(ALL.len() as u64) as usize]).collect();
+        let mut chosen: Vec<Fault> =
+            (0..4).map(|_| ALL[random.below(ALL.len() as u64) as usize]).collect();
         chosen.retain(|fault| !spares_memory || *fault != Fault::PowerLossEverywhere);
         chosen.push(Fault::Kill);
         let unlucky = random.below(servers as u64) as usize;
@@ -92,9 +115,18 @@ impl Faults {
             return;
         }
         let fault = self.chosen[self.random.below(self.chosen.len() as u64) as usize];
-        let stops = matches!(fault, Fault::Kill | Fault::PowerLoss | Fault::PowerLossInAWrite | Fault::Restart | Fault::FullDisk);
-        let loses = matches!(fault, Fault::WipedDisk | Fault::FlippedBit) || (stops && self.spares_memory);
-        let server = if loses { self.unlucky } else { self.random.below(self.servers as u64) as usize };
+        let stops = matches!(
+            fault,
+            Fault::Kill
+                | Fault::PowerLoss
+                | Fault::PowerLossInAWrite
+                | Fault::Restart
+                | Fault::FullDisk
+        );
+        let loses =
+            matches!(fault, Fault::WipedDisk | Fault::FlippedBit) || (stops && self.spares_memory);
+        let server =
+            if loses { self.unlucky } else { self.random.below(self.servers as u64) as usize };
         if net.runs(server) && self.lasting.iter().all(|(.., other)| *other != server) {
             net.note(&format!("{fault:?} of {server}"));
             *coverage.entry(NAMES[fault as usize]).or_default() += 1;
@@ -108,7 +140,9 @@ impl Faults {
         match fault {
             Fault::Kill => net.kill(server, false),
             Fault::PowerLoss => net.kill(server, true),
-            Fault::PowerLossEverywhere => (0..self.servers).for_each(|server| net.kill(server, true)),
+            Fault::PowerLossEverywhere => {
+                (0..self.servers).for_each(|server| net.kill(server, true))
+            }
             Fault::PowerLossInAWrite => {
                 let disk = net.disk(server);
                 disk.set_fault(disk.calls() + self.random.below(60), DiskFault::Crash);
@@ -120,7 +154,9 @@ impl Faults {
                 net.transit().cuts.insert((server.min(other), server.max(other)));
             }
             Fault::LostMessages => net.transit().loss = 10 + self.random.below(100),
-            Fault::SlowDisk => drop(net.transit().job_time.insert(server, Duration::from_millis(600))),
+            Fault::SlowDisk => {
+                drop(net.transit().job_time.insert(server, Duration::from_millis(600)))
+            }
             Fault::FullDisk => net.disk(server).fill_up(),
             Fault::WipedDisk => net.wipe(server),
             Fault::FlippedBit => {
@@ -129,14 +165,24 @@ impl Faults {
                 let content = net.disk(server).read(Path::new(&block)).unwrap_or_default();
                 let offset = self.random.below(content.len().max(1) as u64) as usize;
                 // No checksum of the format covers the length of a header, which stands before it.
-                let is_header = |at| content.get(at..).is_some_and(|rest| rest.starts_with(b"NATS/1.0"));
+                let is_header =
+                    |at| content.get(at..).is_some_and(|rest| rest.starts_with(b"NATS/1.0"));
                 if !(offset + 1..=offset + 4).any(is_header) {
-                    net.disk(server).flip_bit(Path::new(&block), offset, self.random.below(8) as u8);
+                    net.disk(server).flip_bit(
+                        Path::new(&block),
+                        offset,
+                        self.random.below(8) as u8,
+                    );
                 }
             }
             Fault::StepDown => {
-                let calls = ["STREAM.LEADER.STEPDOWN.LOG", "STREAM.LEADER.STEPDOWN.KV", "STREAM.LEADER.STEPDOWN.QUEUE",
-                    "CONSUMER.LEADER.STEPDOWN.LOG.c", "CONSUMER.LEADER.STEPDOWN.QUEUE.c"];
+                let calls = [
+                    "STREAM.LEADER.STEPDOWN.LOG",
+                    "STREAM.LEADER.STEPDOWN.KV",
+                    "STREAM.LEADER.STEPDOWN.QUEUE",
+                    "CONSUMER.LEADER.STEPDOWN.LOG.c",
+                    "CONSUMER.LEADER.STEPDOWN.QUEUE.c",
+                ];
                 for call in calls {
                     net.publish(server, &format!("$JS.API.{call}"), "nobody", "", "");
                 }

@@ -108,13 +108,15 @@ fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
     let (first, end) = seeds.split_once("..").expect("a range of seeds");
     let seeds = first.parse::<u64>().expect("a seed")..end.parse().expect("a seed");
     let mut coverage = Coverage::new();
-    let mut fails = |seed: &u64| catch_unwind(AssertUnwindSafe(|| run(*seed, &mut coverage))).is_err();
+    let mut fails =
+        |seed: &u64| catch_unwind(AssertUnwindSafe(|| run(*seed, &mut coverage))).is_err();
     let failed: Vec<u64> = seeds.clone().filter(&mut fails).take(5).collect();
     println!("{coverage:#?}");
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
     if seeds.count() >= 100 {
         let expected = RARE_PATHS.iter().chain(&faults::NAMES).chain(&clients::OUTCOMES);
-        let unseen: Vec<_> = expected.filter(|name| coverage.get(*name).is_none_or(|n| *n == 0)).collect();
+        let unseen: Vec<_> =
+            expected.filter(|name| coverage.get(*name).is_none_or(|n| *n == 0)).collect();
         assert!(unseen.is_empty(), "never seen: {unseen:?}");
     }
 }
