@@ -252,6 +252,9 @@ impl Cluster {
             }
             None => {
                 let (created, is_replica) = (new.created, group.is_replicated());
+                if is_replica {
+                    self.set_aside_unsynced(account, new.name(), turn);
+                }
                 let (id, is_new) = turn
                     .engine
                     .host_stream(account, config, created, is_replica, turn.now, turn.out)?;

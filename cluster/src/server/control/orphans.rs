@@ -252,9 +252,24 @@ impl Cluster {
         self.control.orphans.next_sweep.get_or_insert(turn.time + SWEEP_INTERVAL);
     }
 
+    /// Sets the store of a replica aside that ended before its first sync, which names the metadata files. The
+    /// group's log stays and refills the replica: no snapshot replaces a log before the store is synced.
+    pub(super) fn set_aside_unsynced(&mut self, account: &str, name: &str, turn: &mut Turn<'_>) {
+        let (disk, dir) = (turn.engine.disk(), turn.engine.stream_dir(account, name));
+        let has = |file| disk.exists(&dir.join(file));
+        if has("msgs") && !(has("meta.inf") && has("meta.sum")) {
+            Self::move_files(account, name, false, turn);
+            self.control.orphans.next_sweep.get_or_insert(turn.time + SWEEP_INTERVAL);
+        }
+    }
+
     fn set_aside(&mut self, account: &str, name: &str, is_conflict: bool, turn: &mut Turn<'_>) {
+        self.unload_stream(&asset(account, name, None), Files::Delete, turn);
+        Self::move_files(account, name, is_conflict, turn);
+    }
+
+    fn move_files(account: &str, name: &str, is_conflict: bool, turn: &mut Turn<'_>) {
         let stream = asset(account, name, None);
-        self.unload_stream(&stream, Files::Delete, turn);
         let (disk, from) = (turn.engine.disk(), turn.engine.stream_dir(account, name));
         if !disk.exists(&from) {
             return;

@@ -216,11 +216,12 @@ fn snapshots_bound_logs_and_idle_consumers_write_nothing() {
     net.add_consumer(json!({}));
     net.cut_off(2, true);
     net.seconds(12);
-    let body = "x".repeat(8_000);
+    let body = "x".repeat(25_000);
     net.leader_of("S");
+    // 10 MB pass through the log, which frees its space in blocks of 4 MiB.
     for _ in 0..10 {
         assert_eq!(net.send_all(&vec![("s.a", "", body.as_str()); 40]).len(), 40);
-        assert!(net.log_bytes(0) < 1 << 20, "{} bytes", net.log_bytes(0));
+        assert!(net.log_bytes(0) < 6 << 20, "{} bytes", net.log_bytes(0));
     }
     net.cut_off(2, false);
     assert_eq!(net.content("S").len(), 10);

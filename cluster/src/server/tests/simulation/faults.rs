@@ -155,7 +155,7 @@ impl Faults {
             }
             Fault::LostMessages => net.transit().loss = 10 + self.random.below(100),
             Fault::SlowDisk => {
-                drop(net.transit().job_time.insert(server, Duration::from_millis(600)))
+                net.transit().job_time.insert(server, Duration::from_millis(600));
             }
             Fault::FullDisk => net.disk(server).fill_up(),
             Fault::WipedDisk => net.wipe(server),
