@@ -299,7 +299,11 @@ impl Files<'_> {
             return;
         };
         // What fails shows when the two are read.
-        let renamed = staged.iter().try_for_each(|(from, to)| self.disk.rename(from, to));
+        let renamed = staged.iter().try_for_each(|(from, to)| {
+            // The killed server may not have synced the file, and a power loss would leave it empty.
+            self.disk.open(from, crate::disk::OpenMode::ReadWrite)?.sync_data()?;
+            self.disk.rename(from, to)
+        });
         let _ = renamed.and_then(|()| self.disk.sync_dir(dir));
     }
 
