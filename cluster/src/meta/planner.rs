@@ -407,7 +407,7 @@ impl Planner<'_> {
     ) -> Option<Op> {
         let (group, hosts) = (&old.group, stream.target_peers());
         let wanted = consumer_replicas(&old.consumer.config, &stream.stream.config);
-        let current = group.target(wanted);
+        let current = group.target(group.peers.len());
         let dropped: Vec<PeerId> =
             group.peers.iter().copied().filter(|peer| !stream.group.has(*peer)).collect();
         // A stream that has not chosen the peers that stay gives its consumers no target yet.
@@ -457,4 +457,38 @@ impl Planner<'_> {
 
 fn no_peers(reasons: NoPlace) -> ApiError {
     ErrorKind::ClusterNoPeers.with(reasons)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::assignment::Requester;
+    use super::super::nodes::Nodes;
+    use super::super::placement::{Loads, Rules};
+    use super::*;
+    use jetstream::time::DateTime;
+
+    /// A consumer whose last peer was the one that its stream kept passed for a move under way, and the stream
+    /// waited for it for ever.
+    #[test]
+    fn a_consumer_follows_a_scale_down_whichever_peer_stays() {
+        let peers = [*b"aaaaaaaa", *b"bbbbbbbb", *b"cccccccc"].map(PeerId);
+        let (nodes, loads, rules) = (Nodes::default(), Loads::new(), Rules::default());
+        let choice = Choice { members: &peers, nodes: &nodes, loads: &loads, rules: &rules };
+        let mut planner = Planner { choice, random: &mut Random::new(1) };
+        let group = Group { peers: peers.to_vec(), ..Group::default() };
+        let (client, created) = (Requester::default(), DateTime::ZERO);
+        let durable = ConsumerConfig { durable_name: "c".to_owned(), ..ConsumerConfig::default() };
+        let consumer =
+            ConsumerAssignment::new(client.clone(), created, "S", "c", durable, group.clone());
+        for stays in peers {
+            let config = StreamConfig { num_replicas: 1, ..StreamConfig::default() };
+            let group = planner.retarget('S', &group, vec![stays], "");
+            let stream =
+                StreamAssignment::new(client.clone(), created, config, group, String::new());
+            let Some(Op::AssignConsumer(next)) = planner.remap_consumer(&consumer, &stream) else {
+                panic!("not remapped to {stays}");
+            };
+            assert_eq!(next.group.target(1), [stays]);
+        }
+    }
 }

@@ -14,6 +14,8 @@ use std::path::PathBuf;
 
 /// The meta leader takes a member for offline that has not answered its heartbeats for so long.
 const UNRESPONSIVE: Time = Time::from_secs(4);
+/// How long a server with an empty or damaged log keeps asking one that has come for its state.
+const INQUIRE_FOR: Time = Time::from_secs(2);
 /// How often the log says why there is no meta leader.
 const LEADERLESS_REPORT: Time = Time::from_secs(10);
 /// The file with the names of the members, so that the log can name those that are missing after a restart.
@@ -32,6 +34,8 @@ pub(super) struct Servers {
     connected: BTreeSet<PeerId>,
     /// When the log next says why there is no meta leader.
     next_report: Option<Time>,
+    /// A server has come; its RAFT groups may not listen before this time.
+    inquire_until: Time,
     /// The content of [`NAMES_FILE`].
     saved_names: Vec<String>,
 }
@@ -107,6 +111,7 @@ impl Cluster {
         }
         if has_started {
             self.control.servers.connected.remove(&peer);
+            self.control.servers.inquire_until = time + INQUIRE_FOR;
             self.control.usage.publish_all();
             if self.control.assets.iter().next().is_some() {
                 self.control.leadership.balance_soon(time);
@@ -199,6 +204,11 @@ impl Cluster {
             self.control.orphans.restarts_meta = false;
             let Cluster { groups, settings, random, .. } = self;
             self.meta = Meta::start(turn.engine, groups, settings, dir, random, turn.now);
+        }
+        if turn.time < self.control.servers.inquire_until {
+            let time = turn.time;
+            self.groups
+                .call(self.meta.id, time, turn.out, |raft, effects| raft.peer_came(time, effects));
         }
         self.check_presence(turn);
         self.leave_out_servers_without_jetstream(turn);
