@@ -7,6 +7,7 @@ use crate::base::logging::{About, ConnectionLabel, Level};
 use crate::base::tls::TlsState;
 use crate::core::account::StreamImport;
 use crate::core::account::imports::remove_shadows;
+use crate::core::account::rate_limits::RateLimitInfo;
 use crate::core::auth::permissions::Permissions;
 use crate::core::auth::screen::Screen;
 use crate::core::delivery::Message;
@@ -52,6 +53,8 @@ pub struct Details {
     pub expires: Option<SystemTime>,
     /// Its client id in MQTT.
     pub mqtt_client: String,
+    /// Its rate limits, if it has any.
+    pub rate_limit: Option<Box<RateLimitInfo>>,
 }
 
 const TAKES_HEADERS: u8 = 1;
@@ -253,6 +256,7 @@ impl ClientShared {
         match self.kind {
             ConnectionType::Mqtt | ConnectionType::MqttWs => "mqtt",
             ConnectionType::Websocket => "websocket",
+            ConnectionType::Http => "http",
             ConnectionType::Leafnode | ConnectionType::LeafnodeWs => "",
             _ => "nats",
         }
@@ -330,14 +334,18 @@ impl ClientShared {
 
     /// Replaces the permissions that deliveries are checked against. Requests that were received
     /// before can still be answered, if the permissions allow answers at all.
-    pub fn set_permissions(&self, permissions: Option<&Arc<Permissions>>) {
+    /// With `checks_reads`, only messages reach it whose subjects it may subscribe to.
+    pub fn set_permissions(&self, permissions: Option<&Arc<Permissions>>, checks_reads: bool) {
         let tracks = permissions.is_some_and(|p| p.responses().is_some());
         {
             let mut screen = self.screen.lock();
             let before = screen.take();
             *screen = permissions.map(|p| Box::new(Screen::after(before, p.clone())));
+            if let Some(screen) = screen.as_mut().filter(|_| checks_reads) {
+                screen.hold_unreadable();
+            }
         }
-        self.set_trait(HOLDS_DENIED, false);
+        self.set_trait(HOLDS_DENIED, checks_reads);
         self.set_trait(TRACKS_REPLIES, tracks);
     }
 
