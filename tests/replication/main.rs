@@ -6,5 +6,21 @@ mod support;
 mod harness;
 
 mod exchange;
+#[allow(dead_code)] // Shared with the tests of MQTT.
+#[path = "../mqtt/wire.rs"]
+mod mqtt_wire;
+#[allow(dead_code)] // Shared with the tests of security.
+#[path = "../security/realm.rs"]
+mod realm;
+
+mod accounts;
+mod api;
+mod domains;
+mod durability;
 mod extensions;
 mod forming;
+mod members;
+mod mqtt;
+mod peers;
+
+use support::connect_line;

@@ -20,10 +20,12 @@ pub use settings::{StartError, check as check_options};
 
 use crate::base::histogram::{Histogram, Snapshot};
 use crate::base::nkey::{self, KeyType};
+use crate::connections::server::HubEvent;
 use crate::core::internal::{Inbox, Mail};
 use crate::services::server::ServerServices;
+use cluster::server::Member;
 use jetstream::server::usage::ServerUsage;
-use jetstream::server::{AccountFacts, AccountsInUse, JetStream, Level, Outside, Settings};
+use jetstream::server::{AccountFacts, AccountsInUse, Level, Outside, Settings};
 use jetstream::time::Timestamp;
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
@@ -39,7 +41,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 pub const NOT_FOR_SYSTEM: &str = "Not allowed to enable JetStream on the system account";
 
 /// What the worker is asked to do with the engine.
-type Question = Box<dyn FnOnce(&mut JetStream, Timestamp, &mut dyn Outside) + Send>;
+type Question = Box<dyn FnOnce(&mut Member, Timestamp, &mut dyn Outside) + Send>;
 
 /// JetStream as other threads see it.
 pub struct Handle {
@@ -137,7 +139,7 @@ impl Handle {
     /// time, or has ended.
     pub fn ask<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut JetStream, Timestamp, &mut dyn Outside) -> T + Send + 'static,
+        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Send + 'static,
     ) -> Option<T> {
         let (answer, answered): (SyncSender<T>, _) = sync_channel(1);
         let question: Question = Box::new(move |engine, now, out| {
@@ -166,6 +168,25 @@ impl Handle {
             done();
         });
         self.questions.send(question).is_ok()
+    }
+
+    /// In a cluster, hands over everything that this server leads. Returns when the successors have been told.
+    pub fn hand_over_leadership(&self) {
+        if self.settings.clustered.is_some() {
+            self.ask(|member, now, out| member.enter_lame_duck(now, out));
+        }
+    }
+
+    /// Tells the worker about a leafnode connection to a hub.
+    pub fn hub_event(&self, event: HubEvent) {
+        // A worker that has ended leads nothing.
+        let _ = self.questions.send(Box::new(move |member, now, out| match event {
+            HubEvent::SharesDomain(shares) => member.set_extends_domain(shares, now, out),
+            HubEvent::Down(account, delay) => {
+                member.observe_account(&account, Some(delay), now, out)
+            }
+            HubEvent::Up(account) => member.observe_account(&account, None, now, out),
+        }));
     }
 
     /// Tells the worker that an account is deleted.
@@ -259,9 +280,11 @@ pub fn fetch_stored_accounts(server: &ServerServices) {
 /// What keeps it from starting, as the reference words it.
 pub fn start(server: &Arc<ServerServices>) -> Result<Option<Arc<Handle>>, StartError> {
     let options = server.options();
+    server.map_default_domains(domain::defaults(&options.default_js_domain));
     if !options.jetstream.enabled {
         return Ok(None);
     }
+    settings::check_cluster(server, &options)?;
     let settings = settings::of(server, &options)?;
     if let Some(domain) = &settings.domain {
         server.map_domain(domain::of_system(domain), domain::mappings(domain));
