@@ -16,7 +16,9 @@ fn streams_and_consumers_are_managed_through_any_server() {
         [("F1", 1, "file"), ("F3", 3, "file"), ("M1", 1, "memory"), ("M3", 3, "memory")]
     {
         let mut config = json!({ "name": name, "num_replicas": replicas, "storage": storage });
-        let created = clients[0].create_stream(config.clone());
+        let created = clients[0]
+            .request(&format!("$JS.API.STREAM.CREATE.{name}"), &config.to_string())
+            .json();
         assert_eq!(
             (&created["did_create"], cluster.peers_in(&created).len()),
             (&json!(true), replicas)

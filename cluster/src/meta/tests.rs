@@ -112,7 +112,10 @@ fn after_a_start_only_the_outcome_is_told_and_nobody_is_answered() {
     ] {
         assert!(state.apply(op).is_empty());
     }
-    assert_eq!(told(&state.recovered()), ["-GONE", "+AGAIN", "+S", "+S.dur"]);
+    assert_eq!(
+        told(&state.recovered(jetstream::time::Timestamp::from_nanos(i64::MAX))),
+        ["-GONE", "+AGAIN", "+S", "+S.dur"]
+    );
     let kept = state.stream("APP", "S").expect("it is there");
     assert_eq!((&*kept.assignment.reply, kept.assignment.group.preferred), ("", None));
 }
@@ -150,7 +153,8 @@ fn loads_count_streams_and_those_with_copies() {
     let mut single = stream("B", "G2");
     single.group.peers.truncate(1);
     state.apply(Op::AssignStream(single));
-    let loads = state.loads();
-    assert_eq!(loads.get(&PeerId(*b"cnrtt3eg")), Some(&(2, 1)));
-    assert_eq!(loads.get(&PeerId(*b"S1Nunr6R")), Some(&(1, 1)));
+    let loads = state.loads(false);
+    let of = |peer| loads.get(&PeerId(peer)).map(|load| (load.streams, load.replicated));
+    assert_eq!(of(*b"cnrtt3eg"), Some((2, 1)));
+    assert_eq!(of(*b"S1Nunr6R"), Some((1, 1)));
 }

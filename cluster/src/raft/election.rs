@@ -33,6 +33,11 @@ impl Raft {
         self.election_due = self.election_due.min(now + self.parameters.transfer_timeout);
     }
 
+    /// Leaves the first election to a member that the layer above prefers, for one election timeout.
+    pub fn postpone_campaign(&mut self, now: Time) {
+        self.election_due = now + self.random.between(self.parameters.election_timeout);
+    }
+
     /// Changes how many members a group expects that has never had a leader.
     pub fn expect_members(&mut self, count: u32, now: Time, effects: &mut Effects) {
         if self.log.last() != Position::START || !self.members.incomplete() {

@@ -344,7 +344,7 @@ impl Leafnodes {
     fn dial(&self, server: &Arc<ServerConnections>, due: Dial) {
         let found = self.remotes.read().iter().find(|remote| remote.place == due.place).cloned();
         let Some(remote) = found else { return };
-        if remote.options.jetstream_cluster_migrate && due.attempt > 1 {
+        if remote.options.jetstream_cluster_migrate {
             let (account, delay) = (
                 remote.options.local_account.clone(),
                 remote.options.jetstream_cluster_migrate_delay,

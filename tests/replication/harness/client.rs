@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 /// How long one attempt waits for its reply.
 const ATTEMPT: Duration = Duration::from_secs(2);
+/// The same for API calls, many of which must not be repeated just because the machine is busy.
+const API_ATTEMPT: Duration = Duration::from_secs(5);
 /// `JetStream system temporarily unavailable`.
 const UNAVAILABLE: u64 = 10008;
 
@@ -174,7 +176,7 @@ impl Client {
     /// "temporarily unavailable" are errors; other API errors are responses.
     pub fn try_api(&mut self, call: &str, body: &Value) -> Result<Value, String> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let reply = self.try_request(&format!("$JS.API.{call}"), &[], body.as_bytes(), ATTEMPT);
+        let reply = self.try_request(&format!("$JS.API.{call}"), &[], body.as_bytes(), API_ATTEMPT);
         let reply = reply.ok_or("no reply")?;
         let response = reply.json();
         if response.is_null() || error_code(&response) == UNAVAILABLE {

@@ -72,6 +72,8 @@ pub(super) struct Replicated {
     pub leads: Option<(Term, Timestamp)>,
     /// This server starts the first election.
     is_preferred: bool,
+    /// Another server does. A second early candidate would split the votes when the third peer is down.
+    prefers_other: bool,
     has_had_leader: bool,
     replies: Vec<Reply>,
 }
@@ -167,6 +169,8 @@ impl Cluster {
             group: group.name.clone(),
             leads: None,
             is_preferred: preferred == Some(self.own),
+            prefers_other: preferred
+                .is_some_and(|peer| peer != self.own && self.nodes.is_online(peer)),
             has_had_leader: false,
             replies: Vec::new(),
         };
@@ -258,6 +262,8 @@ impl Cluster {
             News::Opened(_) => {
                 if group.is_preferred {
                     self.groups.call(id, time, turn.out, |raft, _| raft.campaign_now(time));
+                } else if group.prefers_other {
+                    self.groups.call(id, time, turn.out, |raft, _| raft.postpone_campaign(time));
                 }
                 self.apply_observer_rules(id, turn);
             }

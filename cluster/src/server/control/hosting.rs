@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Assets that are opened or removed in one turn.
 const CHANGES_PER_TURN: usize = 8;
 /// How long changes wait for the claims of their account.
-const ACCOUNT_WAIT: Time = Time::from_secs(2);
+const ACCOUNT_WAIT: Time = Time::from_secs(4);
 /// How often the claims of an account that is missing are asked for again.
 const ACCOUNT_RETRY: Time = Time::from_secs(30);
 
@@ -121,7 +121,8 @@ impl Cluster {
             && !turn.engine.is_enabled(&stream.account)
             && !self.control.changes.missing_accounts.contains_key(&stream.account)
             && turn.time < since + ACCOUNT_WAIT
-            && turn.out.load_account(&stream.account)
+            // The claims are in force a moment before the engine hears of them.
+            && (since < turn.time || turn.out.load_account(&stream.account))
     }
 
     /// Puts changes that need not wait any longer back in front of the queue.
