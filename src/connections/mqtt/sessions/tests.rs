@@ -76,7 +76,8 @@ impl Streams {
                     let page: BTreeMap<_, _> =
                         all.iter().skip(offset).take(2).map(|subject| (*subject, 1)).collect();
                     let kept = if self.older.is_empty() { 1 } else { -1 };
-                    let config = json!({"subjects": ["$MQTT.rmsgs.>"], "max_msgs_per_subject": kept});
+                    let config =
+                        json!({"subjects": ["$MQTT.rmsgs.>"], "max_msgs_per_subject": kept});
                     json!({"config": config, "state": {"subjects": page}, "total": all.len()})
                 }
             },
@@ -231,12 +232,8 @@ impl World {
     }
 
     fn connect(&mut self, connection: u64, client_id: &str, clean: bool) {
-        let connect = Connect {
-            client_id: client_id.into(),
-            start_clean: clean,
-            ends: clean,
-            expiry: None,
-        };
+        let connect =
+            Connect { client_id: client_id.into(), start_clean: clean, ends: clean, expiry: None };
         self.order(connection, client_id, Work::Connect(connect));
     }
 
@@ -434,10 +431,7 @@ fn failures_of_jetstream_are_told_and_the_next_client_tries_again() {
     world.streams.refuses = Some("STREAM.CREATE.$MQTT_out");
     world.connect(1, "a", false);
     let Outcome::Failed(text) = world.last() else { panic!() };
-    assert_eq!(
-        text,
-        "create QoS2 outgoing PUBREL stream for account \"$G\": refused (10099)"
-    );
+    assert_eq!(text, "create QoS2 outgoing PUBREL stream for account \"$G\": refused (10099)");
     world.streams.refuses = Some("$MQTT.sess");
     world.connect(2, "a", false);
     assert!(matches!(world.last(), Outcome::Failed(text) if text.contains("unable to persist")));
@@ -490,6 +484,41 @@ fn late_answers_end_the_wait_and_thousands_wait_their_turn() {
     world.pass(5_000);
     let Outcome::Failed(text) = world.last() else { panic!() };
     assert!(text.contains("timeout after 5s: request type \"ML\""), "{text}");
+}
+
+/// With 500 devices at once on a slow disk, subscriptions were refused: their requests timed out in
+/// JetStream's queue, although JetStream was answering the earlier ones.
+#[test]
+fn requests_do_not_time_out_while_earlier_ones_are_answered() {
+    let mut world = World::new();
+    world.connect(0, "first", false);
+    world.present();
+    let mut asked = std::collections::VecDeque::new();
+    for connection in 1..=10 {
+        let client_id = format!("client-{connection}");
+        let session = IdHash::of(&client_id);
+        let connect =
+            Connect { client_id: client_id.into(), start_clean: false, ends: false, expiry: None };
+        world
+            .sessions
+            .order(Order { connection, session, work: Work::Connect(connect) }, world.now);
+    }
+    let mut connected = 0;
+    loop {
+        while let Some(effect) = world.sessions.poll_effect() {
+            match effect {
+                Effect::Ask(id, request) => asked.push_back((id, request)),
+                Effect::Tell(_, Outcome::Connected { .. }) => connected += 1,
+                other => panic!("{other:?}"),
+            }
+        }
+        let Some((id, request)) = asked.pop_front() else { break };
+        world.now += 2_000;
+        world.sessions.tick(world.now);
+        let answer = world.streams.answer(&request);
+        world.sessions.answered(id, &answer, world.now);
+    }
+    assert_eq!(connected, 10);
 }
 
 #[test]
