@@ -16,7 +16,9 @@ mod accounts;
 mod api;
 mod domains;
 mod forming;
+mod health;
 mod members;
+mod monitoring;
 mod mqtt;
 mod peers;
 

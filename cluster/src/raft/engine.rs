@@ -364,6 +364,29 @@ impl Raft {
         follows && self.commit > Index(0) && self.applied == self.commit
     }
 
+    /// When this member last heard from the leader that it follows.
+    pub fn leader_heard(&self) -> Option<Time> {
+        match &self.role {
+            Role::Follower(follower) => follower.leader_heard(),
+            _ => None,
+        }
+    }
+
+    /// Whether this member has asked its leader for entries that it lacks.
+    pub fn is_catching_up(&self) -> bool {
+        matches!(&self.role, Role::Follower(follower) if follower.is_catching_up())
+    }
+
+    /// Whether this member takes no entries until more of the committed ones are applied.
+    pub fn is_overrun(&self) -> bool {
+        self.overrun
+    }
+
+    /// Whether an operator has lowered the quorum.
+    pub fn is_rescued(&self) -> bool {
+        self.rescue.is_some()
+    }
+
     /// Where votes for this member go.
     pub fn vote_inbox(&self) -> &Inbox {
         &self.vote_inbox

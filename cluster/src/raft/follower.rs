@@ -69,6 +69,14 @@ impl Follower {
         heard && !lacks && !self.diverged
     }
 
+    pub(super) fn leader_heard(&self) -> Option<Time> {
+        self.leader.as_ref().map(|leader| leader.heard)
+    }
+
+    pub(super) fn is_catching_up(&self) -> bool {
+        self.catch_up.is_some()
+    }
+
     pub(super) fn leader_inbox(&self) -> Option<(PeerId, &Inbox)> {
         self.leader.as_ref().map(|leader| (leader.id, &leader.reply))
     }

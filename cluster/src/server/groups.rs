@@ -317,6 +317,10 @@ impl Groups {
         self.groups.get(&id).map(|group| &group.raft)
     }
 
+    pub fn log(&self, id: u64) -> Option<&GroupLog> {
+        self.groups.get(&id).map(|group| &group.log)
+    }
+
     /// The next piece of news.
     pub fn take_news(&mut self) -> Option<(u64, News)> {
         self.news.pop_front()

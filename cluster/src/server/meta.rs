@@ -51,6 +51,8 @@ pub(super) struct Meta {
     /// The term in which this server leads.
     pub leads: Option<Term>,
     pub leader: Option<PeerId>,
+    /// When this server last became the leader.
+    pub leader_since: Option<Timestamp>,
     /// When the log was opened.
     opened: Option<Time>,
     /// The entry of the current leader that ends the recovery when it is applied.
@@ -101,6 +103,7 @@ impl Meta {
             is_proposed_stale: false,
             leads: None,
             leader: None,
+            leader_since: None,
             opened: None,
             recovered_at: None,
             has_started_alone: false,
@@ -196,6 +199,7 @@ impl Cluster {
             }
             News::Leads(term) => {
                 (self.meta.leads, self.meta.leader) = (Some(term), Some(self.own));
+                self.meta.leader_since = Some(turn.now);
                 turn.out.log(Level::Info, "Self is new JetStream cluster metadata leader");
                 let system = &self.settings.system_account;
                 turn.out.subscribe(system, ClientId(id), LEADER_SUBJECTS, None, Target::Cluster);

@@ -42,6 +42,7 @@ mod watching;
 mod work;
 
 pub use compaction::Compaction;
+pub use control::{DegradedStream, GroupReport, MetaReport, PeerReport};
 pub use settings::Settings;
 pub use work::Work;
 

@@ -53,6 +53,10 @@ pub struct Wanted {
     pub direct_consumers: bool,
     /// Configurations.
     pub config: bool,
+    /// The names of RAFT groups, and how many streams and consumers this server leads.
+    pub raft: bool,
+    /// Only the streams that this server leads.
+    pub led_streams_only: bool,
     /// Where the page of accounts starts.
     pub offset: usize,
     /// How many accounts fit; `None` for all of them.
@@ -92,8 +96,9 @@ pub struct StreamDetail {
     /// Its name.
     pub name: String,
     created: Timestamp,
+    /// Its peers.
     #[serde(skip_serializing_if = "Option::is_none")]
-    cluster: Option<ClusterInfo>,
+    pub cluster: Option<ClusterInfo>,
     /// Its configuration, if that was asked for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config: Option<StreamConfig>,
@@ -102,12 +107,28 @@ pub struct StreamDetail {
     /// Its consumers, if they were asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub consumer_detail: Vec<ConsumerInfo>,
+    /// The consumers of mirrors and sources, if they were asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    direct_consumer_detail: Vec<ConsumerInfo>,
+    pub direct_consumer_detail: Vec<ConsumerInfo>,
     #[serde(skip_serializing_if = "Option::is_none")]
     mirror: Option<StreamSourceInfo>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     sources: Vec<StreamSourceInfo>,
+    /// In a cluster, the name of its RAFT group, if that was asked for.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub stream_raft_group: String,
+    /// The same for the consumers that are shown.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub consumer_raft_groups: Vec<ConsumerRaftGroup>,
+}
+
+/// The RAFT group of a consumer.
+#[derive(Debug, Serialize)]
+pub struct ConsumerRaftGroup {
+    /// The name of the consumer.
+    pub name: String,
+    /// The name of the group.
+    pub raft_group: String,
 }
 
 /// Why something is not as it should be.
@@ -126,7 +147,21 @@ pub struct Unhealthy {
 }
 
 impl Unhealthy {
-    fn new(missing: bool, names: [&str; 3], error: String) -> Unhealthy {
+    /// The last of these names that is not empty (account, stream, consumer) is unknown.
+    pub fn not_found(names: [&str; 3]) -> Unhealthy {
+        let [account, stream, consumer] = names.map(quote);
+        let text = match names {
+            [_, "", _] => format!("JetStream account {account} not found"),
+            [_, _, ""] => format!("JetStream stream {stream} not found on account {account}"),
+            _ => format!(
+                "JetStream consumer {consumer} not found for stream {stream} on account {account}"
+            ),
+        };
+        Unhealthy::new(true, names, text)
+    }
+
+    /// A problem of an account, stream or consumer, named in this order.
+    pub fn new(missing: bool, names: [&str; 3], error: String) -> Unhealthy {
         let [account, stream, consumer] = names.map(str::to_owned);
         Unhealthy { missing, account, stream, consumer, error }
     }
@@ -237,6 +272,8 @@ impl JetStream {
         let info = self.stream_info(id, Shown { cluster: true, ..Shown::default() }, now)?;
         let entry = self.streams.get(&id)?;
         let name = entry.name.clone();
+        // The info of a clustered stream counts the consumers of all servers.
+        let state = StreamState { consumers: self.public_consumers(entry) as u64, ..info.state };
         let consumers: Vec<u64> = entry.consumers.values().copied().collect();
         let (mut shown, mut direct) = (Vec::new(), Vec::new());
         if wanted.consumers {
@@ -257,11 +294,13 @@ impl JetStream {
             created: info.created,
             cluster: info.cluster,
             config: wanted.config.then_some(info.config),
-            state: info.state,
+            state,
             consumer_detail: shown,
             direct_consumer_detail: if wanted.direct_consumers { direct } else { Vec::new() },
             mirror: info.mirror,
             sources: info.sources,
+            stream_raft_group: String::new(),
+            consumer_raft_groups: Vec::new(),
         })
     }
 
@@ -277,8 +316,7 @@ impl JetStream {
     ) -> Result<(), Vec<Unhealthy>> {
         let mut wrong = Vec::new();
         if !account.is_empty() && !self.is_enabled(account) {
-            let text = format!("JetStream account {} not found", quote(account));
-            return Err(vec![Unhealthy::new(true, [account, "", ""], text)]);
+            return Err(vec![Unhealthy::not_found([account, "", ""])]);
         }
         for (name, state) in &self.accounts {
             if !state.enabled || (!account.is_empty() && name != account) {
@@ -286,9 +324,7 @@ impl JetStream {
             }
             let is_known = state.streams.contains_key(stream) || state.offline.contains_key(stream);
             if !stream.is_empty() && !is_known {
-                let (shown, of) = (quote(stream), quote(name));
-                let text = format!("JetStream stream {shown} not found on account {of}");
-                wrong.push(Unhealthy::new(true, [name, stream, ""], text));
+                wrong.push(Unhealthy::not_found([name, stream, ""]));
                 continue;
             }
             let dir = super::layout::streams(&self.settings.store_dir, name);
@@ -310,13 +346,7 @@ impl JetStream {
                 }
                 let Some(entry) = self.streams.get(id) else { continue };
                 if !consumer.is_empty() && !entry.consumers.contains_key(consumer) {
-                    let text = format!(
-                        "JetStream consumer {} not found for stream {} on account {}",
-                        quote(consumer),
-                        quote(known),
-                        quote(name)
-                    );
-                    wrong.push(Unhealthy::new(true, [name, known, consumer], text));
+                    wrong.push(Unhealthy::not_found([name, known, consumer]));
                 }
                 if let Some(error) = entry.stream.trouble() {
                     let text = format!("JetStream stream '{name} > {known}' write error: {error}");

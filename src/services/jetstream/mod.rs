@@ -22,7 +22,7 @@ use crate::base::nkey::{self, KeyType};
 use crate::connections::server::HubEvent;
 use crate::core::internal::{Inbox, Mail};
 use crate::services::server::ServerServices;
-use cluster::server::Member;
+use cluster::server::{Member, MetaReport};
 use jetstream::server::usage::ServerUsage;
 use jetstream::server::{AccountFacts, AccountsInUse, Level, Outside, Settings};
 use jetstream::time::Timestamp;
@@ -51,6 +51,8 @@ pub struct Handle {
     counts: Counts,
     /// The same for accounts.
     accounts: Mutex<Arc<AccountsInUse>>,
+    /// The same for the meta group of a cluster.
+    meta: Mutex<Option<MetaReport>>,
     failed: Mutex<Option<String>>,
     disabled: AtomicBool,
     syncs: Arc<Histogram>,
@@ -84,6 +86,7 @@ impl Handle {
             questions: Mail::new(inbox),
             counts: Counts::default(),
             accounts: Mutex::default(),
+            meta: Mutex::new(None),
             failed: Mutex::new(None),
             disabled: AtomicBool::new(false),
             syncs,
@@ -122,6 +125,11 @@ impl Handle {
     /// Which accounts use it, or may.
     pub fn accounts(&self) -> Arc<AccountsInUse> {
         self.accounts.lock().clone()
+    }
+
+    /// The meta group as the worker last published it, a fraction of a second ago; `None` on a single server.
+    pub fn meta(&self) -> Option<MetaReport> {
+        self.meta.lock().clone()
     }
 
     /// Why it takes nothing any more, if that is so.

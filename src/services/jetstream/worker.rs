@@ -27,6 +27,7 @@ use crate::base::process::banner;
 use crate::core::internal::{self, Batch, Inbox, Publisher};
 use crate::core::message_trace::{self, Tracer};
 use crate::services::server::ServerServices;
+use cluster::raft::types::PeerId;
 use cluster::server::{Member, Work};
 use eventloop::{Egress, HOLD_UNTIL_BYTES};
 use jetstream::api_level::API_LEVEL;
@@ -146,7 +147,15 @@ struct Worker {
     armed: Option<Timestamp>,
     /// Traces of messages that were stored in this pass.
     traces: Vec<Tracer>,
+    /// When the report of the meta group was last published, and its fingerprint then.
+    meta_published: Option<(Instant, MetaFingerprint)>,
 }
+
+/// See [`Member::meta_fingerprint`].
+type MetaFingerprint = (Option<PeerId>, bool, usize);
+
+/// How often the report of the meta group is renewed while its leader and the number of groups stay the same.
+const META_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts the threads when everything stored is back.
 pub(super) fn start(
@@ -181,6 +190,7 @@ pub(super) fn start(
         in_jobs: 0,
         armed: None,
         traces: Vec::new(),
+        meta_published: None,
     };
     worker.recover().map_err(StartError)?;
     worker.threads = THREADS + 1;
@@ -414,7 +424,21 @@ impl Worker {
         self.slow.is_empty() && self.engine.has_work()
     }
 
+    /// Leaves the report of the meta group for `/varz` and `STATSZ`, which must not wait for the engine.
+    fn publish_meta(&mut self) {
+        let Some(fingerprint) = self.engine.meta_fingerprint() else { return };
+        let is_fresh = |(at, published): (Instant, _)| {
+            published == fingerprint && at.elapsed() < META_REPORT_INTERVAL
+        };
+        if !self.meta_published.is_some_and(is_fresh) {
+            self.meta_published = Some((Instant::now(), fingerprint));
+            let time = self.clock.tell(&mut self.engine);
+            *self.handle.meta.lock() = self.engine.meta_report(time);
+        }
+    }
+
     fn publish_counts(&mut self) {
+        self.publish_meta();
         if let Some(accounts) = self.engine.changed_accounts() {
             *self.handle.accounts.lock() = Arc::new(accounts);
         }

@@ -7,7 +7,7 @@ use super::request::{Query, Request, Resolution, normalize_base_path};
 use super::response::{Response, Status};
 use super::subsz::{SubszOptions, subsz};
 use super::{
-    Counted, accountz, accstatz, debug, links, metrics, parameters, queues, root, statusz, varz,
+    Counted, accountz, accstatz, debug, links, metrics, parameters, queues, raftz, root, statusz, varz,
 };
 use crate::base::json;
 use crate::services::server::ServerServices;
@@ -96,7 +96,13 @@ fn document(
             let body = json::to_vec_indented(&queues, "   ").unwrap_or_default();
             Ok(Response::json(Status::Ok, body))
         }
-        "/raftz" => Ok(Response::error(Status::NotFound, "No Raft nodes registered")),
+        "/raftz" => Ok(match raftz::raftz(server, query.get("acc"), query.get("group")) {
+            Some(groups) => {
+                let body = json::to_vec_indented(&groups, "   ").unwrap_or_default();
+                Response::json(Status::Ok, body)
+            }
+            None => Response::error(Status::NotFound, "No Raft nodes registered"),
+        }),
         "/metrics" => {
             let format = metrics::Format::preferred(&request.accept);
             let body = metrics::metrics(server, query, format)?;
@@ -125,11 +131,9 @@ fn jsz_options(query: &Query) -> Result<JszOptions, String> {
     let account = query.get("acc").to_owned();
     let leader_only = parameters::bool(query, "leader-only")?;
     let raft = parameters::bool(query, "raft")?;
-    // A server by itself leads all streams.
-    parameters::bool(query, "stream-leader-only")?;
-    let asked =
-        Asked { account, accounts, streams, consumers, direct_consumers, config, offset, limit };
-    Ok(JszOptions { leader_only, raft, wanted: asked.into() })
+    let stream_leader_only = parameters::bool(query, "stream-leader-only")?;
+    let asked = Asked { account, accounts, streams, consumers, direct_consumers, config, raft, stream_leader_only, offset, limit };
+    Ok(JszOptions { leader_only, wanted: asked.into() })
 }
 
 fn health(server: &ServerServices, query: &Query) -> Result<Response, String> {

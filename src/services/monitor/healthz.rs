@@ -7,6 +7,9 @@ use crate::services::server::ServerServices;
 use jetstream::server::Unhealthy;
 use serde::Serialize;
 
+/// The error when the engine is too busy for a check.
+const NO_ANSWER: &str = "JetStream does not answer";
+
 /// What is asked of `/healthz`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthzOptions {
@@ -183,7 +186,17 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     let Some(handle) = running(server) else {
         return Err(unavailable(whole("JetStream not enabled (10076)")));
     };
-    if options.js_enabled_only || options.js_meta_only {
+    if options.js_enabled_only {
+        return Ok(());
+    }
+    let is_clustered = handle.settings().clustered.is_some();
+    if is_clustered {
+        let problem = handle.ask(|member, now, _| member.meta_problem(now));
+        if let Some(problem) = problem.unwrap_or_else(|| Some(NO_ANSWER.to_owned())) {
+            return Err(unavailable(whole(&problem)));
+        }
+    }
+    if options.js_meta_only {
         return Ok(());
     }
     if server.account(&options.account).is_some_and(|account| account.is_expired()) {
@@ -196,18 +209,20 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     }
     let (account, stream, consumer) =
         (options.account.clone(), options.stream.clone(), options.consumer.clone());
+    // In a cluster the assignments say what should be there, not the directories.
     let mut errors =
-        if account.is_empty() { unknown_accounts(server, &handle) } else { Vec::new() };
-    let health = handle.ask(move |engine, _, _| engine.check_health(&account, &stream, &consumer));
-    match health {
-        None => Err(unavailable(whole("JetStream does not answer"))),
-        Some(Ok(())) if errors.is_empty() => Ok(()),
-        Some(Ok(())) => Err(unavailable(errors)),
-        Some(Err(wrong)) => {
-            let missing = errors.is_empty() && wrong.first().is_some_and(|first| first.missing);
-            errors.extend(wrong.into_iter().map(HealthError::from));
-            let failure = unavailable(errors);
-            Err(if missing { Failure { code: Status::NotFound, ..failure } } else { failure })
-        }
+        if account.is_empty() && !is_clustered { unknown_accounts(server, &handle) } else { Vec::new() };
+    let health =
+        handle.ask(move |member, now, _| member.check_assets([&account, &stream, &consumer], now));
+    let Some(health) = health else { return Err(unavailable(whole(NO_ANSWER))) };
+    let mut wrong = health.err().unwrap_or_default();
+    // An account that has expired must not keep the whole server from being ready.
+    wrong.retain(|wrong| !server.account(&wrong.account).is_some_and(|account| account.is_expired()));
+    let missing = errors.is_empty() && wrong.first().is_some_and(|first| first.missing);
+    errors.extend(wrong.into_iter().map(HealthError::from));
+    if errors.is_empty() {
+        return Ok(());
     }
+    let failure = unavailable(errors);
+    Err(if missing { Failure { code: Status::NotFound, ..failure } } else { failure })
 }

@@ -2,6 +2,7 @@
 
 use crate::services::jetstream::Handle;
 use crate::services::server::ServerServices;
+use cluster::server::MetaReport;
 use jetstream::api_level::API_LEVEL;
 use jetstream::config::StorageType;
 use jetstream::server::{Commit, Totals};
@@ -99,7 +100,7 @@ pub fn config(server: &ServerServices, handle: &Handle) -> Config {
 }
 
 /// What JetStream holds, for so many accounts.
-pub fn stats(handle: &Handle, accounts: usize) -> Stats {
+pub fn stats(handle: &Handle, accounts: usize, meta: Option<&MetaReport>) -> Stats {
     let usage = handle.usage();
     let positive = |n: i64| u64::try_from(n).unwrap_or(0);
     let (total, errors) = handle.api_counts();
@@ -109,7 +110,7 @@ pub fn stats(handle: &Handle, accounts: usize) -> Stats {
         reserved_memory: positive(usage.reserved.get(StorageType::Memory)),
         reserved_storage: positive(usage.reserved.get(StorageType::File)),
         accounts,
-        ha_assets: 0,
+        ha_assets: meta.map_or(0, |meta| meta.ha_assets),
         api: ApiStats { level: API_LEVEL, total, errors },
     }
 }
@@ -138,6 +139,8 @@ pub struct JetStream {
     #[serde(skip_serializing_if = "Option::is_none")]
     stats: Option<Stats>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    meta: Option<MetaReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
 }
 
@@ -145,16 +148,19 @@ impl JetStream {
     /// As it is now.
     pub fn of(server: &ServerServices) -> JetStream {
         let Some(handle) = running(server) else { return JetStream::default() };
+        let meta = handle.meta();
         JetStream {
             config: Some(config(server, &handle)),
-            stats: Some(stats(&handle, handle.accounts().enabled)),
+            stats: Some(stats(&handle, handle.accounts().enabled, meta.as_ref())),
+            meta,
             limits: Some(limits(server)),
         }
     }
 
-    /// The same without what is nobody's business but the machine's.
+    /// The form for `STATSZ`: without the store directory, and with the meta group's members only on its leader.
     #[must_use]
-    pub fn without_directory(mut self) -> JetStream {
+    pub fn for_statsz(mut self) -> JetStream {
+        self.meta = self.meta.map(MetaReport::for_statsz);
         if let Some(config) = &mut self.config {
             config.store_dir.clear();
         }

@@ -1,10 +1,11 @@
 //! `/jsz` (spec 04 §3.9).
 
-use super::jetstream::{Config, Limits, Stats, config, limits, running, stats, totals};
+use super::jetstream::{Config, Limits, Stats, config, limits, running, stats};
 use crate::base::format::{Time, is_default};
 use crate::services::jetstream::Handle;
 use crate::services::server::ServerServices;
-use jetstream::server::{AccountDetail, Wanted};
+use cluster::server::MetaReport;
+use jetstream::server::{AccountDetail, StreamDetail, Totals, Wanted};
 use parser::quote::quoted;
 use serde::Serialize;
 use std::time::SystemTime;
@@ -14,12 +15,12 @@ use std::time::SystemTime;
 pub struct JszOptions {
     /// Answer only as the leader of the JetStream cluster.
     pub leader_only: bool,
-    /// Tell how many streams and consumers this server leads.
-    pub raft: bool,
     /// What of accounts is to be shown.
     pub wanted: Wanted,
 }
 
+/// The answer to `leader-only` on a server that is not the meta leader.
+const NOT_LEADER: &str = "filtered response: not leader";
 /// Accounts on a page.
 const DEFAULT_ACCOUNTS: usize = 1024;
 
@@ -38,6 +39,10 @@ pub struct Asked {
     pub direct_consumers: bool,
     /// Configurations.
     pub config: bool,
+    /// The names of RAFT groups, and how many streams and consumers this server leads.
+    pub raft: bool,
+    /// Only the streams that this server leads.
+    pub stream_leader_only: bool,
     /// Where the page starts.
     pub offset: i64,
     /// How many accounts fit: 0 for the default, less for all of them.
@@ -56,6 +61,8 @@ impl From<Asked> for Wanted {
             consumers: asked.consumers,
             direct_consumers: asked.direct_consumers,
             config: asked.config,
+            raft: asked.raft,
+            led_streams_only: asked.stream_leader_only,
             offset: offset.unwrap_or(0),
             limit: match asked.limit {
                 0 => Some(DEFAULT_ACCOUNTS),
@@ -85,6 +92,8 @@ pub struct Jsz {
     consumers_leader: usize,
     messages: u64,
     bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    meta_cluster: Option<MetaReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     account_details: Vec<AccountDetail>,
     total: usize,
@@ -108,28 +117,34 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
         consumers_leader: 0,
         messages: 0,
         bytes: 0,
+        meta_cluster: None,
         account_details: Vec::new(),
         total: 0,
     };
     let Some(handle) = running(server) else {
         if options.leader_only {
-            return Err("filtered response: not leader".to_owned());
+            return Err(NOT_LEADER.to_owned());
         }
         return Ok(document);
     };
     let handle = &*handle;
-    let totals = totals(handle);
+    let raft = options.wanted.raft;
+    let answer = handle.ask(move |member, now, _| {
+        let led = if raft { member.leader_counts() } else { (0, 0) };
+        (member.totals(), led, member.meta_report(now))
+    });
+    let (totals, led, meta) = answer.unwrap_or_else(|| (Totals::default(), (0, 0), handle.meta()));
+    if options.leader_only && meta.as_ref().is_some_and(|meta| !meta.is_leader) {
+        return Err(NOT_LEADER.to_owned());
+    }
     document.disabled = false;
-    document.stats = stats(handle, totals.accounts);
+    document.stats = stats(handle, totals.accounts, meta.as_ref());
+    document.meta_cluster = meta;
     document.config = config(server, handle);
     document.limits = Some(limits(server));
     document.streams = totals.streams;
     document.consumers = totals.consumers;
-    if options.raft {
-        // A server by itself leads all it has.
-        document.streams_leader = totals.streams;
-        document.consumers_leader = totals.consumers;
-    }
+    (document.streams_leader, document.consumers_leader) = led;
     document.messages = totals.messages;
     document.bytes = totals.bytes;
     document.total = totals.accounts;
@@ -162,7 +177,10 @@ pub fn account_details(
             let after = after.map(|stream| stream.name.clone());
             let (account, wanted) = (name.clone(), wanted.clone());
             let part = handle.ask(move |engine, now, out| {
-                engine.account_detail(&account, &wanted, after.as_deref(), count, now, out)
+                let mut part =
+                    engine.account_detail(&account, &wanted, after.as_deref(), count, now, out)?;
+                engine.add_cluster_details(&mut part, wanted.raft, now);
+                Some(part)
             });
             // JetStream has ended, or does not come to it: what is there is shown.
             let Some(part) = part else { return details };
@@ -179,6 +197,11 @@ pub fn account_details(
         }
         if let Some(mut detail) = whole {
             tag(server, &mut detail);
+            if wanted.led_streams_only && handle.settings().clustered.is_some() {
+                let own = &server.info().server_name;
+                let is_led = |stream: &StreamDetail| stream.cluster.as_ref().is_some_and(|c| c.leader == *own);
+                detail.stream_detail.retain(is_led);
+            }
             details.push(detail);
         }
     }

@@ -14,6 +14,7 @@
 
 mod families;
 mod jetstream;
+mod raft;
 
 use super::accountz::accountz;
 use super::accstatz::{AccountStat, accstatz};

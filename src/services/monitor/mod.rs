@@ -11,7 +11,7 @@
 //!
 //! Documents, each a plain structure with the fields of the reference in its order, built from a
 //! snapshot of the server: [`varz`], [`connz`], [`subsz`], [`accountz`], [`accstatz`], [`healthz`],
-//! [`jsz`], [`links`] (routes, gateways, leafnodes), [`queues`], [`debug`] and the page in [`root`];
+//! [`jsz`], [`raftz`], [`links`] (routes, gateways, leafnodes), [`queues`], [`debug`] and the page in [`root`];
 //! [`statusz`], which that page shows, and [`metrics`], which the reference does not have; [`token`] is a part of several. What they
 //! say of subsystems that are switched off is what the reference says then.
 //!
@@ -33,10 +33,12 @@ pub mod links;
 pub mod metrics;
 pub mod parameters;
 pub mod queues;
+pub mod raftz;
 pub mod request;
 pub mod response;
 pub mod root;
 pub mod service;
+mod status_cluster;
 pub mod statusz;
 pub mod subsz;
 pub mod usage;

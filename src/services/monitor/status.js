@@ -107,6 +107,7 @@
         s.rate > 0 && "grows by " + count(s.rate) + "/s",
         s.idle > 10 && "last message " + time(s.idle) + " ago",
         many(s.consumers, "consumer"),
+        s.leader && "leader " + s.leader,
         owner(s.account)
       ]);
     });
@@ -114,6 +115,33 @@
     set("streams_count", rows.length < storage.streams ? rows.length + " of " + count(storage.streams) : "");
     set("stored", bytes(storage.bytes));
     set("messages", many(storage.messages, "message"));
+  }
+
+  function cluster(c) {
+    var online = c.servers.filter(function (s) { return !s.offline; }).length;
+    set("servers_count", online + " of " + c.size + " online in " + c.name + ", " + c.quorum + " needed");
+    list("servers", c.servers.map(function (s) {
+      var role = s.name === c.leader ? "meta leader" : "online";
+      return row(s.name, s.offline ? "offline" : role, s.offline ? 1 : 0, s.offline ? "late" : "", [
+        s.own && "this server",
+        s.own && "leads " + many(c.led_streams, "stream") + " and " + many(c.led_consumers, "consumer"),
+        s.own && !c.leader && ["knows no meta leader", "bad"],
+        s.silent > 3 && ["last heard " + time(s.silent) + " ago", "bad"],
+        s.lag > 0 && ["lacks " + many(s.lag, "change"), "warn"]
+      ]);
+    }), "");
+    set("degraded_count", c.degraded_count ? many(c.degraded_count, "stream") + " in need" : "");
+    list("degraded", c.degraded.map(function (s) {
+      var lacking = Math.min(s.offline.length + s.behind.length + s.unplaced, s.replicas);
+      return row(s.name, s.replicas - lacking + " of " + many(s.replicas, "replica"), lacking / s.replicas, "late", [
+        s.unavailable && ["no leader: takes no messages", "bad"],
+        s.offline.length && ["offline: " + s.offline.join(", "), "bad"],
+        s.behind.length && ["behind: " + s.behind.join(", "), "warn"],
+        s.unplaced && ["no server for " + many(s.unplaced, "replica"), "warn"],
+        s.leader && "leader " + s.leader,
+        owner(s.account)
+      ]);
+    }), "No replica is known to be behind or missing");
   }
 
   function traffic(messages, size) {
@@ -183,6 +211,8 @@
     set("cpu", status.cpu + " %");
     set("cores", "of " + 100 * status.cores + " %");
     alerts(status);
+    at("cluster").hidden = !status.cluster;
+    if (status.cluster) cluster(status.cluster);
     clients(status.clients);
     chart(status.traffic, status.interval);
     if (status.jetstream) {

@@ -9,6 +9,7 @@ use super::healthz::{HealthzOptions, healthz};
 use super::history::{Counters, INTERVAL, per_second, rates};
 use super::jetstream::{running, totals as stored};
 use super::jsz::{Asked, account_details};
+use super::status_cluster::Cluster;
 use crate::base::format::{since, uptime};
 use crate::base::json;
 use crate::core::peers::ClientShared;
@@ -91,6 +92,8 @@ struct Statusz {
     clients: Vec<Client>,
     #[serde(skip_serializing_if = "Option::is_none")]
     jetstream: Option<Storage>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster: Option<Cluster>,
 }
 
 /// A connection; rates are as in [`Statusz::traffic`], seen from the server.
@@ -149,6 +152,9 @@ struct Consumer {
 struct Stream {
     account: String,
     name: String,
+    /// In a cluster, the name of its leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    leader: Option<String>,
     messages: u64,
     bytes: u64,
     max_messages: i64,
@@ -226,6 +232,7 @@ fn look(server: &ServerServices, seen: &mut Seen) -> Statusz {
         traffic: server.monitor.history.rates(),
         clients: clients(server, &mut seen.clients, passed),
         jetstream: storage(server, seen, passed),
+        cluster: Cluster::of(server),
     };
     seen.at = Some(now);
     document
@@ -316,7 +323,7 @@ fn storage(server: &ServerServices, seen: &mut Seen, passed: Duration) -> Option
     let age = |at: Timestamp| (!at.is_zero()).then(|| now.saturating_since(at).as_secs());
     let signed = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
     for account in account_details(server, &handle, &asked.into(), usize::MAX) {
-        for StreamDetail { name, config, state, consumer_detail, .. } in account.stream_detail {
+        for StreamDetail { name, cluster, config, state, consumer_detail, .. } in account.stream_detail {
             let mut furthest = 0;
             for consumer in &consumer_detail {
                 furthest = furthest.max(consumer.num_pending);
@@ -355,6 +362,7 @@ fn storage(server: &ServerServices, seen: &mut Seen, passed: Duration) -> Option
             streams.push(Stream {
                 account: account.id.clone(),
                 name,
+                leader: cluster.filter(|c| !c.raft_group.is_empty()).map(|c| c.leader),
                 messages: state.messages,
                 bytes: state.bytes,
                 max_messages: config.as_ref().map_or(-1, |config| config.max_msgs),

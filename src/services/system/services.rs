@@ -25,7 +25,7 @@ use crate::services::monitor::healthz::{HealthzOptions, healthz};
 use crate::services::monitor::jsz::{Asked, JszOptions, jsz, jsz_of_account};
 use crate::services::monitor::parameters::Subscriptions;
 use crate::services::monitor::subsz::{SubszOptions, subsz};
-use crate::services::monitor::{debug, links, queues, varz};
+use crate::services::monitor::{debug, links, queues, raftz, varz};
 use crate::services::operator::updates;
 use crate::services::profile::named::Named;
 use crate::services::server::ServerServices;
@@ -448,8 +448,7 @@ impl Request<'_> {
             }),
             Service::Jsz => self.with("JszEventOptions", &requests::JSZ, |o| {
                 let leader_only = o.switch("leader_only");
-                let raft = o.switch("raft");
-                match jsz(server, &JszOptions { leader_only, raft, wanted: asked(o).into() }) {
+                match jsz(server, &JszOptions { leader_only, wanted: asked(o).into() }) {
                     // Only the leader answers.
                     Err(_) => Outcome::Silent,
                     Ok(document) => data(&document),
@@ -461,7 +460,9 @@ impl Request<'_> {
                 data(&queues::queues(server, o.switch("all"), &o.text("filter"), true))
             }),
             Service::Raftz => {
-                self.with("RaftzEventOptions", &requests::RAFTZ, |_| Outcome::Data(b"{}".to_vec()))
+                self.with("RaftzEventOptions", &requests::RAFTZ, |o| {
+ data(&raftz::raftz(server, &o.text("account"), &o.text("group")).unwrap_or_default())
+})
             }
             Service::AccountSubsz => self.subsz(Some(self.account())),
             Service::AccountConnz => self.connz(Some(self.account())),
@@ -535,6 +536,8 @@ fn asked(o: &Options) -> Asked {
         consumers: o.switch("consumer"),
         direct_consumers: o.switch("direct_consumer"),
         config: o.switch("config"),
+        raft: o.switch("raft"),
+        stream_leader_only: o.switch("stream_leader_only"),
         offset: o.number("offset"),
         limit: o.number("limit"),
     }

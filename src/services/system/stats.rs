@@ -125,7 +125,7 @@ impl StatszMessage {
             stalled_clients: stats.stalled.load(Ordering::Relaxed),
             routes: server.links.of_kind(Kind::Router).iter().map(RouteStat::of).collect(),
             active_servers: 1 + server.system().map_or(0, |system| system.others()),
-            jetstream: jetstream.map(|_| JetStream::of(server).without_directory()),
+            jetstream: jetstream.map(|_| JetStream::of(server).for_statsz()),
             gomaxprocs: server.reactors.count(),
         };
         StatszMessage { server: stamp, statsz }

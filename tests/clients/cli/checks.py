@@ -7,7 +7,7 @@ import os
 import sys
 import tempfile
 
-from harness import STEP_SECONDS, Server, run_all
+from harness import STEP_SECONDS, Cluster, Server, run_all
 
 
 class Tool:
@@ -227,9 +227,129 @@ async def benchmarks(_):
             assert "msgs/sec" in await nats("bench", "kv", kind, "--bucket", "B", *few)
 
 
+@contextlib.asynccontextmanager
+async def clustered():
+    """A cluster of three, the tool as one of its users, and the tool in the system account."""
+    with tempfile.TemporaryDirectory() as home:
+        async with Cluster() as cluster:
+            system = Tool(cluster, home)
+            system.env |= {"NATS_USER": "sys", "NATS_PASSWORD": "p"}
+            yield cluster, Tool(cluster, home), system
+
+
+async def settled(nats, *info):
+    """The peers in the info of a stream or consumer, once it has a leader and all replicas are current."""
+    while True:
+        code, output = await nats.run(*info, "-j")
+        peers = json.loads(output)["cluster"] if code == 0 else {}
+        if peers.get("leader") and "desired" not in peers and all(r["current"] for r in peers.get("replicas", [])):
+            return peers
+        await asyncio.sleep(0.1)
+
+
+async def cluster_leaders(_):
+    async with clustered() as (cluster, nats, system):
+        await nats("stream", "add", "S", "--subjects", "s.>", "--replicas", "3", "--defaults")
+        await nats("consumer", "add", "S", "C", "--pull", "--defaults")
+        await nats("pub", "s.a", "message {{Count}}", "-J", "--count", "10", "-q")
+        assert "message 1" in await nats("consumer", "next", "S", "C", "--raw")
+        for kind, *names in [("stream", "S"), ("consumer", "S", "C")]:
+            before = await settled(nats, kind, "info", *names)
+            assert "New leader elected" in await nats(kind, "cluster", "step-down", *names)
+            after = await settled(nats, kind, "info", *names)
+            assert after["leader"] != before["leader"] and len(after["replicas"]) == 2, after
+            await nats(kind, "cluster", "step-down", *names, "--preferred", before["leader"])
+            assert (await settled(nats, kind, "info", *names))["leader"] == before["leader"]
+        assert "message 2" in await nats("consumer", "next", "S", "C", "--raw")
+        for report in [await nats("stream", "report"), await nats("consumer", "report", "S")]:
+            assert all(name in report for name in cluster.servers), report
+        peers = ("--peer-expect", "3", "--peer-lag-critical", "5", "--peer-seen-critical", "1m")
+        assert "OK" in await nats("server", "check", "stream", "--stream", "S", *peers)
+
+        before = (await cluster.monitor("S0", "/jsz"))["meta_cluster"]["leader"]
+        assert "New leader elected" in await system("server", "raft", "step-down", "-f")
+        await cluster.healthy()
+        assert (await cluster.monitor("S0", "/jsz"))["meta_cluster"]["leader"] != before
+        await nats("stream", "edit", "S", "--replicas", "1", "-f")
+        assert "replicas" not in await settled(nats, "stream", "info", "S")
+        assert (await nats.state("S"))["messages"] == 10
+
+
+async def cluster_reports(_):
+    async with clustered() as (cluster, nats, system):
+        await nats("stream", "add", "ORDERS", "--subjects", "s.>", "--replicas", "3", "--defaults")
+        await nats("consumer", "add", "ORDERS", "WORKER", "--pull", "--defaults")
+        await cluster.healthy()
+        report = await system("server", "report", "jetstream", "3")
+        assert "RAFT Meta Group Information" in report and report.count(" yes ") == 1, report
+        assert all(report.count(name) >= 2 for name in cluster.servers), report
+        for command in [("list", "3"), ("report", "health", "3"), ("stream-check", "--expected", "3"),
+                        ("consumer-check", "--expected", "3")]:
+            report = await system("server", *command)
+            assert all(name in report for name in cluster.servers) and "UNSYNCED" not in report, report
+        answers = (await system("server", "request", "raft")).splitlines()
+        states = sorted(json.loads(answer)["data"]["SYS"]["_meta_"]["state"] for answer in answers)
+        assert states == ["FOLLOWER", "FOLLOWER", "LEADER"], answers
+        check = ("server", "check", "meta", "--expect", "3", "--lag-critical", "5", "--seen-critical", "1m")
+        assert "OK" in await system(*check)
+
+        leader = (await cluster.monitor("S0", "/jsz"))["meta_cluster"]["leader"]
+        lost = next(name for name in cluster.servers if name != leader)
+        await cluster.servers[lost].kill()
+        while "offline" not in (await system.run(*check))[1]:
+            await asyncio.sleep(0.1)
+        await system("server", "cluster", "peer-remove", lost, "-f")
+        while (await cluster.monitor(leader, "/jsz"))["meta_cluster"]["cluster_size"] != 2:
+            await asyncio.sleep(0.1)
+
+
+async def cluster_buckets(_):
+    async with clustered() as (cluster, nats, _):
+        await nats("kv", "add", "B", "--replicas", "3", "--history", "5")
+        await nats("kv", "create", "B", "key", "one")
+        await nats("kv", "update", "B", "key", "two", "1")
+        await nats.refused("wrong last sequence", "kv", "update", "B", "key", "three", "1")
+        content = os.urandom(300_000)
+        with open(f"{nats.home}/file", "wb") as file:
+            file.write(content)
+        await nats("object", "add", "O", "--replicas", "3")
+        await nats("object", "put", "O", "file", "--no-progress")
+        await settled(nats, "stream", "info", "OBJ_O")
+        await cluster.servers[(await settled(nats, "stream", "info", "KV_B"))["leader"]].stop()
+        # Gets are answered by any replica that is current, so they wait for the next leader.
+        while (await nats.run("kv", "get", "B", "key", "--raw", "--timeout", "1s"))[1].strip() != "two":
+            await asyncio.sleep(0.1)
+        history = await nats("kv", "history", "B", "key")
+        assert "one" in history and "two" in history, history
+        await nats("object", "get", "O", "file", "-O", "back", "--no-progress")
+        with open(f"{nats.home}/back", "rb") as file:
+            assert file.read() == content
+
+
+async def cluster_backup_and_restore(_):
+    async with clustered() as (cluster, nats, _):
+        await nats("stream", "add", "S", "--subjects", "s.>", "--replicas", "3", "--defaults")
+        await nats("pub", "s.a", "message {{Count}}", "-J", "--count", "100", "-q")
+        await nats("consumer", "add", "S", "C", "--pull", "--defaults")
+        await nats("consumer", "next", "S", "C", "--count", "20", "--raw")
+        while (await nats.json("consumer", "info", "S", "C", "-j"))["num_ack_pending"]:
+            await asyncio.sleep(0.05)
+        await nats("backup", "stream", "S", "one", "--no-progress")
+        await nats("stream", "rm", "S", "-f")
+        await nats("backup", "restore", "stream", "one", "--no-progress")
+        assert len((await settled(nats, "stream", "info", "S"))["replicas"]) == 2
+        await settled(nats, "consumer", "info", "S", "C")
+        assert "message 21" in await nats("consumer", "next", "S", "C", "--raw")
+        await cluster.healthy()
+        for name in cluster.servers:
+            while (await cluster.monitor(name, "/jsz"))["messages"] != 100:
+                await asyncio.sleep(0.1)
+
+
 SCENARIOS = [
     streams, mirrors_and_sources, batches_and_schedules, consumers, buckets_of_keys,
     buckets_of_objects, backup_and_restore, benchmarks,
+    cluster_leaders, cluster_reports, cluster_buckets, cluster_backup_and_restore,
 ]
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ import urllib.request
 import nats
 from nats import errors
 
+import clustered
 import extensions
 import jetstream
 from credentials import credentials
@@ -417,4 +418,4 @@ SCENARIOS = [
 ]
 
 if __name__ == "__main__":
-    sys.exit(asyncio.run(run_all("python", SCENARIOS + jetstream.SCENARIOS + extensions.SCENARIOS)))
+    sys.exit(asyncio.run(run_all("python", SCENARIOS + jetstream.SCENARIOS + extensions.SCENARIOS + clustered.SCENARIOS)))

@@ -1,13 +1,16 @@
 """A server process for the checks, a raw connection to it, and the runner of the scenarios."""
 
 import asyncio
+import json
 import os
 import re
 import signal
+import socket
 import sys
 import tempfile
 import time
 import traceback
+import urllib.request
 
 SCENARIO_SECONDS = 40
 STEP_SECONDS = 15
@@ -108,6 +111,69 @@ class Server:
                 assert line.startswith(b"INFO "), line
         finally:
             writer.close()
+
+
+class Cluster:
+    """Three servers with JetStream, named S0 to S2. The user `sys` (password `p`) is in the system account."""
+
+    async def __aenter__(self):
+        self.directory = tempfile.TemporaryDirectory()
+        # A bound socket keeps others from the port of a route; the server can still listen on it.
+        self.sockets = [socket.socket() for _ in range(3)]
+        for held in self.sockets:
+            held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            held.bind(("127.0.0.1", 0))
+        addresses = [f"127.0.0.1:{held.getsockname()[1]}" for held in self.sockets]
+        routes = ", ".join(f'"nats://{address}"' for address in addresses)
+        self.servers = {}
+        for n, address in enumerate(addresses):
+            path = f"{self.directory.name}/S{n}"
+            with open(f"{path}.conf", "w") as file:
+                file.write(f"""
+                    server_name: S{n}
+                    jetstream {{ store_dir: "{path}" }}
+                    cluster {{ name: C, listen: "{address}", routes: [{routes}] }}
+                    accounts {{
+                        SYS {{ users: [{{ user: sys, password: p }}] }}
+                        A {{ jetstream: enabled, users: [{{ user: a, password: p }}] }}
+                    }}
+                    system_account: SYS
+                    no_auth_user: a
+                """)
+            self.servers[f"S{n}"] = Server("-c", f"{path}.conf", "-m", "-1")
+        try:
+            for server in self.servers.values():
+                await server.start()
+            await self.healthy()
+        except BaseException:
+            await self.__aexit__()
+            raise
+        return self
+
+    async def __aexit__(self, *_):
+        for server in self.servers.values():
+            await server.kill()
+        for held in self.sockets:
+            held.close()
+        self.directory.cleanup()
+
+    @property
+    def url(self):
+        return ",".join(server.url for server in self.servers.values())
+
+    async def monitor(self, name, path):
+        """A document of a server; None for an answer other than 200."""
+        url = f"http://127.0.0.1:{self.servers[name].monitor_port}{path}"
+        try:
+            return await asyncio.to_thread(lambda: json.load(urllib.request.urlopen(url, timeout=STEP_SECONDS)))
+        except urllib.error.HTTPError:
+            return None
+
+    async def healthy(self):
+        """Returns when every server has passed its readiness probe."""
+        for name in self.servers:
+            while not await self.monitor(name, "/healthz"):
+                await asyncio.sleep(0.1)
 
 
 async def run_all(language, scenarios):

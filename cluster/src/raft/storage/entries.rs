@@ -15,7 +15,7 @@ use jetstream::memstore::MemoryStore;
 use jetstream::metadata::Metadata;
 use jetstream::store::{DiscardNewCheck, NewMessage, Store, StoreEffect};
 use jetstream::time::Timestamp;
-use jetstream::types::StreamSequence;
+use jetstream::types::{StreamSequence, StreamState};
 
 use super::home::Home;
 use crate::raft::types::{Index, LogSummary, Position, Record};
@@ -115,6 +115,11 @@ impl Entries {
                 self.warnings.push(text);
             }
         }
+    }
+
+    /// The state of the store, unless it is closed.
+    pub fn state(&mut self) -> Option<StreamState> {
+        self.store.as_mut().map(|store| store.as_store().fast_state())
     }
 
     /// First and last index held; the first is greater when nothing is.

@@ -282,6 +282,11 @@ impl GroupFiles {
             .map_err(|error| disk_error("remove", dir, &error))
     }
 
+    /// The state of the store of the entries, unless it is closed.
+    pub fn state(&mut self) -> Option<jetstream::types::StreamState> {
+        self.entries.state()
+    }
+
     /// What an operator should read, since the last call.
     pub fn take_warnings(&mut self) -> Vec<String> {
         self.entries.take_warnings()

@@ -44,6 +44,7 @@ use jetstream::filestore::encryption::{Cipher, EncryptionConfig};
 use jetstream::metadata::Metadata;
 use jetstream::server::{Keys, Secrets};
 use jetstream::time::Timestamp;
+use jetstream::types::StreamState;
 
 use self::group::{GroupFiles, Rest};
 use super::types::{LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Recovered, WriteId};
@@ -110,6 +111,8 @@ pub struct GroupLog {
     settle_at: Option<Timestamp>,
     failure: Option<StoreError>,
     warnings: Vec<String>,
+    state: StreamState,
+    last_snapshot: Timestamp,
 }
 
 impl GroupLog {
@@ -123,6 +126,8 @@ impl GroupLog {
         let warnings = files.take_warnings();
         let log = GroupLog {
             settle_at: settle_at(&files, None, now),
+            state: files.state().unwrap_or_default(),
+            last_snapshot: Timestamp::default(),
             files: Some(Box::new(files)),
             writes: Vec::new(),
             reads: Vec::new(),
@@ -177,8 +182,12 @@ impl GroupLog {
         if self.writes.is_empty() && self.reads.is_empty() && !settles {
             return None;
         }
+        let files = self.files.take()?;
+        if self.writes.iter().any(|write| matches!(write, LogWrite::Install(_) | LogWrite::Compact(_))) {
+            self.last_snapshot = now;
+        }
         Some(LogJob {
-            files: self.files.take()?,
+            files,
             writes: std::mem::take(&mut self.writes),
             reads: std::mem::take(&mut self.reads),
             through: self.taken,
@@ -198,6 +207,9 @@ impl GroupLog {
             Ok(()) => {
                 let before = self.settle_at.filter(|_| !settles);
                 self.settle_at = settle_at(&files, before, now);
+                if let Some(state) = files.state() {
+                    self.state = state;
+                }
                 self.files = Some(files);
             }
             Err(error) => {
@@ -215,6 +227,16 @@ impl GroupLog {
     /// Files that cannot be removed.
     pub fn delete(self) -> StoreResult<()> {
         self.files.map_or(Ok(()), |files| files.delete())
+    }
+
+    /// The store of the entries as of the last job, for monitoring.
+    pub fn state(&self) -> &StreamState {
+        &self.state
+    }
+
+    /// When the last snapshot was written; zero if none was since the log was opened.
+    pub fn last_snapshot(&self) -> Timestamp {
+        self.last_snapshot
     }
 
     /// Why the log gave up, if it did.

@@ -69,7 +69,7 @@ pub(super) struct Replicated {
     pub leads: Option<(Term, Timestamp)>,
     /// This server starts the first election.
     is_preferred: bool,
-    has_had_leader: bool,
+    pub has_had_leader: bool,
     replies: Vec<Reply>,
 }
 

@@ -165,7 +165,23 @@ impl Cluster {
         }
     }
 
+    /// A change replaces the assignment that failed. The removal of a stream takes its consumers along.
+    fn forget_failures(&mut self, change: &Change) {
+        let (mut changed, failures) = (stream_of(change), &mut self.control.failures);
+        match change {
+            Change::Stream(..) => {}
+            Change::NoStream(..) => failures.retain(|failed, _| {
+                failed.account != changed.account || failed.stream != changed.stream
+            }),
+            Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _) => {
+                changed.consumer = Some(consumer.name.clone());
+            }
+        }
+        failures.remove(&changed);
+    }
+
     fn follow(&mut self, change: Change, origin: Origin, turn: &mut Turn<'_>) {
+        self.forget_failures(&change);
         match change {
             Change::Stream(new, old) => self.follow_stream(&new, old.as_deref(), origin, turn),
             Change::NoStream(gone, reply) => self.follow_stream_removal(&gone, &reply, turn),

@@ -12,24 +12,28 @@
 //! - [`orphans`]: stored streams without an assignment;
 //! - [`servers`]: the other servers, and this server's membership;
 //! - [`leadership`]: step-downs, lame duck mode, observers, balancing;
+//! - [`health`], [`reports`]: what monitoring shows;
 //! - [`info`], [`advisories`], [`usage`]: what clients and other servers are told.
 
 mod admin;
 mod advisories;
 mod assets;
 mod consumer_requests;
+mod health;
 mod hosting;
 mod info;
 mod leadership;
 mod migration;
 mod orphans;
 mod reconciling;
+mod reports;
 mod results;
 mod servers;
 mod stream_requests;
 mod usage;
 
 pub(super) use hosting::Origin;
+pub use reports::{DegradedStream, GroupReport, MetaReport, PeerReport};
 
 use super::requests::WaitingRequest;
 use super::{Cluster, Settings, Turn};
@@ -45,6 +49,7 @@ use leadership::Leadership;
 use migration::Migrations;
 use orphans::Orphans;
 use servers::Servers;
+use std::collections::BTreeMap;
 use usage::Usage;
 
 /// Interval of the periodic checks.
@@ -57,6 +62,8 @@ pub(super) struct Control {
     changes: Changes,
     assets: Assets,
     migrations: Migrations,
+    /// Why assignments could not be carried out on this server, for `/healthz`.
+    failures: BTreeMap<Asset, String>,
     orphans: Orphans,
     servers: Servers,
     leadership: Leadership,
@@ -80,6 +87,7 @@ impl Control {
             changes: Changes::default(),
             assets: Assets::default(),
             migrations: Migrations::new(random),
+            failures: BTreeMap::new(),
             orphans: Orphans::default(),
             servers: Servers::default(),
             leadership: Leadership::new(settings),

@@ -34,6 +34,7 @@ impl Cluster {
     /// Logs a failure, and reports it to the meta leader if a client waits.
     pub(super) fn report_failure(&mut self, asset: &Asset, error: ApiError, reply: Option<Reply>, turn: &mut Turn<'_>) {
         turn.out.log(Level::Warn, &format!("JetStream cluster could not run {asset}: {error}"));
+        self.control.failures.insert(asset.clone(), error.to_string());
         let Some(reply) = reply else { return };
         let is_update = reply.announcement != Announcement::Created;
         let mut report = json!({ "account": asset.account, "stream": asset.stream });

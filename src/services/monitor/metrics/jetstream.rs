@@ -11,11 +11,11 @@ use serde_json::Value;
 use std::time::SystemTime;
 
 /// The first part of names, unless another is asked for.
-const PREFIX: &str = "jetstream";
+pub(super) const PREFIX: &str = "jetstream";
 /// Streams that are shown, by account and name.
-const MAX_STREAMS: usize = 1000;
+pub(super) const MAX_STREAMS: usize = 1000;
 /// Consumers that are shown where that is asked for.
-const MAX_CONSUMERS: usize = 10_000;
+pub(super) const MAX_CONSUMERS: usize = 10_000;
 
 /// What the exporter calls the figures of an account, and where they stand in its details.
 const ACCOUNT: [(&str, &str); 4] = [
@@ -67,6 +67,10 @@ fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
+fn flag(is_set: bool) -> &'static str {
+    if is_set { "true" } else { "false" }
+}
+
 fn number(value: &Value, pointer: &str) -> Value {
     value.pointer(pointer).cloned().unwrap_or_else(|| 0.into())
 }
@@ -96,11 +100,12 @@ pub(super) fn all(
         figures.histogram("jetstream_sync_seconds", &handle.sync_durations(), NANOS_PER_SECOND);
     }
     let families = &mut figures.families;
+    let meta = running(server).and_then(|handle| handle.meta());
     let labels = [
         ("cluster", info.cluster.as_str()),
         ("domain", options.jetstream.domain.as_str()),
-        ("is_meta_leader", "true"),
-        ("meta_leader", ""),
+        ("is_meta_leader", flag(meta.as_ref().is_none_or(|meta| meta.is_leader))),
+        ("meta_leader", meta.as_ref().map_or("", |meta| meta.leader.as_str())),
         ("server_id", name),
         ("server_name", name),
     ];
@@ -119,11 +124,15 @@ pub(super) fn all(
         families.gauge(PREFIX, &format!("server_{figure}"), &shown, value);
     }
     let Some(handle) = running(server) else { return Ok(()) };
+    if let Some(meta) = &meta {
+        super::raft::all(families, &handle, meta, name, consumers);
+    }
     let asked = Asked {
         accounts: true,
         streams: true,
         consumers,
         config: true,
+        raft: true,
         limit: i64::try_from(MAX_ACCOUNTS).unwrap_or(i64::MAX),
         ..Asked::default()
     };
@@ -152,11 +161,13 @@ fn stream(
     server: &str,
     left: &mut usize,
 ) {
+    // A single server has no leader in its infos, and leads everything.
+    let leads = |info: &Value| info["cluster"].is_null() || text(info, "/cluster/leader") == server;
     let own = [
-        ("is_stream_leader", "true"),
-        ("stream_leader", server),
+        ("is_stream_leader", flag(leads(detail))),
+        ("stream_leader", if leads(detail) { server } else { text(detail, "/cluster/leader") }),
         ("stream_name", text(detail, "/name")),
-        ("stream_raft_group", ""),
+        ("stream_raft_group", text(detail, "/stream_raft_group")),
     ];
     let labels = sorted(account, &own);
     let shown = labelled(&labels);
@@ -183,7 +194,7 @@ fn stream(
             ("consumer_desc", text(consumer, "/config/description")),
             ("consumer_leader", text(consumer, "/cluster/leader")),
             ("consumer_name", text(consumer, "/name")),
-            ("is_consumer_leader", "true"),
+            ("is_consumer_leader", flag(leads(consumer))),
         ];
         let labels = labelled(&sorted(&labels, &own));
         for (figure, pointer) in CONSUMER {

@@ -1,0 +1,90 @@
+//! Metrics of a JetStream cluster, which the exporter does not have: the meta group, the state of each RAFT group,
+//! and the lag of each replica.
+
+use super::families::{Families, labelled};
+use super::jetstream::{MAX_CONSUMERS, MAX_STREAMS, PREFIX};
+use crate::services::jetstream::Handle;
+use crate::services::monitor::raftz::state_name;
+use cluster::meta::convergence::Asset;
+use cluster::raft::State;
+use cluster::server::{GroupReport, MetaReport};
+
+/// Reads one figure of a group.
+type Figure = fn(&GroupReport) -> u64;
+
+const GROUP: [(&str, Figure); 10] = [
+    ("term", |group| group.term),
+    ("last_index", |group| group.last_index),
+    ("committed_index", |group| group.committed),
+    ("applied_index", |group| group.applied),
+    ("has_leader", |group| group.leader.is_some().into()),
+    ("members", |group| group.size.into()),
+    ("quorum", |group| group.quorum as u64),
+    ("catching_up", |group| group.catching_up.into()),
+    ("damaged", |group| group.damaged.into()),
+    ("log_bytes", |group| group.log.bytes),
+];
+
+/// Adds the metrics of the meta group and of streams, and with `consumers` those of consumers.
+pub(super) fn all(
+    families: &mut Families,
+    handle: &Handle,
+    meta: &MetaReport,
+    server: &str,
+    consumers: bool,
+) {
+    let answer = handle.ask(move |member, now, _| {
+        let mut left = (MAX_STREAMS + 1, if consumers { MAX_CONSUMERS } else { 0 });
+        let is_wanted = |asset: &Asset, _: &str| {
+            let left = if asset.consumer.is_some() { &mut left.1 } else { &mut left.0 };
+            let fits = *left > 0;
+            *left = left.saturating_sub(1);
+            fits
+        };
+        (member.group_reports(is_wanted, now), member.degraded_streams(now))
+    });
+    let Some((Some(groups), degraded)) = answer else { return };
+    let labels = labelled(&[("server_name", server)]);
+    let of_cluster = [
+        ("servers_offline", meta.replicas.iter().filter(|replica| replica.offline).count()),
+        ("streams_degraded", degraded.len()),
+        ("streams_unavailable", degraded.iter().filter(|stream| stream.unavailable).count()),
+    ];
+    for (figure, value) in of_cluster {
+        families.gauge(PREFIX, &format!("cluster_{figure}"), &labels, value);
+    }
+    groups.iter().for_each(|report| group(families, report, server));
+}
+
+fn group(families: &mut Families, report: &GroupReport, server: &str) {
+    let Asset { account, stream, consumer } = &report.asset;
+    let own = [
+        ("account", account.as_str()),
+        ("consumer_name", consumer.as_deref().unwrap_or_default()),
+        ("raft_group", &report.name),
+        ("server_name", server),
+        ("stream_name", stream),
+    ];
+    let with = |label: (&str, &str)| {
+        let mut labels = own.to_vec();
+        labels.push(label);
+        labels.sort_unstable();
+        labelled(&labels)
+    };
+    let labels = labelled(&own);
+    for (name, figure) in GROUP {
+        families.gauge(PREFIX, &format!("raft_{name}"), &labels, figure(report));
+    }
+    for state in [State::Follower, State::Candidate, State::Leader, State::Closed] {
+        let labels = with(("state", state_name(state)));
+        families.gauge(PREFIX, "raft_state", &labels, u8::from(report.state == state));
+    }
+    for peer in &report.peers {
+        // Only the leader reports on replicas, so that each has one series in the whole cluster.
+        let (Some(lag), Some(silence)) = (peer.lag, peer.silence) else { continue };
+        let labels = with(("peer", &peer.name));
+        families.gauge(PREFIX, "replica_lag_entries", &labels, lag);
+        families.gauge(PREFIX, "replica_last_seen_seconds", &labels, silence.as_secs_f64());
+        families.gauge(PREFIX, "replica_online", &labels, u8::from(peer.online));
+    }
+}

@@ -1,0 +1,138 @@
+//! `/raftz`: this server's members of RAFT groups (spec 04 §3.12, spec 08a §16).
+
+use super::jetstream::running;
+use crate::base::format::{GoDuration, is_default};
+use crate::services::server::ServerServices;
+use cluster::raft::State;
+use cluster::server::{GroupReport, PeerReport};
+use jetstream::time::Timestamp;
+use jetstream::types::StreamState;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// The document: groups by account and name.
+pub type Raftz = BTreeMap<String, BTreeMap<String, Group>>;
+
+/// This server's member of one group.
+#[derive(Debug, Serialize)]
+pub struct Group {
+    id: String,
+    state: &'static str,
+    size: u32,
+    quorum_needed: usize,
+    #[serde(skip_serializing_if = "is_default")]
+    observer: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    overrun: bool,
+    committed: u64,
+    applied: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    catching_up: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    leader: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    leader_since: Option<Timestamp>,
+    ever_had_leader: bool,
+    term: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    voted_for: Option<String>,
+    pterm: u64,
+    pindex: u64,
+    system_account: bool,
+    traffic_account: String,
+    /// The engine takes proposals, entries and responses as they come: these three queues do not exist here.
+    ipq_proposal_len: u64,
+    ipq_entry_len: u64,
+    ipq_resp_len: u64,
+    /// Committed entries that are not applied yet.
+    ipq_apply_len: u64,
+    wal: StreamState,
+    /// The reference prints an empty object for any error, and tools decode that. `/healthz` has the text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    wal_error: Option<serde_json::Map<String, serde_json::Value>>,
+    peers: BTreeMap<String, Peer>,
+}
+
+#[derive(Debug, Serialize)]
+struct Peer {
+    name: String,
+    known: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    last_replicated_index: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_seen: Option<String>,
+}
+
+/// The role of a member as `/raftz` and the metrics name it.
+pub fn state_name(state: State) -> &'static str {
+    match state {
+        State::Follower => "FOLLOWER",
+        State::Candidate => "CANDIDATE",
+        State::Leader => "LEADER",
+        State::Closed => "CLOSED",
+    }
+}
+
+impl From<GroupReport> for Group {
+    fn from(report: GroupReport) -> Group {
+        let committed = report.committed;
+        let peer = |peer: PeerReport| {
+            let shown = Peer {
+                name: peer.name,
+                known: peer.known,
+                last_replicated_index: peer.lag.map_or(0, |lag| committed.saturating_sub(lag)),
+                last_seen: peer.silence.map(|silence| GoDuration(silence).to_string()),
+            };
+            (peer.id.to_string(), shown)
+        };
+        Group {
+            id: report.id.to_string(),
+            state: state_name(report.state),
+            size: report.size,
+            quorum_needed: report.quorum,
+            observer: report.observer,
+            overrun: report.overrun,
+            committed,
+            applied: report.applied,
+            catching_up: report.catching_up,
+            leader: report.leader.map(|leader| leader.to_string()),
+            leader_since: report.leader_since,
+            ever_had_leader: report.ever_had_leader,
+            term: report.term,
+            voted_for: report.vote.map(|vote| vote.to_string()),
+            pterm: report.last_term,
+            pindex: report.last_index,
+            system_account: true,
+            traffic_account: report.traffic_account,
+            ipq_proposal_len: 0,
+            ipq_entry_len: 0,
+            ipq_resp_len: 0,
+            ipq_apply_len: committed.saturating_sub(report.applied),
+            wal: report.log,
+            wal_error: report.log_failed.then(serde_json::Map::new),
+            peers: report.peers.into_iter().map(peer).collect(),
+        }
+    }
+}
+
+/// The groups of an account, or the one named `group`. An empty account is the system account, which has the meta
+/// group. `None` where JetStream is not clustered or does not answer.
+pub fn raftz(server: &ServerServices, account: &str, group: &str) -> Option<Raftz> {
+    let account = match account {
+        "" => server.system_account()?.name.clone(),
+        name => name.to_owned(),
+    };
+    let group = group.to_owned();
+    let reports = running(server)?.ask(move |member, now, _| {
+        member.group_reports(
+            |asset, name| asset.account == account && (group.is_empty() || name == group),
+            now,
+        )
+    })??;
+    let mut document = Raftz::new();
+    for report in reports {
+        let groups = document.entry(report.asset.account.clone()).or_default();
+        groups.insert(report.name.clone(), report.into());
+    }
+    Some(document)
+}
