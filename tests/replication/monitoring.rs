@@ -65,6 +65,7 @@ fn every_server_shows_the_meta_group() {
         assert_eq!(varz["jetstream"]["stats"]["storage"], jsz["bytes"]);
         let total = 3 * jsz["bytes"].as_u64().expect("bytes");
         cluster.client(n).api_until("INFO", |info| info["storage"] == total);
+        document(&cluster, n, "/jsz?acc=A", |jsz| jsz["account_details"][0]["storage"] == total);
         let statsz = ask(&mut system, &subject(&cluster, n, "STATSZ"), &json!({}));
         let statsz = &statsz["statsz"]["jetstream"]["meta"];
         for meta in [&jsz["meta_cluster"], &varz["jetstream"]["meta"], statsz] {

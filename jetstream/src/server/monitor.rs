@@ -67,8 +67,10 @@ pub struct Wanted {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct ApiDetail {
     level: u32,
-    total: u64,
-    errors: u64,
+    /// Requests that were answered.
+    pub total: u64,
+    /// Those of them that failed.
+    pub errors: u64,
 }
 
 /// An account.
@@ -84,7 +86,8 @@ pub struct AccountDetail {
     reserved_storage: u64,
     accounts: usize,
     ha_assets: usize,
-    api: ApiDetail,
+    /// Its requests to the API.
+    pub api: ApiDetail,
     /// Its streams by name, as far as they were asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stream_detail: Vec<StreamDetail>,
@@ -233,7 +236,7 @@ impl JetStream {
         let account = self.accounts.get(name).filter(|account| account.enabled)?;
         let used = |storage| {
             let tiers = account.usage.tiers().into_iter();
-            tiers.map(|tier| tier.used.get(storage)).fold(0, i64::saturating_add)
+            tiers.map(|tier| tier.used.everywhere(storage)).fold(0, i64::saturating_add)
         };
         let limit = |storage| {
             let limits = account.limits.get(UNTIERED);

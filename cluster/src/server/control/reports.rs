@@ -187,11 +187,14 @@ impl Member {
         (totals.streams.saturating_sub(streams), totals.consumers.saturating_sub(consumers))
     }
 
-    /// Adds the peers of each stream and consumer to the details of an account, and with `raft` the names of their
-    /// groups. A single server adds nothing.
+    /// Adds to the details of an account the requests that other servers answered, the peers of each stream and
+    /// consumer, and with `raft` the names of their groups. A single server adds nothing.
     pub fn add_cluster_details(&self, account: &mut AccountDetail, raft: bool, now: Timestamp) {
         let Some(cluster) = self.cluster.as_deref() else { return };
         let time = now.saturating_since(cluster.since);
+        let (total, errors) = cluster.control.usage.remote_api_counts(&account.id);
+        account.api.total = account.api.total.saturating_add(total);
+        account.api.errors = account.api.errors.saturating_add(errors);
         for stream in &mut account.stream_detail {
             cluster.add_details(&account.id, stream, raft, &self.engine, time);
         }
@@ -243,6 +246,7 @@ impl Cluster {
         let mut replicas = self.replica_infos(id, self.meta_members(), time);
         replicas.retain(|replica| leader.is_none() || replica.name != self.settings.server_name);
         let pending = self.control.requests.len();
+        let pending_entries = raft.map_or(0, |raft| raft.last().index.0 - raft.log_start().index.0);
         MetaReport {
             name: self.settings.cluster.clone(),
             leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
@@ -255,8 +259,9 @@ impl Cluster {
             pending_requests: pending,
             pending_infos: 0,
             snapshot: SnapshotReport {
-                pending_entries: raft.map_or(0, |raft| raft.last().index.0 - raft.log_start().index.0),
-                pending_size: log.map_or(0, |log| log.state().bytes),
+                pending_entries,
+                // The store keeps a few replaced entries until removing them is worth a rewrite.
+                pending_size: log.filter(|_| pending_entries > 0).map_or(0, |log| log.state().bytes),
                 last_time: log.map(|log| log.last_snapshot()).unwrap_or_default(),
             },
             is_leader: self.meta.leads.is_some(),
