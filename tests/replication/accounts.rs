@@ -13,13 +13,13 @@ fn tier(disk_storage: i64, streams: i64) -> JetStreamLimits {
 fn claims_are_loaded_where_they_are_needed_and_limit_each_tier() {
     let (realm, mut tenant) = (Realm::new(), Tenant::new("T"));
     let tiers = [("R1".to_owned(), tier(100 << 10, 2)), ("R3".to_owned(), tier(50 << 10, 1))];
-    tenant.claims.nats.limits.tiered_limits = tiers.into();
+    tenant.claims.account.limits.tiers = tiers.into();
     let mut cluster = Cluster::plan(Layout {
         accounts: realm.memory(&[&tenant]).replace("debug: true", ""),
         ..Layout::of(3)
     });
     (0..3).for_each(|n| cluster.launch(n));
-    let user = tenant.user_with(|claims| claims.nats.bearer_token = true);
+    let user = tenant.user_with(|claims| claims.user.bearer_token = true);
     // Only this server has a client of the account, and it is not the meta leader.
     let entry = cluster.other_than(&[cluster.meta_leader()]);
     let connect = |cluster: &Cluster| {
