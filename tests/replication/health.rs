@@ -153,25 +153,26 @@ fn an_assignment_that_failed_is_reported_until_an_update_succeeds() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     let mut stream = json!({ "name": "S", "subjects": ["s"], "num_replicas": 3 });
-    let mut consumer = json!({ "durable_name": "c" });
+    let mut consumer = json!({ "durable_name": "c", "num_replicas": 1 });
     client.create_stream(stream.clone());
     client.create_consumer("S", consumer.clone());
     client.publish("s", "x");
-    cluster.settled_peers("S.c", 3);
+    let n = cluster.consumer_leader("S", "c");
     for (directory, error) in [
         ("S/obs/c", "JetStream consumer 'A > S > c' is not current: consumer assignment error: "),
         ("S", "JetStream stream 'A > S' is not current: stream assignment error: "),
     ] {
         // A file in the place of its directory keeps the server from opening the asset.
-        wait_until_healthy(&cluster, 2);
-        cluster.stop(2);
-        let path = cluster.nodes[2].store.path().join("jetstream/A/streams").join(directory);
+        wait_until_healthy(&cluster, n);
+        cluster.stop(n);
+        let path = cluster.nodes[n].store.path().join("jetstream/A/streams").join(directory);
         std::fs::remove_dir_all(&path).expect("the directory of the asset");
         std::fs::write(&path, "").expect("a file");
-        cluster.launch(2);
-        wait_for_error(&cluster, 2, &[error]);
+        cluster.launch(n);
+        wait_for_error(&cluster, n, &[error]);
 
         std::fs::remove_file(&path).expect("the file");
+        let mut client = cluster.client(n);
         if directory == "S" {
             stream["description"] = "updated".into();
             client.api_ok("STREAM.UPDATE.S", stream.clone());
@@ -179,8 +180,7 @@ fn an_assignment_that_failed_is_reported_until_an_update_succeeds() {
             consumer["description"] = "updated".into();
             client.create_consumer("S", consumer.clone());
         }
-        wait_until_healthy(&cluster, 2);
-        let jsz = cluster[2].monitor("/jsz");
-        assert_eq!(json!([jsz["messages"], jsz["consumers"]]), json!([1, 1]), "{jsz}");
+        wait_until_healthy(&cluster, n);
+        cluster[n].wait_for_monitor("/jsz", |jsz| jsz["messages"] == 1 && jsz["consumers"] == 1);
     }
 }

@@ -105,7 +105,7 @@ fn every_server_shows_its_replicas_and_their_groups() {
         let jsz = document(&cluster, n, "/jsz?consumers=true&raft=true", |jsz| {
             let consumer = &stream_of(jsz)["consumer_detail"][0];
             let positions = ["delivered", "ack_floor"].map(|key| [&consumer[key]["stream_seq"], &consumer[key]["consumer_seq"]]);
-            json!(positions) == json!([[4, 4], [2, 2]]) && jsz["messages"] == 10
+            json!(positions) == json!([[4, 4], [2, 2]]) && consumer["num_ack_pending"] == 2 && jsz["messages"] == 10
         });
         let led = ["streams_leader", "consumers_leader"].map(|key| jsz[key].as_u64().unwrap_or(0));
         assert_eq!(led, [n == stream_leader, n == consumer_leader].map(u64::from), "{jsz}");

@@ -147,11 +147,18 @@ impl Consumer {
             }
             ack_floor = state.ack_floor;
         }
+        // A follower delivers nothing: it shows the state that its group has committed.
+        let agreed = self.agreed_state().filter(|_| self.is_asleep());
+        if let Some(state) = agreed {
+            (delivered, ack_floor) = (state.delivered, state.ack_floor);
+        }
         let remaining = self.pause_remaining(turn.now);
         let is_redelivered = |count: &&i64| **count > 0;
         // Where nothing is delivered again, the count would only tell what was given up.
         let num_redelivered = if config.max_deliver == 1 {
             0
+        } else if let Some(state) = agreed {
+            state.redelivered.len()
         } else {
             self.progress.redelivered.values().filter(is_redelivered).count()
         };
@@ -163,7 +170,7 @@ impl Consumer {
             config: Some(config.clone()),
             delivered: SequenceInfo { sequence: delivered, last_active: self.last_delivery },
             ack_floor: SequenceInfo { sequence: ack_floor, last_active: self.last_ack },
-            num_ack_pending: self.num_ack_pending(),
+            num_ack_pending: agreed.map_or_else(|| self.num_ack_pending(), |state| state.pending.len()),
             num_redelivered,
             num_waiting: match &self.mode {
                 Mode::Pull(pull) => pull.waiting.len(),

@@ -172,7 +172,8 @@ impl Cluster {
     }
 
     /// A change replaces the assignment that failed. The removal of a stream takes its consumers along.
-    fn forget_failures(&mut self, change: &Change) {
+    /// Returns whether the assignment had failed.
+    fn forget_failures(&mut self, change: &Change) -> bool {
         let (mut changed, failures) = (stream_of(change), &mut self.control.failures);
         match change {
             Change::Stream(..) => {}
@@ -183,13 +184,19 @@ impl Cluster {
                 changed.consumer = Some(consumer.name.clone());
             }
         }
-        failures.remove(&changed);
+        failures.remove(&changed).is_some()
     }
 
     fn follow(&mut self, change: Change, origin: Origin, turn: &mut Turn<'_>) {
-        self.forget_failures(&change);
+        let had_failed = self.forget_failures(&change);
         match change {
-            Change::Stream(new, old) => self.follow_stream(&new, old.as_deref(), origin, turn),
+            Change::Stream(new, old) => {
+                self.follow_stream(&new, old.as_deref(), origin, turn);
+                if had_failed && turn.engine.hosted(new.account(), new.name()).is_some() {
+                    // Its consumers were skipped while it did not run.
+                    self.requeue(new.account(), Some(new.name()));
+                }
+            }
             Change::NoStream(gone, reply) => self.follow_stream_removal(&gone, &reply, turn),
             Change::Consumer(new, old) => self.follow_consumer(&new, old.as_deref(), origin, turn),
             Change::NoConsumer(gone, reply) => self.follow_consumer_removal(&gone, &reply, turn),
