@@ -12,6 +12,7 @@
 //! - [`proposing`], [`applying`]: the way of their changes into the log, and out of it;
 //! - [`compaction`]: snapshots that replace those logs;
 //! - [`catching_up`]: messages that a replica fetches from its leader's store;
+//! - [`repair`]: messages that a replica has lost, and the scrub that finds them;
 //! - [`pull_requests`]: pull requests over a change of leader;
 //! - [`watching`]: periodic checks of all replicas;
 //! - [`requests`]: which server answers which request;
@@ -32,6 +33,7 @@ mod meta;
 mod proposing;
 mod pull_requests;
 mod relay;
+mod repair;
 mod requests;
 mod settings;
 mod streams;
@@ -43,6 +45,7 @@ mod work;
 
 pub use compaction::Compaction;
 pub use control::{DegradedStream, GroupReport, MetaReport, PeerReport};
+pub use repair::{RepairCounts, Scrub};
 pub use settings::Settings;
 pub use work::Work;
 
@@ -170,6 +173,7 @@ impl Member {
             relay.subject(),
             lists.subject(),
             &pull_requests::subject(own),
+            &repair::subject(own),
         ];
         // Nobody gets messages of his own, but a server has answers for its own clients.
         let client = ClientId(engine.next_id());
@@ -283,6 +287,11 @@ impl Member {
         self.engine.start_commit(now, out);
     }
 
+    /// What repairs and the scrub have done; nothing on a single server.
+    pub fn repair_counts(&self) -> Option<RepairCounts> {
+        self.cluster.as_ref().map(|cluster| cluster.replication.repairs)
+    }
+
     /// As [`JetStream::has_work`].
     pub fn has_work(&self) -> bool {
         let has_news = |cluster: &Cluster| cluster.has_news(&self.engine);
@@ -366,6 +375,8 @@ impl Member {
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
             cluster.enter_lame_duck(&mut turn);
+            // Former leaders end their pull requests, and turn away what was queued.
+            cluster.go_on(&mut turn);
             cluster.snapshot_meta(&mut turn);
             // What the files of streams have need not be read from logs at the next start.
             cluster.compact_all(&mut turn);

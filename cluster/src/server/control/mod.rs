@@ -27,6 +27,7 @@ mod migration;
 mod orphans;
 mod reconciling;
 mod reports;
+mod restoring;
 mod results;
 mod servers;
 mod stream_requests;
@@ -66,6 +67,7 @@ pub(super) struct Control {
     failures: BTreeMap<Asset, String>,
     orphans: Orphans,
     servers: Servers,
+    restores: Vec<restoring::Restore>,
     leadership: Leadership,
     pub usage: Usage,
     pub requests: Vec<WaitingRequest>,
@@ -90,6 +92,7 @@ impl Control {
             failures: BTreeMap::new(),
             orphans: Orphans::default(),
             servers: Servers::default(),
+            restores: Vec::new(),
             leadership: Leadership::new(settings),
             usage: Usage::default(),
             requests: Vec::new(),
@@ -152,6 +155,7 @@ impl Cluster {
     /// Follows up on what the groups have applied. Cheap when nothing has happened.
     pub(super) fn run_control(&mut self, turn: &mut Turn<'_>) {
         self.check_recovered(turn);
+        self.follow_restores(turn);
         self.host_queued(turn);
         self.send_replies(turn);
     }
