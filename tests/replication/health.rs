@@ -18,7 +18,11 @@ fn wait_for_error(cluster: &Cluster, n: usize, parts: &[&str]) -> String {
     eventually("an error of healthz", || {
         let health = cluster[n].monitor("/healthz");
         let error = health["error"].as_str().unwrap_or_default().to_owned();
-        if parts.iter().all(|part| error.contains(part)) { Ok(error) } else { Err(health.to_string()) }
+        if parts.iter().all(|part| error.contains(part)) {
+            Ok(error)
+        } else {
+            Err(health.to_string())
+        }
     })
 }
 
@@ -37,13 +41,16 @@ fn parameters_choose_among_what_is_assigned_to_the_server() {
     client.create_stream(json!({ "name": "R1" }));
     client.create_consumer("R3", json!({ "durable_name": "c3" }));
     client.create_consumer("R3", json!({ "durable_name": "c1", "num_replicas": 1 }));
-    let (stream_host, consumer_host) = (cluster.stream_leader("R1"), cluster.consumer_leader("R3", "c1"));
+    let (stream_host, consumer_host) =
+        (cluster.stream_leader("R1"), cluster.consumer_leader("R3", "c1"));
     let ok = json!({ "status": "ok", "status_code": 200 });
     for n in 0..3 {
         cluster[n].wait_for_monitor("/jsz", |jsz| jsz["ha_assets"] == 3);
         eventually("the last assignment", || {
             let jsz = cluster[n].monitor("/jsz");
-            (jsz["consumers"] == 1 + u64::from(n == consumer_host)).then_some(()).ok_or(jsz.to_string())
+            (jsz["consumers"] == 1 + u64::from(n == consumer_host))
+                .then_some(())
+                .ok_or(jsz.to_string())
         });
         wait_until_healthy(&cluster, n);
         for options in [
@@ -58,14 +65,30 @@ fn parameters_choose_among_what_is_assigned_to_the_server() {
             assert_eq!(request(&cluster, n, &options), ok, "{options}");
         }
         let stream = |name| format!("JetStream stream \"{name}\" not found on account \"A\"");
-        let consumer =
-            |name| format!("JetStream consumer \"{name}\" not found for stream \"R3\" on account \"A\"");
+        let consumer = |name| {
+            format!("JetStream consumer \"{name}\" not found for stream \"R3\" on account \"A\"")
+        };
         for (mut options, is_here, kind, error) in [
-            (json!({ "account": "B" }), false, "ACCOUNT", "JetStream account \"B\" not found".to_owned()),
+            (
+                json!({ "account": "B" }),
+                false,
+                "ACCOUNT",
+                "JetStream account \"B\" not found".to_owned(),
+            ),
             (json!({ "account": "A", "stream": "X" }), false, "STREAM", stream("X")),
             (json!({ "account": "A", "stream": "R1" }), n == stream_host, "STREAM", stream("R1")),
-            (json!({ "account": "A", "stream": "R3", "consumer": "x" }), false, "CONSUMER", consumer("x")),
-            (json!({ "account": "A", "stream": "R3", "consumer": "c1" }), n == consumer_host, "CONSUMER", consumer("c1")),
+            (
+                json!({ "account": "A", "stream": "R3", "consumer": "x" }),
+                false,
+                "CONSUMER",
+                consumer("x"),
+            ),
+            (
+                json!({ "account": "A", "stream": "R3", "consumer": "c1" }),
+                n == consumer_host,
+                "CONSUMER",
+                consumer("c1"),
+            ),
         ] {
             if is_here {
                 assert_eq!(request(&cluster, n, &options), ok, "{options}");
@@ -74,7 +97,8 @@ fn parameters_choose_among_what_is_assigned_to_the_server() {
             let expected = json!({ "status": "unavailable", "status_code": 404, "error": error });
             assert_eq!(request(&cluster, n, &options), expected);
             let mut detail = options.clone();
-            (detail["type"], detail["error"], options["details"]) = (kind.into(), error.into(), true.into());
+            (detail["type"], detail["error"], options["details"]) =
+                (kind.into(), error.into(), true.into());
             let expected = json!({ "status": "error", "status_code": 404, "errors": [detail] });
             assert_eq!(request(&cluster, n, &options), expected);
         }
@@ -90,7 +114,9 @@ fn a_restarted_server_is_ready_only_with_all_that_it_missed() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.create_stream(json!({ "name": "S", "subjects": ["s"], "num_replicas": 3 }));
-    client.create_stream(json!({ "name": "M", "subjects": ["m"], "num_replicas": 3, "storage": "memory" }));
+    client.create_stream(
+        json!({ "name": "M", "subjects": ["m"], "num_replicas": 3, "storage": "memory" }),
+    );
     client.create_stream(json!({ "name": "R1" }));
     client.create_consumer("S", json!({ "durable_name": "c" }));
     client.create_consumer("R1", json!({ "durable_name": "c" }));
@@ -101,11 +127,18 @@ fn a_restarted_server_is_ready_only_with_all_that_it_missed() {
         let mut client = cluster.client(cluster.other_than(&[]));
         for _ in 0..50 {
             published += 1;
-            assert_eq!((client.publish("s", "x"), client.publish("m", "x")), (published, published));
+            assert_eq!(
+                (client.publish("s", "x"), client.publish("m", "x")),
+                (published, published)
+            );
         }
         cluster.launch(n);
         wait_until_healthy(&cluster, n);
-        assert_eq!(cluster[n].monitor("/jsz")["messages"], 2 * published, "S{n} is ready too early");
+        assert_eq!(
+            cluster[n].monitor("/jsz")["messages"],
+            2 * published,
+            "S{n} is ready too early"
+        );
     }
 }
 
@@ -129,14 +162,18 @@ fn missing_servers_are_named_and_liveness_does_not_depend_on_them() {
         let health = cluster[stays].monitor("/healthz?details=true");
         (health["errors"] == expected).then_some(()).ok_or(health.to_string())
     });
-    cluster[stays].wait_for_monitor("/healthz?js-meta-only=true", |health| health["status"] == "ok");
+    cluster[stays]
+        .wait_for_monitor("/healthz?js-meta-only=true", |health| health["status"] == "ok");
     wait_until_healthy(&cluster, third);
 
     cluster.kill(third);
     let (lost_name, third_name) = (format!("S{lost}"), format!("S{third}"));
     let missing = ["1 of 3 servers here, 2 needed; missing: ", &lost_name, &third_name];
     let error = wait_for_error(&cluster, stays, &missing);
-    assert!(error.starts_with("JetStream has not established contact with a meta leader: "), "{error}");
+    assert!(
+        error.starts_with("JetStream has not established contact with a meta leader: "),
+        "{error}"
+    );
 
     cluster.restart(stays);
     let error = wait_for_error(&cluster, stays, &missing);

@@ -170,7 +170,8 @@ impl Consumer {
             config: Some(config.clone()),
             delivered: SequenceInfo { sequence: delivered, last_active: self.last_delivery },
             ack_floor: SequenceInfo { sequence: ack_floor, last_active: self.last_ack },
-            num_ack_pending: agreed.map_or_else(|| self.num_ack_pending(), |state| state.pending.len()),
+            num_ack_pending: agreed
+                .map_or_else(|| self.num_ack_pending(), |state| state.pending.len()),
             num_redelivered,
             num_waiting: match &self.mode {
                 Mode::Pull(pull) => pull.waiting.len(),

@@ -59,7 +59,9 @@ pub use api::{Answered, NoRequester, Requester};
 pub use commit::Job;
 pub use hosting::{Announcement, Asked};
 pub use info::StreamView;
-pub use monitor::{AccountDetail, AccountsInUse, ConsumerRaftGroup, StreamDetail, Totals, Unhealthy, Wanted};
+pub use monitor::{
+    AccountDetail, AccountsInUse, ConsumerRaftGroup, StreamDetail, Totals, Unhealthy, Wanted,
+};
 pub use outside::{ClientId, Delivery, Incoming, Level, Outgoing, Outside, Target};
 pub use planning::{Catalogue, Planned, PlannedConsumer, Scope};
 pub use settings::{Commit, Keys, Settings};

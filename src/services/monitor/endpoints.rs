@@ -7,7 +7,8 @@ use super::request::{Request, Resolution, normalize_base_path};
 use super::response::{Response, Status};
 use super::subsz::{SubszOptions, subsz};
 use super::{
-    Counted, accountz, accstatz, debug, links, metrics, parameters, queues, raftz, root, statusz, varz,
+    Counted, accountz, accstatz, debug, links, metrics, parameters, queues, raftz, root, statusz,
+    varz,
 };
 use crate::base::json;
 use crate::base::query::Query;
@@ -133,7 +134,18 @@ fn jsz_options(query: &Query) -> Result<JszOptions, String> {
     let leader_only = parameters::bool(query, "leader-only")?;
     let raft = parameters::bool(query, "raft")?;
     let stream_leader_only = parameters::bool(query, "stream-leader-only")?;
-    let asked = Asked { account, accounts, streams, consumers, direct_consumers, config, raft, stream_leader_only, offset, limit };
+    let asked = Asked {
+        account,
+        accounts,
+        streams,
+        consumers,
+        direct_consumers,
+        config,
+        raft,
+        stream_leader_only,
+        offset,
+        limit,
+    };
     Ok(JszOptions { leader_only, wanted: asked.into() })
 }
 

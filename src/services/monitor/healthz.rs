@@ -210,14 +210,19 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     let (account, stream, consumer) =
         (options.account.clone(), options.stream.clone(), options.consumer.clone());
     // In a cluster the assignments say what should be there, not the directories.
-    let mut errors =
-        if account.is_empty() && !is_clustered { unknown_accounts(server, &handle) } else { Vec::new() };
+    let mut errors = if account.is_empty() && !is_clustered {
+        unknown_accounts(server, &handle)
+    } else {
+        Vec::new()
+    };
     let health =
         handle.ask(move |member, now, _| member.check_assets([&account, &stream, &consumer], now));
     let Some(health) = health else { return Err(unavailable(whole(NO_ANSWER))) };
     let mut wrong = health.err().unwrap_or_default();
     // An account that has expired must not keep the whole server from being ready.
-    wrong.retain(|wrong| !server.account(&wrong.account).is_some_and(|account| account.is_expired()));
+    wrong.retain(|wrong| {
+        !server.account(&wrong.account).is_some_and(|account| account.is_expired())
+    });
     let missing = errors.is_empty() && wrong.first().is_some_and(|first| first.missing);
     errors.extend(wrong.into_iter().map(HealthError::from));
     if errors.is_empty() {

@@ -199,7 +199,9 @@ pub fn account_details(
             tag(server, &mut detail);
             if wanted.led_streams_only && handle.settings().clustered.is_some() {
                 let own = &server.info().server_name;
-                let is_led = |stream: &StreamDetail| stream.cluster.as_ref().is_some_and(|c| c.leader == *own);
+                let is_led = |stream: &StreamDetail| {
+                    stream.cluster.as_ref().is_some_and(|c| c.leader == *own)
+                };
                 detail.stream_detail.retain(is_led);
             }
             details.push(detail);

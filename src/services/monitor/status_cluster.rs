@@ -44,7 +44,11 @@ impl Cluster {
     pub(super) fn of(server: &ServerServices) -> Option<Cluster> {
         let (meta, (led_streams, led_consumers), mut degraded) =
             running(server)?.ask(|member, now, _| {
-                Some((member.meta_report(now)?, member.leader_counts(), member.degraded_streams(now)))
+                Some((
+                    member.meta_report(now)?,
+                    member.leader_counts(),
+                    member.degraded_streams(now),
+                ))
             })??;
         let name = server.info().server_name.clone();
         let others = meta.replicas.into_iter().filter(|replica| replica.name != name);

@@ -323,7 +323,9 @@ fn storage(server: &ServerServices, seen: &mut Seen, passed: Duration) -> Option
     let age = |at: Timestamp| (!at.is_zero()).then(|| now.saturating_since(at).as_secs());
     let signed = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
     for account in account_details(server, &handle, &asked.into(), usize::MAX) {
-        for StreamDetail { name, cluster, config, state, consumer_detail, .. } in account.stream_detail {
+        for StreamDetail { name, cluster, config, state, consumer_detail, .. } in
+            account.stream_detail
+        {
             let mut furthest = 0;
             for consumer in &consumer_detail {
                 furthest = furthest.max(consumer.num_pending);

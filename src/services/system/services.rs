@@ -459,11 +459,11 @@ impl Request<'_> {
             Service::Ipqueuesz => self.with("IpqueueszEventOptions", &requests::IPQUEUESZ, |o| {
                 data(&queues::queues(server, o.switch("all"), &o.text("filter"), true))
             }),
-            Service::Raftz => {
-                self.with("RaftzEventOptions", &requests::RAFTZ, |o| {
- data(&raftz::raftz(server, &o.text("account"), &o.text("group")).unwrap_or_default())
-})
-            }
+            Service::Raftz => self.with("RaftzEventOptions", &requests::RAFTZ, |o| {
+                data(
+                    &raftz::raftz(server, &o.text("account"), &o.text("group")).unwrap_or_default(),
+                )
+            }),
             Service::AccountSubsz => self.subsz(Some(self.account())),
             Service::AccountConnz => self.connz(Some(self.account())),
             Service::AccountLeafz => self.leafz(Some(self.account())),

@@ -189,7 +189,11 @@ impl GroupLog {
             return None;
         }
         let files = self.files.take()?;
-        if self.writes.iter().any(|write| matches!(write, LogWrite::Install(_) | LogWrite::Compact(_))) {
+        if self
+            .writes
+            .iter()
+            .any(|write| matches!(write, LogWrite::Install(_) | LogWrite::Compact(_)))
+        {
             self.last_snapshot = now;
         }
         Some(LogJob {

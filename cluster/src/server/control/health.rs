@@ -183,7 +183,8 @@ impl Check<'_> {
         if !assignment.group.is_replicated() {
             return None;
         }
-        let found = cluster.groups_of.get(&local).and_then(|id| Some((*id, cluster.copies.get(id)?)));
+        let found =
+            cluster.groups_of.get(&local).and_then(|id| Some((*id, cluster.copies.get(id)?)));
         let Some((id, replica)) = found else { return Some("group node missing".to_owned()) };
         if let Some(error) = &replica.failure {
             return Some(self.write_error(id, "stream", error));
@@ -216,7 +217,9 @@ impl Check<'_> {
             return None;
         }
         match found {
-            Some((id, replica)) => self.group_problem(id, &assignment.group, replica.leads.is_some()),
+            Some((id, replica)) => {
+                self.group_problem(id, &assignment.group, replica.leads.is_some())
+            }
             None if local_id(&consumer, engine).is_none() => Some("consumer not found".to_owned()),
             None => assignment.group.is_replicated().then(|| "group node missing".to_owned()),
         }
@@ -224,7 +227,8 @@ impl Check<'_> {
 
     /// Blames the RAFT log if that has failed, and the store of the stream or consumer otherwise.
     fn write_error(&self, id: u64, kind: &str, error: &str) -> String {
-        let has_log = self.cluster.groups.raft(id).is_some_and(|raft| raft.state() != State::Closed);
+        let has_log =
+            self.cluster.groups.raft(id).is_some_and(|raft| raft.state() != State::Closed);
         format!("{} write error: {error}", if has_log { kind } else { "node" })
     }
 

@@ -181,9 +181,12 @@ impl Member {
     /// How many streams and consumers this server leads. It leads all that are not replicated.
     pub fn leader_counts(&self) -> (usize, usize) {
         let totals = self.engine.totals();
-        let Some(cluster) = self.cluster.as_deref() else { return (totals.streams, totals.consumers) };
+        let Some(cluster) = self.cluster.as_deref() else {
+            return (totals.streams, totals.consumers);
+        };
         let streams = cluster.copies.values().filter(|replica| replica.leads.is_none()).count();
-        let consumers = cluster.consumers.values().filter(|replica| replica.leads.is_none()).count();
+        let consumers =
+            cluster.consumers.values().filter(|replica| replica.leads.is_none()).count();
         (totals.streams.saturating_sub(streams), totals.consumers.saturating_sub(consumers))
     }
 
@@ -214,7 +217,11 @@ impl Member {
         let assets = assets.map(|(id, found)| (id, &found.asset, found.group.as_str()));
         let all = std::iter::once((cluster.meta.id, &system, meta::NAME)).chain(assets);
         let wanted = all.filter(|(_, asset, name)| is_wanted(asset, name));
-        Some(wanted.filter_map(|(id, asset, name)| cluster.group_report(id, asset, name, time)).collect())
+        Some(
+            wanted
+                .filter_map(|(id, asset, name)| cluster.group_report(id, asset, name, time))
+                .collect(),
+        )
     }
 
     /// The streams of the whole cluster whose replicas are behind or missing, the unavailable ones first.
@@ -222,8 +229,9 @@ impl Member {
         let Some(cluster) = self.cluster.as_deref() else { return Vec::new() };
         let time = now.saturating_since(cluster.since);
         let all = cluster.meta.assignments().all();
-        let mut streams: Vec<DegradedStream> =
-            all.filter_map(|stream| cluster.degraded(&stream.assignment, &self.engine, time)).collect();
+        let mut streams: Vec<DegradedStream> = all
+            .filter_map(|stream| cluster.degraded(&stream.assignment, &self.engine, time))
+            .collect();
         streams.sort_by_key(|stream| !stream.unavailable);
         streams
     }
@@ -261,7 +269,9 @@ impl Cluster {
             snapshot: SnapshotReport {
                 pending_entries,
                 // The store keeps a few replaced entries until removing them is worth a rewrite.
-                pending_size: log.filter(|_| pending_entries > 0).map_or(0, |log| log.state().bytes),
+                pending_size: log
+                    .filter(|_| pending_entries > 0)
+                    .map_or(0, |log| log.state().bytes),
                 last_time: log.map(|log| log.last_snapshot()).unwrap_or_default(),
             },
             is_leader: self.meta.leads.is_some(),
@@ -279,7 +289,8 @@ impl Cluster {
     ) {
         let name = stream.name.as_str();
         stream.cluster = Some(self.cluster_info(&asset(account, name, None), engine, time));
-        for consumer in stream.consumer_detail.iter_mut().chain(&mut stream.direct_consumer_detail) {
+        for consumer in stream.consumer_detail.iter_mut().chain(&mut stream.direct_consumer_detail)
+        {
             let info = self.cluster_info(&asset(account, name, Some(&consumer.name)), engine, time);
             consumer.cluster = Some(Box::new(info));
         }
@@ -323,7 +334,8 @@ impl Cluster {
             }
         };
         let running = self.control.assets.get(id);
-        let leads_meta = self.meta.leader_since.filter(|_| id == self.meta.id && self.meta.leads.is_some());
+        let leads_meta =
+            self.meta.leader_since.filter(|_| id == self.meta.id && self.meta.leads.is_some());
         Some(GroupReport {
             name: name.to_owned(),
             asset: asset.clone(),
@@ -339,41 +351,60 @@ impl Cluster {
             committed: committed.0,
             applied: applied.0,
             leader: raft.leader(),
-            leader_since: running.and_then(|group| group.leads).map(|(_, since)| since).or(leads_meta),
+            leader_since: running
+                .and_then(|group| group.leads)
+                .map(|(_, since)| since)
+                .or(leads_meta),
             // The recovery of the assignments ends with the first leader.
             ever_had_leader: raft.leader().is_some()
-                || running.map_or(!self.meta.assignments().is_recovering(), |group| group.has_had_leader),
+                || running
+                    .map_or(!self.meta.assignments().is_recovering(), |group| group.has_had_leader),
             term: hard_state.term.0,
             vote: hard_state.vote,
             last_term: raft.last().term.0,
             last_index: raft.last().index.0,
             log: log.state().clone(),
             log_failed: log.failure().is_some(),
-            peers: raft.members().peers.iter().filter(|peer| **peer != self.own).map(peer).collect(),
+            peers: raft
+                .members()
+                .peers
+                .iter()
+                .filter(|peer| **peer != self.own)
+                .map(peer)
+                .collect(),
         })
     }
 
-    fn degraded(&self, stream: &StreamAssignment, engine: &JetStream, time: Time) -> Option<DegradedStream> {
+    fn degraded(
+        &self,
+        stream: &StreamAssignment,
+        engine: &JetStream,
+        time: Time,
+    ) -> Option<DegradedStream> {
         let (group, replicas) = (&stream.group, stream.replicas());
         let offline = self.offline_peers(group);
         let local = engine.hosted(stream.account(), stream.name());
         let id = local.and_then(|local| self.groups_of.get(&local).copied());
         let member = id.and_then(|id| Some((id, self.groups.raft(id)?)));
         let leader = member.and_then(|(_, raft)| raft.leader());
-        let unavailable = leader.is_none() && (member.is_some() || offline.len() * 2 >= group.peers.len());
-        let mut behind = member.map(|(id, raft)| self.peers_behind(id, raft, time)).unwrap_or_default();
+        let unavailable =
+            leader.is_none() && (member.is_some() || offline.len() * 2 >= group.peers.len());
+        let mut behind =
+            member.map(|(id, raft)| self.peers_behind(id, raft, time)).unwrap_or_default();
         behind.retain(|peer| !offline.contains(peer));
         let unplaced = replicas.saturating_sub(group.target(replicas).len());
         let names = |peers: &[PeerId]| peers.iter().map(|peer| self.nodes.name(*peer)).collect();
-        (unavailable || unplaced > 0 || !offline.is_empty() || !behind.is_empty()).then(|| DegradedStream {
-            account: stream.account().to_owned(),
-            name: stream.name().to_owned(),
-            replicas,
-            leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
-            unavailable,
-            offline: names(&offline),
-            behind: names(&behind),
-            unplaced,
+        (unavailable || unplaced > 0 || !offline.is_empty() || !behind.is_empty()).then(|| {
+            DegradedStream {
+                account: stream.account().to_owned(),
+                name: stream.name().to_owned(),
+                replicas,
+                leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
+                unavailable,
+                offline: names(&offline),
+                behind: names(&behind),
+                unplaced,
+            }
         })
     }
 

@@ -41,9 +41,9 @@ pub(super) fn all(
             *left = left.saturating_sub(1);
             fits
         };
-        (member.group_reports(is_wanted, now), member.degraded_streams(now))
+        (member.group_reports(is_wanted, now), member.degraded_streams(now), member.repair_counts())
     });
-    let Some((Some(groups), degraded)) = answer else { return };
+    let Some((Some(groups), degraded, Some(repairs))) = answer else { return };
     let labels = labelled(&[("server_name", server)]);
     let of_cluster = [
         ("servers_offline", meta.replicas.iter().filter(|replica| replica.offline).count()),
@@ -52,6 +52,15 @@ pub(super) fn all(
     ];
     for (figure, value) in of_cluster {
         families.gauge(PREFIX, &format!("cluster_{figure}"), &labels, value);
+    }
+    let of_repairs = [
+        ("repair_damaged_replicas", repairs.damaged),
+        ("repair_restored_messages", repairs.restored),
+        ("repair_unrecoverable_messages", repairs.unrecoverable),
+        ("scrub_read_bytes", repairs.scrubbed_bytes),
+    ];
+    for (name, value) in of_repairs {
+        families.counter(PREFIX, name, &labels, value);
     }
     groups.iter().for_each(|report| group(families, report, server));
 }
