@@ -19,7 +19,9 @@ mod domains;
 mod durability;
 mod extensions;
 mod forming;
+mod health;
 mod members;
+mod monitoring;
 mod mqtt;
 mod peers;
 

@@ -44,6 +44,7 @@ mod watching;
 mod work;
 
 pub use compaction::Compaction;
+pub use control::{DegradedStream, GroupReport, MetaReport, PeerReport};
 pub use repair::{RepairCounts, Scrub};
 pub use settings::Settings;
 pub use work::Work;

@@ -74,7 +74,7 @@ pub(super) struct Replicated {
     is_preferred: bool,
     /// Another server does. A second early candidate would split the votes when the third peer is down.
     prefers_other: bool,
-    has_had_leader: bool,
+    pub has_had_leader: bool,
     replies: Vec<Reply>,
 }
 
