@@ -1,83 +1,11 @@
 //! Connections between servers that go wrong: cut in the middle of a message, silent, flooded, or to somebody else
 //! than expected. Whoever is not part of it does not notice.
 
+use crate::line::{HOLDS, Line, PASSES};
 use crate::script::{Actor, listening, play};
 use crate::servers::{Member, cluster, config};
 use crate::support::{Server, Wire, wait_until};
-use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
-
-const PASSES: u8 = 0;
-/// Nothing comes through any more, and nobody is told.
-const HOLDS: u8 = 1;
-
-/// A line between two servers that can be cut and blocked.
-struct Line {
-    at: SocketAddr,
-    /// From the server that has connected, and to it.
-    ways: Arc<[AtomicU8; 2]>,
-    sockets: Arc<Mutex<Vec<TcpStream>>>,
-    connections: Arc<AtomicUsize>,
-    /// Cuts the connection after that many bytes.
-    cut_after: Arc<AtomicUsize>,
-}
-
-impl Line {
-    fn to(target: SocketAddr) -> Line {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let line = Line {
-            at: listener.local_addr().expect("an address"),
-            ways: Arc::default(),
-            sockets: Arc::default(),
-            connections: Arc::default(),
-            cut_after: Arc::new(AtomicUsize::new(usize::MAX)),
-        };
-        let (ways, sockets) = (line.ways.clone(), line.sockets.clone());
-        let (connections, cut_after) = (line.connections.clone(), line.cut_after.clone());
-        std::thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let Ok(server) = TcpStream::connect(target) else { continue };
-                connections.fetch_add(1, Ordering::Relaxed);
-                for (way, (from, to)) in
-                    [(&client, &server), (&server, &client)].into_iter().enumerate()
-                {
-                    let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
-                    let (ways, cut_after) = (ways.clone(), cut_after.clone());
-                    std::thread::spawn(move || carry(from, to, &ways[way], &cut_after));
-                }
-                sockets.lock().unwrap().extend([client, server]);
-            }
-        });
-        line
-    }
-
-    fn cut(&self) {
-        for socket in self.sockets.lock().unwrap().drain(..) {
-            let _ = socket.shutdown(Shutdown::Both);
-        }
-    }
-}
-
-fn carry(mut from: TcpStream, mut to: TcpStream, way: &AtomicU8, cut_after: &AtomicUsize) {
-    let mut bytes = [0; 16 * 1024];
-    while let Ok(n @ 1..) = from.read(&mut bytes) {
-        while way.load(Ordering::Relaxed) == HOLDS {
-            std::thread::park_timeout(std::time::Duration::from_millis(5));
-        }
-        let left = cut_after.load(Ordering::Relaxed);
-        let passed = n.min(left);
-        if left != usize::MAX {
-            cut_after.store(left - passed, Ordering::Relaxed);
-        }
-        if to.write_all(&bytes[..passed]).is_err() || passed < n {
-            break;
-        }
-    }
-    let _ = from.shutdown(Shutdown::Both);
-    let _ = to.shutdown(Shutdown::Both);
-}
+use std::sync::atomic::Ordering;
 
 /// Two servers with a route over a line.
 fn over_a_line(options: &str) -> (Member, Member, Line) {

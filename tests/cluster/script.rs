@@ -18,6 +18,8 @@ pub struct Actor {
     wire: Wire,
     /// Lines that have come and were not expected yet.
     heard: Vec<String>,
+    /// Lines that scripts pass over unless they ask for them, see [`is_noise`].
+    noise: Vec<String>,
     is_server: bool,
 }
 
@@ -34,12 +36,13 @@ impl Actor {
         let headers = "\"headers\":true,\"no_responders\":true";
         let comma = if options.is_empty() { "" } else { "," };
         let wire = server.client(&format!("{headers}{comma}{options}"));
-        Actor { wire, heard: Vec::new(), is_server: false }
+        Actor { wire, heard: Vec::new(), noise: Vec::new(), is_server: false }
     }
 
-    fn server(mut wire: Wire) -> Actor {
+    /// A server that the test plays on this connection.
+    pub fn server(mut wire: Wire) -> Actor {
         wire.answer_pings();
-        Actor { wire, heard: Vec::new(), is_server: true }
+        Actor { wire, heard: Vec::new(), noise: Vec::new(), is_server: true }
     }
 
     /// A server of the cluster `C` that connects to the port for routes. `info` are more members of its INFO.
@@ -94,6 +97,22 @@ impl Actor {
         self.wire.line()
     }
 
+    /// Reads until a line is `wanted`, and forgets the lines before it.
+    pub fn skip_to(&mut self, wanted: impl Fn(&str) -> bool) -> String {
+        for lines in [&mut self.noise, &mut self.heard] {
+            if let Some(at) = lines.iter().position(|line| wanted(line)) {
+                return lines.drain(..=at).next_back().expect("the line");
+            }
+        }
+        let lines = std::iter::repeat_with(|| self.wire.line());
+        lines.inspect(|line| println!("    {line}")).find(|line| wanted(line)).expect("the line")
+    }
+
+    /// Reads until the connection ends.
+    pub fn skip_to_end(&mut self) {
+        while self.wire.try_line().is_some() {}
+    }
+
     /// The next line and its payload; nothing at the end.
     fn next(&mut self) -> Option<String> {
         loop {
@@ -102,6 +121,7 @@ impl Actor {
                 ["MSG ", "HMSG ", "RMSG ", "LMSG "].iter().any(|v| line.starts_with(v));
             if !has_payload {
                 if (self.is_server && is_noise(&line)) || line.is_empty() {
+                    self.noise.push(line);
                     continue;
                 }
                 return Some(line);
@@ -113,6 +133,7 @@ impl Actor {
             if !(self.is_server && is_noise(&text)) {
                 return Some(text);
             }
+            self.noise.push(text);
         }
     }
 
