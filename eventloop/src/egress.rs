@@ -6,7 +6,8 @@
 //! written by it, or, once the socket is full, by the owning reactor when it is writable again.
 //!
 //! Invariants:
-//! - chunks leave in the order in which they were handed over;
+//! - chunks leave in the order in which they were handed over, except that the owner's pass a fence
+//!   ([`Egress::raise_fence`]);
 //! - `pending_bytes` is the sum of what is queued and of what the writer holds;
 //! - after [`Egress::close`] nothing is accepted, and the socket is released once the writer is done.
 //!
@@ -191,6 +192,17 @@ struct Queue {
     kept: Option<Kept>,
     /// Bytes written since the start, wrapping: how far a blocked batch got.
     written: usize,
+    /// What other connections have handed over since [`Egress::raise_fence`].
+    fenced: Option<Vec<Chunk>>,
+    /// Counts the calls of [`Egress::raise_fence`], wrapping.
+    fences: u32,
+}
+
+/// What was behind the fence of an [`Egress`] at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct FenceMark {
+    fences: u32,
+    chunks: usize,
 }
 
 /// Limits of a connection's output.
@@ -266,6 +278,8 @@ impl Egress {
                 broken: None,
                 kept: None,
                 written: 0,
+                fenced: None,
+                fences: 0,
             }),
         }
     }
@@ -374,6 +388,61 @@ impl Egress {
             recycle_all(staged, recycle);
             return HandOver::Closed;
         }
+        if let Some(fenced) = &mut q.fenced
+            && !owned
+        {
+            fenced.extend(staged.drain(..));
+            return HandOver::Pending(self.pending_bytes());
+        }
+        self.write_or_queue(q, staged, bytes, (direct, owned), now, recycle)
+    }
+
+    /// Keeps what other connections hand over from now on behind a fence, until the owner has put
+    /// something in front of it with [`Egress::pass_fence`]. The caller must make the owner do that.
+    pub fn raise_fence(&self) {
+        let mut q = self.queue.lock();
+        q.fences = q.fences.wrapping_add(1);
+        q.fenced.get_or_insert_default();
+    }
+
+    /// The owner takes this before it collects what goes in front of the fenced output.
+    pub fn fence_mark(&self) -> FenceMark {
+        let q = self.queue.lock();
+        FenceMark { fences: q.fences, chunks: q.fenced.as_ref().map_or(0, Vec::len) }
+    }
+
+    /// Sends `first`, then what was behind the fence at `mark`. If nobody has raised the fence since
+    /// then, the rest follows and the fence falls. Returns whether it still stands.
+    pub fn pass_fence(&self, first: Vec<u8>, mark: FenceMark, now: u64) -> bool {
+        let direct = self.mode() == WriteMode::Direct;
+        let mut staged: Staged =
+            Some(first).filter(|b| !b.is_empty()).map(Chunk::Owned).into_iter().collect();
+        let mut q = self.queue.lock();
+        if q.closed {
+            return false;
+        }
+        let stands = q.fences != mark.fences;
+        match &mut q.fenced {
+            Some(fenced) if stands => staged.extend(fenced.drain(..mark.chunks.min(fenced.len()))),
+            fenced => staged.extend(fenced.take().into_iter().flatten()),
+        }
+        let bytes = staged.iter().map(Chunk::len).sum();
+        if bytes > 0 {
+            self.write_or_queue(q, &mut staged, bytes, (direct, false), now, &mut drop);
+        }
+        stands
+    }
+
+    #[inline]
+    fn write_or_queue<'a>(
+        &'a self,
+        mut q: parking_lot::MutexGuard<'a, Queue>,
+        staged: &mut Staged,
+        bytes: usize,
+        (direct, owned): (bool, bool),
+        now: u64,
+        recycle: &mut dyn FnMut(Vec<u8>),
+    ) -> HandOver {
         let idle = !q.writing && q.blocked.is_none() && q.chunks.is_empty();
         if idle && direct {
             q.writing = true;
@@ -799,6 +868,7 @@ impl Egress {
 
     fn drop_queue(&self, q: &mut Queue) {
         q.chunks = VecDeque::new();
+        q.fenced = None;
         q.head = 0;
     }
 }

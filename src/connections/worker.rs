@@ -53,6 +53,8 @@ pub enum Message {
     TellInterest(Token),
     /// What the server tells clients of itself has changed.
     InfoChanged,
+    /// Servers of the cluster have come or gone.
+    PeersChanged,
     /// Accounts have come or gone.
     AccountsChanged,
     /// Close a connection.
@@ -581,19 +583,24 @@ impl Service for Worker {
                     Connection::Client(_) | Connection::Mqtt(_) | Connection::Opening(_) => {}
                 });
             }
-            Message::InfoChanged => core.for_each(self, |_, conn, io| match conn {
-                Connection::Client(c) => c.info_changed(io),
-                Connection::Gateway(gateway) => gateway.info_changed(io),
-                Connection::Mqtt(_)
+            Message::InfoChanged => core.for_each(self, |_, conn, io| {
+                if let Connection::Client(c) = conn {
+                    c.info_changed(io);
+                }
+            }),
+            Message::PeersChanged => core.for_each(self, |_, conn, io| match conn {
+                Connection::Gateway(gateway) => gateway.peers_changed(io),
+                Connection::Leaf(leaf) => leaf.peers_changed(io),
+                Connection::Client(_)
+                | Connection::Mqtt(_)
                 | Connection::Opening(_)
-                | Connection::Route(_)
-                | Connection::Leaf(_) => {}
+                | Connection::Route(_) => {}
             }),
             Message::AccountsChanged => {
                 // What changes from now on is told again.
                 self.server.accounts_told.store(false, Ordering::Release);
                 core.for_each(self, |_, conn, io| match conn {
-                    Connection::Route(route) => route.accounts_changed(),
+                    Connection::Route(route) => route.accounts_changed(io),
                     Connection::Leaf(leaf) => leaf.accounts_changed(io),
                     Connection::Gateway(gateway) => gateway.accounts_changed(io),
                     Connection::Client(_) | Connection::Mqtt(_) | Connection::Opening(_) => {}
@@ -635,7 +642,9 @@ impl Service for Worker {
                     Connection::Client(c) => c.reloaded(io, &reloaded),
                     Connection::Mqtt(connection) => connection.reloaded(io, &reloaded),
                     Connection::Leaf(leaf) => leaf.reloaded(io),
-                    Connection::Opening(_) | Connection::Route(_) | Connection::Gateway(_) => {}
+                    Connection::Route(route) => route.reloaded(io),
+                    Connection::Gateway(gateway) => gateway.reloaded(io),
+                    Connection::Opening(_) => {}
                 });
                 drop(done);
             }

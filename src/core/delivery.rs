@@ -6,25 +6,24 @@
 //! spec 05 §4 for which of them go to which kind of connection.
 
 mod imports;
+mod links;
 mod owned;
 
 pub use owned::OwnedMessage;
 
 use crate::connections::client::ClientShared;
-use crate::connections::links::Link;
 use crate::connections::mqtt::receiver::Receiver;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::internal::Endpoint;
 use crate::core::latency::Requests;
-use crate::core::message_trace::{HOP, Tracer, Undelivered};
+use crate::core::message_trace::{Tracer, Undelivered};
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, SubjectHash, Subscription as _};
 use bytes::Bytes;
-use cluster::links::forwarding::{Served, Side, Source, Target, serve_group, takes};
+use cluster::links::forwarding::{Served, Side, Source, serve_group, takes};
 use eventloop::Stager;
+use links::{LinkTargets, add_link, member, target};
 use parser::encode::Decimal;
-use parser::headers;
-use smallvec::SmallVec;
 use std::sync::Arc;
 
 /// A result of matching.
@@ -83,9 +82,11 @@ pub struct Origin<'a> {
     pub cluster: &'a [u8],
     /// The queue groups chosen by the server that sent it; only for links.
     pub queues: &'a [&'a [u8]],
-    /// The message has another subject here than it was sent with: all groups count, whatever was chosen, and
-    /// it may cross one more route.
+    /// It is an answer that was given its real subject on this server: all queue groups count, whatever
+    /// was chosen, and it may cross one more route or gateway.
     pub redirected: bool,
+    /// A mapping has changed its subject, so the sender could not know of the queue groups.
+    pub mapped: bool,
     /// The client that sent it, if it was one: services of other accounts are told about it.
     pub client: Option<&'a Arc<ClientShared>>,
 }
@@ -112,6 +113,7 @@ impl Origin<'_> {
             cluster: b"",
             queues: &[],
             redirected: false,
+            mapped: false,
             client: None,
         }
     }
@@ -208,47 +210,6 @@ struct CacheEntry {
     generation: u64,
     subject: Box<[u8]>,
     matched: Matched,
-}
-
-/// A connection to another server that gets the message, once, with the queue groups chosen for it.
-struct LinkTarget<'m> {
-    link: &'m Arc<Link>,
-    queues: SmallVec<[&'m [u8]; 2]>,
-}
-
-type LinkTargets<'m> = SmallVec<[LinkTarget<'m>; 2]>;
-
-fn add_link<'m>(targets: &mut LinkTargets<'m>, link: &'m Arc<Link>, queue: Option<&'m [u8]>) {
-    match targets.iter_mut().find(|target| Arc::ptr_eq(target.link, link)) {
-        Some(target) => target.queues.extend(queue),
-        None => targets.push(LinkTarget { link, queues: queue.into_iter().collect() }),
-    }
-}
-
-/// A subscription, as the rules of forwarding see it.
-fn target(subscription: &Subscription) -> Target<'_> {
-    match &subscription.to {
-        Destination::Link(remote) => {
-            let link = &remote.link;
-            let distance = if link.kind == Kind::Gateway { link.shown.distance() } else { 0 };
-            Target { side: link.side(), cluster: subscription.origin(), distance }
-        }
-        _ => Target { side: Side::Local, cluster: b"", distance: 0 },
-    }
-}
-
-/// Sends the answer to a request from another cluster the way that the request came, if it is one.
-#[cold]
-fn send_back(
-    stager: &mut Stager,
-    account: &Account,
-    origin: &Origin<'_>,
-    message: &Message<'_>,
-    share: Share<'_>,
-) -> bool {
-    let Some(far) = account.far.get(message.routed_by()) else { return false };
-    let message = message.routed_to(&far.subject);
-    far.link.send(stager, account, origin, &message, &[], share).is_some()
 }
 
 /// A thread's delivery context.
@@ -407,7 +368,7 @@ impl Fanout {
     ) -> Delivered {
         if account.far.any()
             && !matches!(origin.kind, Kind::Router | Kind::Gateway)
-            && send_back(stager, account, origin, message, &mut *share)
+            && self.send_back(stager, account, origin, message, &mut *share)
         {
             return Delivered { any: true };
         }
@@ -441,7 +402,7 @@ impl Fanout {
                         &mut *share,
                     );
                 }
-                Destination::Link(remote) => {
+                Destination::Link(_) => {
                     let is_response = message.routed_by().starts_with(b"_R_.");
                     if is_response
                         && let Some(client) = origin.client
@@ -450,7 +411,13 @@ impl Fanout {
                         account.results().answers(account, message.routed_by(), client);
                     }
                     if takes(&origin.source(), &target(sub), is_response) {
-                        add_link(&mut links, &remote.link, None);
+                        add_link(&mut links, sub, None);
+                    }
+                }
+                Destination::Shadow(shadow) if shadow.link().is_some() => {
+                    // What came through a service import is not exported again.
+                    if self.hops.is_empty() && takes(&origin.source(), &target(sub), false) {
+                        add_link(&mut links, sub, None);
                     }
                 }
                 Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => {
@@ -474,64 +441,10 @@ impl Fanout {
                 &mut links,
             );
         }
-        if self.tracer.is_some() {
-            // The numbers of their hops are in this order.
-            links.sort_by_key(|target| target.link.kind == Kind::Gateway);
-        }
-        for LinkTarget { link, queues } in &links {
-            let sent = if self.tracer.is_some() {
-                self.forward_traced(stager, account, origin, message, (link, queues), &mut *share)
-            } else {
-                link.send(stager, account, origin, message, queues, &mut *share)
-            };
-            if let Some(bytes) = sent {
-                any = true;
-                self.forwarded.out_messages += 1;
-                self.forwarded.out_bytes += bytes as i64;
-                account.link_traffic.of(link.kind).add(&TrafficBatch {
-                    out_messages: 1,
-                    out_bytes: bytes as i64,
-                    ..TrafficBatch::default()
-                });
-            }
+        if !links.is_empty() {
+            any |= self.forward(stager, account, origin, message, &mut links, share);
         }
         Delivered { any }
-    }
-
-    /// Sends a message that is traced to another server, with its place on the way.
-    #[cold]
-    fn forward_traced(
-        &mut self,
-        stager: &mut Stager,
-        account: &Account,
-        origin: &Origin<'_>,
-        message: &Message<'_>,
-        (link, queues): (&Arc<Link>, &[&[u8]]),
-        share: Share<'_>,
-    ) -> Option<usize> {
-        const NOT_SENT: &str = "Not delivered because remote does not support message tracing";
-        const NO_TRACE: &str = "Message delivered but remote does not support message tracing so \
-                                no trace event generated from there";
-        const DENIED: &str = "Not delivered because publish denied for this subject";
-        let mut tracer = self.tracer.take()?;
-        let (sent, hop, error) = if link.traces {
-            let hop = tracer.next_hop();
-            let (header, rest) = message.payload_crlf.split_at(message.header_len);
-            let header = headers::set(header, HOP.as_bytes(), hop.as_bytes());
-            let owned = OwnedMessage::with_rest(&header, rest);
-            let message = Message { far_reply: message.far_reply, ..owned.instead_of(message) };
-            let mut share = || owned.payload();
-            let sent = link.send(stager, account, origin, &message, queues, &mut share);
-            (sent, hop, if sent.is_some() { "" } else { DENIED })
-        } else if tracer.only {
-            (None, String::new(), NOT_SENT)
-        } else {
-            let sent = link.send(stager, account, origin, message, queues, share);
-            (sent, String::new(), if sent.is_some() { NO_TRACE } else { DENIED })
-        };
-        tracer.forwarded(link, account, hop, error);
-        self.tracer = Some(tracer);
-        sent
     }
 
     /// One member of the group gets the message (spec 01 §5.9, spec 05 §4.2).
@@ -550,10 +463,12 @@ impl Fanout {
         let from_link = matches!(origin.kind, Kind::Router | Kind::Gateway | Kind::Leaf);
         // Who sent it has chosen groups of its own account, and for the subject that it had there.
         let chosen = from_link && !origin.redirected && self.hops.is_empty();
-        if chosen && !origin.queues.contains(&group.name()) {
+        let all_count = origin.mapped && origin.queues.is_empty();
+        if chosen && !all_count && !origin.queues.contains(&group.name()) {
             return false;
         }
         let members = group.members();
+        let exports = self.hops.is_empty();
         let start = self.pick(members.len());
         let deliver = |sub: &'m Arc<Subscription>| match &sub.to {
             Destination::Client(client) => {
@@ -576,15 +491,20 @@ impl Fanout {
             matched.plain().iter().any(is_same)
         };
         let source = origin.source();
-        match serve_group(&source, members, start, |sub| target(sub), deliver, has_plain) {
+        match serve_group(
+            &source,
+            members,
+            start,
+            |sub| member(sub, message, exports),
+            deliver,
+            has_plain,
+        ) {
             Served::Here => true,
             Served::Nobody => false,
             Served::There(sub) => {
-                if let Destination::Link(remote) = &sub.to {
-                    // Whether it goes out is known when the links are served; one that is in the sublist
-                    // takes messages.
-                    add_link(links, &remote.link, Some(group.name()));
-                }
+                // Whether it goes out is known when the links are served; one that is in the sublist
+                // takes messages.
+                add_link(links, sub, Some(group.name()));
                 true
             }
         }

@@ -1,6 +1,7 @@
 //! Subscriptions, and where their messages go.
 
 use crate::connections::client::ClientShared;
+use crate::connections::links::Link;
 use crate::connections::links::Remote;
 use crate::connections::mqtt::receiver::Receiver;
 use crate::core::account::{Account, Responses, ServiceImport, StreamImport};
@@ -34,6 +35,13 @@ pub struct Shadow {
     pub importer: Arc<Account>,
     /// The client's own subscription: its state is that of the shadow.
     pub parent: Arc<Subscription>,
+}
+
+impl Shadow {
+    /// The leafnode that has subscribed, if it is one.
+    pub fn link(&self) -> Option<&Arc<Link>> {
+        self.parent.link()
+    }
 }
 
 /// One subscription, shared by the sublist, its connection and the caches of all reactors.
@@ -75,6 +83,16 @@ impl Subscription {
             max: AtomicI64::new(0),
             closed: AtomicBool::new(false),
             counted: AtomicU32::new(0),
+        }
+    }
+
+    /// The connection to another server that its messages go out on, if they do.
+    #[inline]
+    pub fn link(&self) -> Option<&Arc<Link>> {
+        match &self.to {
+            Destination::Link(remote) => Some(&remote.link),
+            Destination::Shadow(shadow) => shadow.link(),
+            _ => None,
         }
     }
 
@@ -154,6 +172,7 @@ impl sublist::Subscription for Subscription {
     fn weight(&self) -> u32 {
         match &self.to {
             Destination::Link(remote) => remote.weight(),
+            Destination::Shadow(shadow) => shadow.parent.weight(),
             _ => 1,
         }
     }
@@ -162,6 +181,7 @@ impl sublist::Subscription for Subscription {
         match &self.to {
             // What a client would call it is the name of the leaf cluster it acts for.
             Destination::Link(_) => self.sid(),
+            Destination::Shadow(shadow) => shadow.parent.origin(),
             _ => b"",
         }
     }

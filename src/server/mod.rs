@@ -577,7 +577,10 @@ impl Server {
             let name = self.random_text(22);
             self.change_info(|info| info.cluster = name);
         }
-        let tls = cluster.tls.as_ref().map(|tls| LinkTls::new(self, tls, options, &options.routes));
+        let tls = cluster
+            .tls
+            .as_ref()
+            .map(|tls| LinkTls::new(self, "Router", tls, options, &options.routes));
         let tls = tls.transpose().map_err(StartError::Tls)?.map(Arc::new);
         let text = &cluster.advertise;
         if !text.is_empty()
@@ -594,7 +597,7 @@ impl Server {
     }
 
     /// An operator who has switched off all checks hears of it at every start.
-    fn warn_of_insecure_links(&self, what: &str, insecure: bool) {
+    pub(crate) fn warn_of_insecure_links(&self, what: &str, insecure: bool) {
         if insecure {
             self.log.warnf(format_args!(
                 "TLS certificate chain and hostname of solicited {what} will not be verified. DO NOT USE IN \
@@ -686,7 +689,8 @@ impl Server {
             self.log.at_level(level, format_args!("{line}"));
         }
         let options = self.options();
-        let mut remotes = options.leafnode.remotes.iter().filter_map(|remote| remote.tls.as_ref());
+        let remotes = options.leafnode.remotes.iter().filter_map(|remote| remote.tls.as_ref());
+        let mut remotes = remotes.chain(&options.leafnode.tls);
         self.warn_of_insecure_links("leafnodes", remotes.any(|tls| tls.insecure));
         let server = self.clone();
         let thread = std::thread::Builder::new().name("leafnodes".to_owned());
@@ -870,7 +874,13 @@ impl Server {
     pub fn all_tls(&self) -> Vec<Arc<ServerTls>> {
         let websocket = self.websocket.as_ref().and_then(|port| port.tls());
         let mqtt = self.mqtt.as_ref().and_then(|hub| hub.tls());
-        self.tls().into_iter().chain(websocket).chain(mqtt).collect()
+        let links = [
+            self.cluster().and_then(|cluster| cluster.tls()),
+            self.gateways().and_then(|gateways| gateways.tls().own.clone()),
+            self.leafnodes().and_then(|leafnodes| leafnodes.tls().accepted.clone()),
+        ];
+        let links = links.into_iter().flatten().filter_map(|tls| tls.accepts());
+        self.tls().into_iter().chain(websocket).chain(mqtt).chain(links).collect()
     }
 
     /// Uses other certificates or rules for the handshakes to come, or none; what is encrypted
@@ -931,7 +941,8 @@ impl Server {
 
     /// Begins anew with what is known of clients' certificates.
     pub fn restart_ocsp_cache(&self) {
-        let verifies = self.all_tls().iter().any(|tls| tls.verifies_status);
+        let verifies = self.all_tls().iter().any(|tls| tls.verifies_status)
+            || self.leafnodes().is_some_and(|leafnodes| leafnodes.tls().verifies_status());
         self.ocsp.restart_cache(&self.options(), verifies);
     }
 
@@ -1102,6 +1113,11 @@ impl Server {
             info.port = port.address().map_or(0, |address| address.port().into());
             // Those are for clients of the other port.
             info.connect_urls = self.websocket_urls();
+        }
+        if self.is_lame_duck() {
+            // Clients are to go to the other servers.
+            info.connect_urls =
+                self.cluster().map(|c| c.peer_urls(client.is_websocket())).unwrap_or_default();
         }
         edit(&mut info);
         // Serialising a plain structure into memory cannot fail.

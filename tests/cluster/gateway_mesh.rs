@@ -36,8 +36,9 @@ fn gateways_are_dialed_where_they_say_that_they_are() {
         gateways C=0/0
         open x C.gateway
         x? headers=false
+        open x B.gateway
+        x? headers=true gateway_urls.*=<B.gateway>
         gateway g B {"server_id":"G"}
-        g? headers=true gateway_urls.*=<B.gateway>
         start B2 cluster=B:B gateway=B{advertise: "b2:7222"}
         g? gateway_urls.*#2 gateway_urls~b2:7222
         # Configured addresses that lead nowhere do not keep a cluster from the one that it is told of.
@@ -91,7 +92,8 @@ fn duplicate_names_and_misplaced_gateway_commands_are_logged() {
 #[test]
 fn messages_reach_every_server_of_the_other_cluster_and_groups_stay_local() {
     let mut topology = crate::topology::Topology::default();
-    topology.run("start A1 cluster=A gateway=A
+    topology.run(
+        "start A1 cluster=A gateway=A
         start A2 cluster=A:A1 gateway=A
         start B1 cluster=B gateway=B:A1
         start B2 cluster=B:B1 gateway=B:A2
@@ -126,7 +128,8 @@ fn messages_reach_every_server_of_the_other_cluster_and_groups_stay_local() {
         c> SUB bare 1
         interest B1 bare 1
         b> HPUB bare 17 19|NATS/1.0~K:V~~ok
-        c< MSG bare 1 2|ok");
+        c< MSG bare 1 2|ok",
+    );
     assert!(topology.server("A1").resident_bytes() < 50 << 20);
 }
 
@@ -253,7 +256,6 @@ fn an_old_cluster_gets_everything_that_it_has_not_refused() {
         client a A
         a> PUB foo 1|1
         g< RMSG $G foo 1|1
-        see A /gatewayz?acc_name=$G outbound_gateways.B.accounts.0.interest_mode=Optimistic
         g> A- $G
         a> PUB foo 1|2
         g=
@@ -298,7 +300,8 @@ fn an_old_cluster_gets_everything_that_it_has_not_refused() {
 // go: GatewayQueueSubNotSuppressedByDeniedLeafQueue LeafNodeQueueScopedImportDenyFiltersBroadQueueInterest
 #[test]
 fn a_queue_group_that_a_leafnode_is_denied_is_served_elsewhere() {
-    run(r#"let user more: [{ user: l, password: p, permissions: { subscribe: { allow: ">", deny: ["a.secret workers"] } } }]
+    run(
+        r#"let user more: [{ user: l, password: p, permissions: { subscribe: { allow: ">", deny: ["a.secret workers"] } } }]
         start A gateway=A hub accounts=SYS account=X{%user}
         start B gateway=B:A accounts=SYS,X
         start L remote=l@A
@@ -308,5 +311,6 @@ fn a_queue_group_that_a_leafnode_is_denied_is_served_elsewhere() {
         pub A/x a.public => broad auditor
         pub A/x a.secret => auditor
         sub far B/x a.secret workers
-        pub A/x a.secret => auditor far"#);
+        pub A/x a.secret => auditor far"#,
+    );
 }

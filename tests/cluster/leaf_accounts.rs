@@ -31,7 +31,8 @@ fn imported_streams_cross_a_leafnode_in_both_directions() {
 // go: LeafNodeAndGatewaysStreamAndShadowSubs LeafNodeDupeDeliveryQueueSubAndPlainSub
 #[test]
 fn an_imported_stream_leaves_a_leaf_cluster_once() {
-    run(r#"let hub accounts=SYS account=A{exports: [{ stream: "t.>" }]} account=B{imports: [{ stream: { account: A, subject: "t.>" } }]}
+    run(
+        r#"let hub accounts=SYS account=A{exports: [{ stream: "t.>" }]} account=B{imports: [{ stream: { account: A, subject: "t.>" } }]}
         let leaf remote=a@H{account: A} account=T{exports: [{ stream: "events.>" }]} \
             account=A{imports: [{ stream: { account: T, subject: "events.>" }, prefix: t }]}
         start H hub gateway=H %hub
@@ -48,7 +49,8 @@ fn an_imported_stream_leaves_a_leaf_cluster_once() {
         close hub
         close far
         close worker
-        pub L1/t events.x => near local"#);
+        pub L1/t events.x => near local"#,
+    );
 }
 
 // go: LeafNodeDuplicateMsg
@@ -73,7 +75,8 @@ fn clusters_that_are_leafnodes_of_each_other_deliver_once() {
 // go: LeafNodeWithWeightedDQRequestsToSuperClusterWithSeparateAccounts LeafNodeWithWeightedDQRequestsToSuperClusterWithStreamImportAccounts LeafNodeWithWeightedDQResponsesWithStreamImportAccountsWithUnsub
 #[test]
 fn queue_groups_behind_several_remotes_share_by_weight_also_through_imports() {
-    run(r#"let both exports: [{ stream: REQUEST }], imports: [{ stream: { account: EFG, subject: RESPONSE } }]
+    run(
+        r#"let both exports: [{ stream: REQUEST }], imports: [{ stream: { account: EFG, subject: RESPONSE } }]
         let accounts accounts=SYS accounts=KSC,STL{%both} account=EFG{exports: [{ stream: RESPONSE }], imports: [ \
             { stream: { account: KSC, subject: REQUEST } }, { stream: { account: STL, subject: REQUEST } }]}
         start C1 cluster=C gateway=C hub %accounts
@@ -95,13 +98,15 @@ fn queue_groups_behind_several_remotes_share_by_weight_also_through_imports() {
         sub answers L RESPONSE q *4
         pub C2/efg RESPONSE => answers
         kill L
-        interest C2 RESPONSE 0"#);
+        interest C2 RESPONSE 0"#,
+    );
 }
 
 // go: LeafNodeServiceImportLikeNGS LeafNodeServiceImportResponderOnLeaf LeafNodeDistributedQueueAcrossGWs LeafNodeDistributedQueueEvenly AccountImportDuplicateResponseDeliveryWithLeafnodes
 #[test]
 fn a_leafnode_asks_and_answers_services_of_a_super_cluster() {
-    run(r#"let rest hub accounts=SYS account=NGS{exports: [{ service: "usage.*", response_type: stream }]} \
+    run(
+        r#"let rest hub accounts=SYS account=NGS{exports: [{ service: "usage.*", response_type: stream }]} \
             account=DLC{imports: [{ service: { account: NGS, subject: usage.dlc }, to: usage }]}
         start A1 cluster=A gateway=A %rest
         start A2 cluster=A:A1 gateway=A %rest
@@ -120,13 +125,15 @@ fn a_leafnode_asks_and_answers_services_of_a_super_cluster() {
         sub s SERVICE usage.* q
         ask A2/dlc usage => s:usage.dlc
         ask A1/dlc usage => s
-        ask USER usage => s"#);
+        ask USER usage => s"#,
+    );
 }
 
 // go: ServiceExportWithLeafnodeRestart ServiceExportWithMultipleAccounts LeafNodeDQMultiAccountExportImport
 #[test]
 fn services_are_imported_on_both_sides_of_a_leafnode() {
-    run(r#"start H hub account=IN{imports: [{ service: { account: OUT, subject: there }, to: ask }]} \
+    run(
+        r#"start H hub account=IN{imports: [{ service: { account: OUT, subject: there }, to: ask }]} \
             account=OUT{exports: [{ service: there }]}
         let leaf remote=out@H{account: OUT} account=IN{exports: [{ service: "in.>" }], mappings { "in.>": ">" }, \
             imports: [{ service: { account: OUT, subject: up } }]} \
@@ -142,13 +149,15 @@ fn services_are_imported_on_both_sides_of_a_leafnode() {
         ask L2/in up => up
         kill L2
         leafs H=1
-        ask H/in ask => s:foo"#);
+        ask H/in ask => s:foo"#,
+    );
 }
 
 // go: LeafNodeServiceImportRebuildsRequestInfoHeader
 #[test]
 fn a_service_sees_the_account_of_the_hub_whatever_the_leafnode_claims() {
-    run(r#"start H hub account=A{imports: [{ service: { account: B, subject: svc } }]} account=B{exports: [{ service: svc }]}
+    run(
+        r#"start H hub account=A{imports: [{ service: { account: B, subject: svc } }]} account=B{exports: [{ service: svc }]}
         start L remote=a@H{account: X} account=X{exports: [{ service: direct }]} \
             account=Y{imports: [{ service: { account: X, subject: direct } }]}
         sub s H/b svc
@@ -159,7 +168,8 @@ fn a_service_sees_the_account_of_the_hub_whatever_the_leafnode_claims() {
         x> HPUB svc inbox 47 47|NATS/1.0~Nats-Request-Info: {"acc":"EVIL"}~~
         event s _header~"acc":"A"
         x> HPUB direct inbox 44 44|NATS/1.0~Nats-Request-Info: {"acc":"X"}~~
-        event direct _header~"acc":"A""#);
+        event direct _header~"acc":"A""#,
+    );
 }
 
 // go: LeafNodeLMSGHonorsPublishPermissions LeafNodeLMSGPermissionsUseWireSubjectNotMapped LeafNodePermsSuppressSubs LeafNodeHubSideLMSGEmptyAllowWithAllowResponses LeafNodeHubSideLMSGHonorsAllowResponses LeafNodeInfoPermissionUpdatesRequireSolicitedLeaf LeafNodeInboundInfoDoesNotOverrideNonce LeafNodePermissionWithLiteralSubjectAndQueueInterest MsgTraceLeafNodeRequiresPublishPermissionForTraceDest
@@ -184,7 +194,7 @@ fn a_hub_checks_what_a_leafnode_publishes_on_the_wire() {
         l> HMSG pub.ok 60 60|NATS/1.0~Nats-Trace-Dest: trace.ok~Nats-Trace-Only: on~~
         event traces _subject=trace.ok
         l: HMSG pub.ok 60 60~NATS/1.0~Nats-Trace-Dest: trace.no~Nats-Trace-Only: on~~~
-        log H Publish Violation on "trace.no"
+        log H Publish Violation - Subject "trace.no"
         l.
         leaf l H {"user":"l","pass":"p"}
         l: LMSG pub.no 2~no~
@@ -244,7 +254,8 @@ fn spokes_drop_what_is_denied_and_hubs_close() {
 // go: LeafNodePermissionWithGateways LeafNodeHubSideLMSGHonorsAllowResponsesGatewayRouted LeafNodePermissionsConcurrentAccess
 #[test]
 fn the_prefix_of_routed_replies_does_not_hide_a_subject_from_permissions() {
-    run(r#"let accounts accounts=SYS account=X{more: [{ user: l, password: p, permissions: { publish: bar, subscribe: foo } }, \
+    run(
+        r#"let accounts accounts=SYS account=X{more: [{ user: l, password: p, permissions: { publish: bar, subscribe: foo } }, \
             { user: r, password: p, permissions: { publish: none, subscribe: svc, allow_responses: true } }]}
         start US gateway=US %accounts
         start EU gateway=EU:US hub %accounts
@@ -267,7 +278,8 @@ fn the_prefix_of_routed_replies_does_not_hide_a_subject_from_permissions() {
         u< MSG inbox 3 2|ok
         leaf m EU {"user":"l","pass":"p"}
         m: LMSG _GR_.aaaaaa.bbbbbb.baz 1~x~
-        m~ -ERR 'Permissions Violation for Publish"#);
+        m~ -ERR 'Permissions Violation for Publish"#,
+    );
 }
 
 // go: ParseLeafMsgBadSize ParseLeafHeaderMsgBadSize

@@ -129,7 +129,8 @@ fn a_leaf_cluster_gets_each_message_once_and_shares_work_from_every_hub() {
 /// SCENARIOS 45: weights are counted per member, and the rest of a group stays reachable.
 #[test]
 fn queue_weights_follow_members_through_restarts() {
-    run(r#"start B1 cluster=C hub{no_advertise: true} gateway=C {accounts { SYS {} }, system_account: SYS}
+    run(
+        r#"start B1 cluster=C hub{no_advertise: true} gateway=C {accounts { SYS {} }, system_account: SYS}
         start B2 cluster=C:B1 hub{no_advertise: true} gateway=C {accounts { SYS {} }, system_account: SYS}
         start G gateway=G:B1 hub {accounts { SYS {} }, system_account: SYS}
         start L remote=B2
@@ -159,7 +160,8 @@ fn queue_weights_follow_members_through_restarts() {
         pub FAR job => b
         close b
         w~ LS- job q
-        interest FAR job 0"#);
+        interest FAR job 0"#,
+    );
 }
 
 // go: LeafNodeAndGatewayGlobalRouting LeafNodeAndGatewaysSingleMsgPerQueueGroup LeafNodeGatewayInterestPropagation LeafNodeWithRouteAndGateway LeafNodeWithGatewaysAndStaggeredStart LeafNodeWithGatewaysServerRestart LeafNodeSwitchGatewayToInterestModeOnly LeafNodeGatewaySendsSystemEvent LeafNodeCycleWithSolicited LeafNodeExportPermissionsNotForSpecialSubs
@@ -235,9 +237,9 @@ fn a_loop_is_refused_and_a_reconnect_is_none() {
         start B hub remote=A
         leafs A=1
         start C remote=A remote=B
-        log C Loop detected for leafnode account="$G"
-        start C remote=B
-        leafs A=1 B=2 C=1"#);
+        log A,B,C Loop detected for leafnode account="$G"
+        kill C
+        leafs A=1 B=1"#);
     run(r#"let system {accounts { SYS {} }, system_account: SYS}
         start B hub
         start A gateway=A remote=B{hub: true} %system
@@ -372,15 +374,15 @@ fn a_hub_agrees_on_compression_with_each_leafnode() {
         start ACCEPT remote=H{compression: accept}
         start AUTO remote=H{compression: %auto}
         start BEST remote=H{compression: best}
-        start OFF remote=H{compression: off}
+        start PLAIN remote=H{compression: off}
         see H /leafz leafs.[name:ACCEPT].compression=%2 leafs.[name:AUTO].compression=%3 \
-            leafs.[name:BEST].compression=%4 leafs.[name:OFF].compression=off
+            leafs.[name:BEST].compression=%4 leafs.[name:PLAIN].compression=off
         see ACCEPT /leafz leafs.0.compression=%5
         see AUTO /leafz leafs.0.compression=%6
         see BEST /leafz leafs.0.compression=%7
         sub a ACCEPT foo
         sub b BEST foo
-        sub o OFF foo
+        sub o PLAIN foo
         pub AUTO +foo => a b o"#,
     );
     for_each(
@@ -397,7 +399,8 @@ fn websocket_leafnodes_compress_once_with_any_masking_and_tls() {
     for (hub, deflated) in [("compression: true", "off"), ("compression: false, %tls", "s2_fast")] {
         let scheme = if hub.contains("%tls") { "wss" } else { "ws" };
         let tls = if hub.contains("%tls") { "tls { %ca }" } else { "" };
-        let remote = format!("remote={scheme}://H{{{tls} compression: s2_fast").replace("} c", "}, c");
+        let remote =
+            format!("remote={scheme}://H{{{tls} compression: s2_fast").replace("} c", "}, c");
         let mut topology = crate::topology::Topology::default();
         topology.run(&format!(
             "start H websocket{{{hub}}} hub{{compression: s2_fast}}

@@ -46,7 +46,7 @@ impl Line {
                     let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
                     let (ways, cut_after) = (ways.clone(), cut_after.clone());
                     let delay_ms = delay_ms.clone();
-std::thread::spawn(move || carry(from, to, &ways[way], &cut_after, &delay_ms));
+                    std::thread::spawn(move || carry(from, to, &ways[way], &cut_after, &delay_ms));
                 }
                 sockets.lock().unwrap().extend([client, server]);
             }
@@ -61,7 +61,13 @@ std::thread::spawn(move || carry(from, to, &ways[way], &cut_after, &delay_ms));
     }
 }
 
-fn carry(mut from: TcpStream, mut to: TcpStream, way: &AtomicU8, cut_after: &AtomicUsize, delay_ms: &AtomicU64) {
+fn carry(
+    mut from: TcpStream,
+    mut to: TcpStream,
+    way: &AtomicU8,
+    cut_after: &AtomicUsize,
+    delay_ms: &AtomicU64,
+) {
     let mut bytes = [0; 16 * 1024];
     while let Ok(n @ 1..) = from.read(&mut bytes) {
         std::thread::sleep(std::time::Duration::from_millis(delay_ms.load(Ordering::Relaxed)));

@@ -232,7 +232,8 @@ fn a_remote_logs_in_with_the_nkey_that_it_has_now() {
 // go: ConfigReloadLeafNodeWithTLS LeafNodeAuthConfigReload ConfigReloadNotPreventedByGateways ConfigReloadLeafNodeRandomPort GatewayWithListenToAny
 #[test]
 fn a_reload_that_changes_no_link_keeps_them_all() {
-    run(r#"let hub leafnodes{listen: "0.0.0.0:-1", %tls, authorization { users: [{ user: l, password: p, account: X }] }}
+    run(
+        r#"let hub leafnodes{listen: "0.0.0.0:-1", %tls, authorization { users: [{ user: l, password: p, account: X }] }}
         start A %hub accounts=SYS,X {gateway { name: A, listen: "0.0.0.0:-1" }}
         see A /gatewayz port>0
         reload A %hub accounts=SYS,X {gateway { name: A, listen: "0.0.0.0:-1" }} {max_payload: 100000}
@@ -246,7 +247,8 @@ fn a_reload_that_changes_no_link_keeps_them_all() {
         remember B
         reload B %hub accounts=SYS,X gateway=B{tls { %cert, %ca, timeout: 5 }} {max_payload: 100000}
         refuse B %hub accounts=SYS,X gateway=B{tls { %cert, %ca, timeout: 3 }} => not supported for Gateway
-        same B"#);
+        same B"#,
+    );
 }
 
 // go: LeafNodeServerReloadSubjectMappings LeafNodeServerReloadSubjectMappingsWithSameSubject

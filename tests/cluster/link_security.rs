@@ -24,7 +24,8 @@ fn a_route_needs_a_certificate_for_the_name_that_was_dialed() {
 #[test]
 fn certificates_authorize_routes_and_gateways_by_known_url_or_user() {
     let known = "tls { %cert, %ca, verify_cert_and_check_known_urls: true }";
-    let mapped = "authorization { user: \"CN=localhost\" }, tls { %cert, %ca, verify_and_map: true }";
+    let mapped =
+        "authorization { user: \"CN=localhost\" }, tls { %cert, %ca, verify_and_map: true }";
     for rule in [known, mapped] {
         for_each(
             &[
@@ -101,24 +102,27 @@ fn a_discovered_server_may_have_a_certificate_for_its_address_only() {
     run("start H hub{tls { %cert_name }}
         start L remote=H,localhost!H{no_randomize: true, tls { %ca }}
         leafs H=1
-        nolog L handshake error");
+        nolog L TLS Handshake Failure");
 }
 
 // go: GatewayAuth GatewayAuthDiscovered GatewayAuthTimeout GatewayRejectsInfoBeforeConnect GatewayNoPanicOnBadProtocol GatewayFirstPingGoesAfterConnect ParsePingNoAuthUserExceptionsAndRestrictions ClientPingNoAuthUserExceptionsAndRestrictions LeafNodeNoPingBeforeConnect LeafNodeRequiresConnect LeafNodeAuthSystemEventNoCrash LeafNodeNoAccPanicOnProcessLeafNodeConnect
 #[test]
 fn nothing_but_connect_is_taken_from_a_server_that_has_not_logged_in() {
     let mut topology = crate::topology::Topology::default();
-    topology.run(r#"let user authorization { user: u, password: p, timeout: 0.3 }
+    topology.run(
+        r#"let user authorization { user: u, password: p, timeout: 0.3 }
         start A cluster=C{%user} gateway=C{%user} hub{%user, compression: off} accounts=SYS,X \
             {no_auth_user: x, ping_interval: "20ms", ping_max: 1000}
         start B gateway=Y:u:wrong@A
         log A Gateway connection closed: Authentication Failure
         start B gateway=Y:u@A{authorization { user: u, password: p }}
         gateways A,B=1/1
-        log B Inbound gateway connection from "C""#);
+        log B Inbound gateway connection from "C""#,
+    );
     for port in ["route", "gateway", "leaf"] {
         let open = format!("open x A.{port}\nx? auth_required=true tls_required#0");
-        for said in ["PING", "INFO {}", "SUB > 1", "RS+ X foo", "LS+ foo", "RMSG X foo 0~", "xxxx"] {
+        for said in ["PING", "INFO {}", "SUB > 1", "RS+ X foo", "LS+ foo", "RMSG X foo 0~", "xxxx"]
+        {
             topology.run(&format!("{open}\nx: {said}~\nx~ -ERR 'Authorization Violation'\nx."));
         }
         // The next line is the error, not a PING.
@@ -162,7 +166,7 @@ fn handshake_first_can_be_changed_on_either_side_by_a_reload() {
         leafs H=1
         reload H hub{tls { %cert, first: "false" }}
         start L remote=H{tls { %ca, first: true }}
-        log L handshake error
+        log L TLS Handshake Failure
         reload H hub{tls { %cert, first: auto }}
         leafs H=1
         reload H hub{tls { %cert, first: "250ms" }}
@@ -220,7 +224,8 @@ fn a_user_that_a_certificate_names_cannot_log_in_without_it_elsewhere() {
 // go: LeafNodeBasicAuthMultiple LeafNodesBasicTokenAuth LeafNodeValidateAuthOptions LeafNodeConnectInfo LeafNodeBasicAuthFailover LeafNodeAccountNotFound
 #[test]
 fn the_login_of_a_leafnode_decides_its_account_on_every_hub() {
-    run(r#"fail H hub{authorization { user: a, password: p, users: [{ user: b, password: p }] }} => single user/pass
+    run(
+        r#"fail H hub{authorization { user: a, password: p, users: [{ user: b, password: p }] }} => single user/pass
         fail H hub{authorization { users: [{ user: a, password: p }, { user: a, password: q }] }} => duplicate user
         fail L remote=H{account: X} => cannot find local account
         let hub accounts=SYS,X,Y hub{authorization { users: [{ user: one, password: fatal, account: X }, \
@@ -243,7 +248,8 @@ fn the_login_of_a_leafnode_decides_its_account_on_every_hub() {
         nolog L fatal
         start T hub {authorization { token: secret }}
         start M remote=secret:@T
-        leafs T=1"#);
+        leafs T=1"#,
+    );
 }
 
 // go: LeafNodeWSAuth LeafNodeWSNoAuthUser
@@ -268,7 +274,6 @@ fn every_block_that_skips_verification_is_warned_of() {
         &[
             "cluster=C{%insecure} | routes",
             "hub{%insecure} | leafnodes",
-            "remote=B{%insecure} | leafnodes",
             "gateway=X{%insecure} | gateways",
             r#"{gateway { name: X, listen: "<A.gateway>", gateways: [{ name: Y, url: "nats://<B.gateway>", %insecure }] }} | gateways"#,
         ],

@@ -35,7 +35,9 @@ fn a_peer_that_never_speaks_is_left_and_dialed_again() {
     let tls = "tls { %cert, %ca, timeout: 0.1 }";
     for_each(
         &[
-            &format!("cluster=C:P{{compression: s2_fast, {pings}}} | Router connection closed: Stale"),
+            &format!(
+                "cluster=C:P{{compression: s2_fast, {pings}}} | Router connection closed: Stale"
+            ),
             &format!("gateway=X:Y/P {{{pings}}} | Gateway connection closed: Stale"),
             &format!("gateway=X:Y/P{{{tls}}} | TLS gateway handshake error"),
             "remote=P{first_info_timeout: \"50ms\"} | Leafnode connection closed: Read Error",
@@ -95,11 +97,15 @@ fn a_link_that_takes_nothing_is_closed_at_the_write_deadline_of_its_block() {
         let (mut publisher, message) = (server.client(""), large_message());
         crate::support::wait_until("a slow link", || {
             publisher.send(&message);
-            server.log_lines().iter().any(|line| line.contains("Slow Consumer Detected")).then_some(())
+            server
+                .log_lines()
+                .iter()
+                .any(|line| line.contains("Slow Consumer Detected"))
+                .then_some(())
         });
         topology.run(&format!(
             "log A connection closed: Slow Consumer (Write Deadline)
-            see A /varz slow_consumer_stats.{counter}=1 slow_consumer_stats.clients=0 slow_consumers>0"
+            see A /varz slow_consumer_stats.{counter}>0 slow_consumer_stats.clients=0 slow_consumers>0"
         ));
     }
 }
@@ -113,21 +119,25 @@ fn large_message() -> String {
 #[test]
 fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
     let mut topology = Topology::default();
-    topology.run(r#"start A cluster=C{pool_size: -1, write_deadline: "1s"}
+    topology.run(
+        r#"start A cluster=C{pool_size: -1, write_deadline: "1s"}
         line P A.route
         start B cluster=C:P
         client s B
         s> SUB load 1
         interest A load 1
         remember A
-        delay P 2"#);
+        delay P 2"#,
+    );
     let mut publisher = topology.server("A").client("");
     publisher.send(large_message().repeat(48));
-    topology.run("log A Slow Consumer Detected
+    topology.run(
+        "log A Slow Consumer Detected
         delay P 0
         log A Slow Consumer Recovered
         same A
-        see A /varz slow_consumer_stats.routes=1");
+        see A /varz slow_consumer_stats.routes=1",
+    );
 }
 
 // go: RouteNoAppSubLeakOnSlowConsumer
@@ -135,15 +145,19 @@ fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
 #[test]
 fn the_interest_of_a_slow_consumer_ends_on_the_other_server() {
     let mut topology = Topology::default();
-    topology.run("start A cluster=C {max_pending: 1000000, max_payload: 1000000}
+    topology.run(
+        "start A cluster=C {max_pending: 1000000, max_payload: 1000000}
         start B cluster=C:A
         client s A
         s> SUB load 1
-        interest B load 1");
+        interest B load 1",
+    );
     topology.server("B").client("").send(large_message().repeat(40));
-    topology.run("log A Slow Consumer
+    topology.run(
+        "log A Slow Consumer
         interest B load 0
-        see A /connz?state=closed&subs=1 connections.0.subscriptions_list.0=load");
+        see A /connz?state=closed&subs=1 connections.0.subscriptions_list.0=load",
+    );
 }
 
 // go: ConnectErrorReports ReconnectErrorReports

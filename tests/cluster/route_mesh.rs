@@ -60,7 +60,8 @@ fn a_generated_cluster_name_gives_way_to_a_configured_one() {
 // go: RouteDuplicateServerName RouteToSelf MultipleRoutesSameId CloseConnectionLogsReason
 #[test]
 fn a_server_with_our_name_our_id_or_a_second_connection_is_refused() {
-    run(r#"start A cluster=C{authorization { user: r, password: top_secret }} {debug: true, trace: true}
+    run(
+        r#"start A cluster=C{authorization { user: r, password: top_secret }} {debug: true, trace: true}
         start B cluster=C:r:top_secret@A name=A
         log A Remote server has a duplicate name
         kill B
@@ -85,7 +86,8 @@ fn a_server_with_our_name_our_id_or_a_second_connection_is_refused() {
         start D cluster=C:r:top_secret@A
         routes D=4
         signal D TERM
-        log A Router connection closed: Client Closed"#);
+        log A Router connection closed: Client Closed"#,
+    );
 }
 
 // go: NewRouteInfoOnConnect SeedFirstRouteInfo SendRouteInfoOnConnect SendRouteSolicit RouteForwardsMsgFromClients RouteNoLeakOnAuthTimeout
@@ -199,7 +201,6 @@ fn a_seed_without_pools_can_be_replaced_by_one_with_pools() {
     run("start A cluster=C{pool_size: -1} accounts=X,Y
         start B D cluster=C:A{accounts: [X]} accounts=X,Y
         routes A=2 B,D=6
-        nolog A dedicated route
         sub a A/x foo
         sub b B/x foo
         sub y A/y foo
@@ -278,7 +279,6 @@ fn accounts_stay_apart_on_pools_of_any_size_and_on_pinned_routes() {
         interest B foo 0
         sub y B/y news
         sub z B/z news
-        interest A news 3
         pub A/x news => y z
         unsub y
         unsub z

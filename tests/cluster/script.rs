@@ -33,7 +33,8 @@ fn is_noise(line: &str) -> bool {
 impl Actor {
     /// A client.
     pub fn client(server: &Server, options: &str) -> Actor {
-        let headers = "\"headers\":true,\"no_responders\":true";
+        let has_headers = Wire::raw(server.address()).line().contains("\"headers\":true");
+        let headers = format!("\"headers\":true,\"no_responders\":{has_headers}");
         let comma = if options.is_empty() { "" } else { "," };
         let wire = server.client(&format!("{headers}{comma}{options}"));
         Actor { wire, heard: Vec::new(), noise: Vec::new(), is_server: false }
@@ -104,8 +105,13 @@ impl Actor {
                 return lines.drain(..=at).next_back().expect("the line");
             }
         }
-        let lines = std::iter::repeat_with(|| self.wire.line());
-        lines.inspect(|line| println!("    {line}")).find(|line| wanted(line)).expect("the line")
+        loop {
+            let line = self.line_with_payload().expect("the line");
+            println!("    {line}");
+            if wanted(&line) {
+                return line;
+            }
+        }
     }
 
     /// Reads until the connection ends.
@@ -114,26 +120,25 @@ impl Actor {
     }
 
     /// The next line and its payload; nothing at the end.
+    fn line_with_payload(&mut self) -> Option<String> {
+        let line = self.wire.try_line()?;
+        if !["MSG ", "HMSG ", "RMSG ", "LMSG "].iter().any(|verb| line.starts_with(verb)) {
+            return Some(line);
+        }
+        let size: usize = line.rsplit(' ').next()?.parse().expect("a size");
+        let payload = self.wire.try_bytes(size + 2)?;
+        let payload = String::from_utf8_lossy(&payload[..size]).replace("\r\n", "~");
+        Some(if size > 200 { format!("{line}|…") } else { format!("{line}|{payload}") })
+    }
+
+    /// The same, but for noise.
     fn next(&mut self) -> Option<String> {
         loop {
-            let line = self.wire.try_line()?;
-            let has_payload =
-                ["MSG ", "HMSG ", "RMSG ", "LMSG "].iter().any(|v| line.starts_with(v));
-            if !has_payload {
-                if (self.is_server && is_noise(&line)) || line.is_empty() {
-                    self.noise.push(line);
-                    continue;
-                }
+            let line = self.line_with_payload()?;
+            if !(line.is_empty() || (self.is_server && is_noise(&line))) {
                 return Some(line);
             }
-            let size: usize = line.rsplit(' ').next()?.parse().expect("a size");
-            let payload = self.wire.try_bytes(size + 2)?;
-            let payload = String::from_utf8_lossy(&payload[..size]).replace("\r\n", "~");
-            let text = if size > 200 { format!("{line}|…") } else { format!("{line}|{payload}") };
-            if !(self.is_server && is_noise(&text)) {
-                return Some(text);
-            }
-            self.noise.push(text);
+            self.noise.push(line);
         }
     }
 

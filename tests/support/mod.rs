@@ -476,12 +476,14 @@ impl Wire {
 
     /// The next line, or nothing at the end of the connection.
     pub fn try_line(&mut self) -> Option<String> {
+        let until = std::time::Instant::now() + DEADLINE;
         loop {
             if let Some(at) = self.buffer.iter().position(|b| *b == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=at).collect();
                 let line = String::from_utf8_lossy(&line);
                 return Some(line.trim_end_matches(['\r', '\n']).to_owned());
             }
+            assert!(std::time::Instant::now() < until, "nothing but pings has come");
             if !self.fill() {
                 return None;
             }

@@ -142,6 +142,29 @@ impl AutoLevel {
     }
 }
 
+/// What a reload of the mode means for a connection (spec 05 §5.14).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AfterReload {
+    /// Nothing.
+    Keep,
+    /// It goes on with the level of the new mode.
+    ChangeLevel,
+    /// Both sides have to agree again.
+    Reconnect,
+}
+
+/// What becomes of a connection that `agreed` on a mode when another one is `configured`.
+#[must_use]
+pub fn after_reload(agreed: Mode, configured: Mode) -> AfterReload {
+    match (agreed, configured) {
+        (Mode::NotSupported, _) | (Mode::Off, Mode::Off) => AfterReload::Keep,
+        (Mode::Off, _) | (_, Mode::Off | Mode::Accept | Mode::NotSupported) => {
+            AfterReload::Reconnect
+        }
+        _ => AfterReload::ChangeLevel,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -29,7 +29,8 @@ pub struct Source<'a> {
     pub side: Side,
     /// The leaf cluster that it comes from, or empty.
     pub cluster: &'a [u8],
-    /// Its origin is a gateway's reply that has to find its way back: it may cross another route.
+    /// It is an answer that was given its real subject on this server, because it came with a `_GR_.`
+    /// prefix or from another account: it may cross another route or gateway.
     pub any_route: bool,
 }
 
@@ -43,11 +44,17 @@ pub struct Target<'a> {
     pub cluster: &'a [u8],
     /// How far a gateway is, in any unit.
     pub distance: u64,
+    /// The permissions of the connection keep this message from this subscription.
+    pub denied: bool,
 }
 
 impl Source<'_> {
     fn is_from(&self, cluster: &[u8]) -> bool {
         !self.cluster.is_empty() && self.cluster == cluster
+    }
+
+    fn is_local_or_leaf(&self) -> bool {
+        matches!(self.side, Side::Local | Side::Leaf { .. })
     }
 
     fn is_spoke(&self) -> bool {
@@ -63,7 +70,7 @@ pub fn takes(source: &Source<'_>, target: &Target<'_>, is_response: bool) -> boo
         Side::Local => true,
         Side::Route => source.any_route || (source.side != Side::Route && !source.is_spoke()),
         // Each server has its own way to other clusters.
-        Side::Gateway => matches!(source.side, Side::Local | Side::Leaf { .. }),
+        Side::Gateway => source.is_local_or_leaf() || (source.any_route && !is_response),
         Side::Leaf { hub, .. } => {
             source.side != target.side
                 && (source.side != Side::Route || hub || is_response)
@@ -96,8 +103,11 @@ pub fn judge_member(source: &Source<'_>, target: &Target<'_>) -> Verdict {
     if target.side == Side::Local {
         return Verdict::Deliver;
     }
+    if target.denied || (leaf && target.side == source.side) {
+        return Verdict::Skip;
+    }
     if target.side == Side::Gateway {
-        let from_here = matches!(source.side, Side::Local | Side::Leaf { .. });
+        let from_here = source.is_local_or_leaf() || source.any_route;
         return if from_here { Verdict::LastResort } else { Verdict::Skip };
     }
     if source.side == Side::Route {
@@ -220,7 +230,7 @@ mod tests {
     }
 
     fn to_cluster(side: Side, cluster: &'static [u8]) -> Target<'static> {
-        Target { side, cluster, distance: 0 }
+        Target { side, cluster, distance: 0, denied: false }
     }
 
     /// Other clusters only get what nobody here takes, and the nearest of them does.

@@ -121,6 +121,20 @@ impl Ocsp {
         presented: &[Certificate],
         trusted: &[Certificate],
     ) -> Result<(), &'static str> {
+        self.check_peer(("Client", REJECTED), options, presented, trusted)
+    }
+
+    /// The same for any peer; events call it `kind`.
+    ///
+    /// # Errors
+    /// `rejected`.
+    pub fn check_peer(
+        &self,
+        (kind, rejected): (&'static str, &'static str),
+        options: &OcspPeerOptions,
+        presented: &[Certificate],
+        trusted: &[Certificate],
+    ) -> Result<(), &'static str> {
         let now = Timestamp::now();
         let chains = chains::chains(presented, trusted, now.as_second());
         let timeout = if options.ca_timeout.is_zero() { CA_TIMEOUT } else { options.ca_timeout };
@@ -153,13 +167,13 @@ impl Ocsp {
             return Ok(());
         }
         match (chains.first().and_then(|chain| chain.first()), self.system.get()) {
-            (Some(peer), Some(system)) => system.ocsp_peer_rejected("Client", peer, REJECTED),
+            (Some(peer), Some(system)) => system.ocsp_peer_rejected(kind, peer, rejected),
             (None, Some(_)) => self.log.errorf(format_args!(
                 "Peer certificate is nil, cannot send OCSP peer reject event"
             )),
             _ => {}
         }
-        Err(REJECTED)
+        Err(rejected)
     }
 
     /// Has a handshake taken a step further where it may wait; `done` gets it, and what was refused.

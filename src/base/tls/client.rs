@@ -1,6 +1,7 @@
 //! Connecting to servers over TLS.
 
 use super::certificates;
+use super::server_verifier::ServerVerifier;
 use super::unverified::AnyServer;
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::url::split_host_port;
@@ -43,20 +44,24 @@ pub fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, String>
 }
 
 /// A session with the server at `address`, a `host:port`. It is to be called `name` where the address has
-/// none.
+/// none; its certificate may then be for either. A `verifier` takes the place of the usual one.
 ///
 /// # Errors
 /// The address is none.
 pub fn session(
     config: &Arc<ClientConfig>,
+    verifier: Option<&ServerVerifier>,
     address: &str,
     name: Option<&str>,
 ) -> Result<UnbufferedClientConnection, String> {
     let (host, _) = split_host_port(address)?;
-    let host = match name {
-        Some(name) if host.parse::<std::net::IpAddr>().is_ok() => name,
-        _ => host,
-    };
-    let name = ServerName::try_from(host.to_owned()).map_err(|e| e.to_string())?;
-    UnbufferedClientConnection::new(config.clone(), name).map_err(|e| e.to_string())
+    let ip = host.parse::<std::net::IpAddr>().ok();
+    let name = name.filter(|_| ip.is_some()).unwrap_or(host);
+    let name = ServerName::try_from(name.to_owned()).map_err(|e| e.to_string())?;
+    let mut config = config.clone();
+    if let Some(verifier) = verifier {
+        let verifier = Arc::new(verifier.for_address(ip));
+        Arc::make_mut(&mut config).dangerous().set_certificate_verifier(verifier);
+    }
+    UnbufferedClientConnection::new(config, name).map_err(|e| e.to_string())
 }

@@ -30,6 +30,7 @@ pub mod rate;
 pub mod resumption;
 pub mod secp384_mlkem;
 pub mod server;
+pub mod server_verifier;
 pub mod tangle;
 pub mod unusual;
 pub mod unverified;

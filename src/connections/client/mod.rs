@@ -204,7 +204,6 @@ impl Client {
             let server = self.shared.server.clone();
             server.write_info(io.reply(), &self.shared, &mut |info| {
                 info.ldm = true;
-                info.connect_urls.clear();
             });
         }
     }

@@ -3,10 +3,11 @@
 //! Connections call [`Cluster::with`] when they shake hands or end, never for a message. What the engine
 //! wants of other connections is their reactors' to do ([`Message::FollowOrders`]).
 
+use super::dialing::is_reported;
 use super::dialing::{DIAL_TIMEOUT, dial};
 use super::gateways::Gateways;
 use super::tls::LinkTls;
-use crate::base::advertise::{CountedUrls, connect_urls};
+use crate::base::advertise::connect_urls;
 use crate::base::config::options::Options;
 use crate::base::config::options::auth::SubjectPermission;
 use crate::base::config::options::compression::{CompressionMode, CompressionOptions};
@@ -16,12 +17,14 @@ use crate::base::process::host::interface_addresses;
 use crate::connections::worker::Message;
 use crate::server::Server;
 use cluster::links::compression::{DEFAULT_THRESHOLDS, Mode};
+use cluster::links::gateways::interest::TELLS_OF_GATEWAY;
 use cluster::links::routes::{Dial, Effect, Order, Peer, Routes, Settings};
 use cluster::links::{ConnectionId, Endpoint};
 use eventloop::{TcpStream, Token};
 use parking_lot::{Condvar, Mutex, RwLock};
 use parser::json_input::SubjectLists;
 use parser::link::Info;
+use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
@@ -53,8 +56,8 @@ pub struct Cluster {
     address: SocketAddr,
     /// Routes that are in use.
     connected: AtomicUsize,
-    /// Where clients can connect to the other servers.
-    peer_urls: Mutex<CountedUrls>,
+    /// Where clients can connect to the other servers: on the client port, and over WebSocket.
+    peer_urls: Mutex<[BTreeSet<String>; 2]>,
     settings: RwLock<Arc<Settings>>,
     tls: RwLock<Option<Arc<LinkTls>>>,
 }
@@ -147,7 +150,7 @@ pub fn settings(server: &Server, options: &Options, address: SocketAddr) -> Sett
         max_payload: options.max_payload,
         jetstream: own.jetstream,
         ip,
-        cluster: own.cluster.clone(),
+        cluster: if cluster.name.is_empty() { &own.cluster } else { &cluster.name }.clone(),
         cluster_dynamic: options.cluster.name.is_empty(),
         domain: own.domain.clone(),
         leafnode_urls: server
@@ -167,6 +170,7 @@ pub fn settings(server: &Server, options: &Options, address: SocketAddr) -> Sett
         export: lists(permissions.and_then(|p| p.export.as_ref())),
         lnoc: true,
         lnocu: true,
+        ln: true,
         route_pool_size: cluster.pool_size.max(0),
         ..Info::default()
     };
@@ -258,24 +262,28 @@ impl Cluster {
             match effect {
                 Effect::Wake(_) => {}
                 Effect::Dial(dial, endpoint) => dial_in_thread(server, dial, endpoint),
-                Effect::Joined(peer) => {
-                    self.tell_clients(server, &peer, CountedUrls::add);
+                Effect::Joined(_) => {
+                    self.peers_changed(server);
                     if let Some(gateways) = server.gateways() {
                         self.tell_of_gateways(server, gateways);
-                        server.tell_reactors(|| Message::InfoChanged);
                     }
                 }
-                Effect::Left(peer) | Effect::Leaving(peer) => {
-                    self.tell_clients(server, &peer, CountedUrls::remove);
-                    if server.gateways().is_some() {
-                        server.tell_reactors(|| Message::InfoChanged);
-                    }
-                }
+                Effect::Left(_) | Effect::Leaving(_) => self.peers_changed(server),
                 Effect::Named(name) => {
                     server.log.noticef(format_args!("Cluster name updated to {name}"));
                     server.change_info(|info| info.cluster = name);
+                    if let Some(leafnodes) = server.leafnodes() {
+                        // Hubs know this server's interest by the name of its cluster.
+                        leafnodes.reconnect_all(server);
+                    }
                 }
                 Effect::Gateway(info) => match server.gateways() {
+                    Some(_) if info.gateway_cmd != TELLS_OF_GATEWAY => {
+                        server.log.errorf(format_args!(
+                            "Unknown command {} from server {}",
+                            info.gateway_cmd, info.server_id
+                        ))
+                    }
                     Some(gateways) => {
                         gateways.told_of(&info, false);
                     }
@@ -301,30 +309,33 @@ impl Cluster {
         }
     }
 
-    /// A server has come or gone: clients are told where else they can connect.
-    fn tell_clients(
-        &self,
-        server: &Arc<Server>,
-        peer: &Peer,
-        change: impl Fn(&mut CountedUrls, &str) -> bool,
-    ) {
-        if server.options().cluster.no_advertise {
-            return;
+    /// A server has come or gone: clients, gateways and leafnodes are told where else they can connect.
+    fn peers_changed(&self, server: &Arc<Server>) {
+        if server.gateways().is_some() || server.leafnodes().is_some() {
+            server.tell_reactors(|| Message::PeersChanged);
         }
-        let urls = {
-            let mut urls = self.peer_urls.lock();
-            let mut changed = false;
-            for url in &peer.connect_urls {
-                changed |= change(&mut urls, url);
-            }
-            changed |= !peer.ws_connect_urls.is_empty();
-            changed.then(|| urls.iter().map(str::to_owned).collect::<Vec<_>>())
-        };
-        if let Some(urls) = urls {
-            let own = own_connect_urls(server, &server.options());
-            server.change_info(|info| info.connect_urls = own.into_iter().chain(urls).collect());
+        let options = server.options();
+        // Held to the end, so that the INFO of clients is made from the latest list.
+        let mut known = self.peer_urls.lock();
+        let mut urls: [BTreeSet<String>; 2] = Default::default();
+        for peer in self.peers().into_iter().filter(|_| !options.cluster.no_advertise) {
+            urls[0].extend(peer.connect_urls);
+            urls[1].extend(peer.ws_connect_urls);
+        }
+        if urls != *known {
+            let own = own_connect_urls(server, &options);
+            let others: Vec<String> =
+                urls[0].iter().filter(|url| !own.contains(url)).cloned().collect();
+            server.change_info(|info| info.connect_urls = [own, others].concat());
             server.tell_reactors(|| Message::InfoChanged);
+            *known = urls;
         }
+    }
+
+    /// Where clients can connect to the other servers, over WebSocket or not.
+    pub fn peer_urls(&self, websocket: bool) -> Vec<String> {
+        let [plain, over_websocket] = &*self.peer_urls.lock();
+        if websocket { over_websocket } else { plain }.iter().cloned().collect()
     }
 
     /// A connection is in the hands of that reactor.
@@ -354,6 +365,7 @@ impl Cluster {
         *self.tls.write() = tls;
         *self.settings.write() = Arc::new(settings.clone());
         self.with(server, |routes, now| routes.reconfigure(settings, now));
+        self.peers_changed(server);
     }
 
     /// What a connection is to do.
@@ -364,6 +376,11 @@ impl Cluster {
     /// Whether this server connects to the one behind a connection, and whether the configuration says so.
     pub fn is_solicited(&self, id: u64) -> (bool, bool) {
         self.engine.lock().routes.is_solicited(ConnectionId(id))
+    }
+
+    /// What a server of the cluster has told of itself.
+    pub fn peer(&self, server_id: &str) -> Option<Peer> {
+        self.engine.lock().routes.peer(server_id).cloned()
     }
 
     /// Tells the others that this server is about to go.
@@ -443,8 +460,7 @@ fn dial_route(server: &Arc<Server>, wanted: Dial, endpoint: &Endpoint) {
             let attempt = wanted.attempt;
             let text =
                 format_args!("Error trying to connect to route (attempt {attempt}): {error}");
-            let every = u32::try_from(server.options().connect_error_reports).unwrap_or(1).max(1);
-            if attempt == 1 || attempt.is_multiple_of(every) {
+            if is_reported(&server.options(), attempt, wanted.again) {
                 server.log.errorf(text);
             } else {
                 server.log.debugf(text);

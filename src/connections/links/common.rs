@@ -29,6 +29,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use std::time::Instant;
 
 /// A ping may be due.
 pub const TIMER_PING: u8 = 1;
@@ -36,6 +37,9 @@ pub const TIMER_PING: u8 = 1;
 pub const TIMER_HANDSHAKE: u8 = 2;
 /// The peer can be told more.
 pub const TIMER_TELL: u8 = 3;
+
+/// The TLS handshake should have ended.
+pub const TIMER_TLS: u8 = 7;
 
 /// Time for the handshake as a whole, where no longer one is configured.
 pub const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -88,6 +92,10 @@ pub struct Common {
     kind: Kind,
     label: ConnectionLabel,
     heart: Heartbeat,
+    /// The heartbeat's clock: that of the reactor is too coarse for round-trip times.
+    started: Instant,
+    /// The peer is stale after that long without an answer.
+    patience: Duration,
     auto: Option<AutoLevel>,
     is_websocket: bool,
     /// The level of compression, if there is any.
@@ -134,7 +142,6 @@ impl Common {
         peer: SocketAddr,
         kind: Kind,
         (interval, max): (Duration, i64),
-        io: &Io<'_>,
     ) -> Common {
         let id = server.next_cid();
         let named = match kind {
@@ -143,7 +150,7 @@ impl Common {
             _ => ConnectionKind::Router,
         };
         let share = server.random_below(1000) as f64 / 1000.0;
-        let (max, now) = (u32::try_from(max).unwrap_or(0), Duration::from_millis(io.now));
+        let max = u32::try_from(max).unwrap_or(0);
         Common {
             server,
             reactor,
@@ -151,7 +158,9 @@ impl Common {
             peer,
             kind,
             label: ConnectionLabel::new(named, peer, None, id),
-            heart: Heartbeat::new(interval, max, share, now),
+            heart: Heartbeat::new(interval, max, share, Duration::ZERO),
+            started: Instant::now(),
+            patience: interval.saturating_mul(max.saturating_add(1)),
             auto: None,
             is_websocket: false,
             level: None,
@@ -210,6 +219,7 @@ impl Common {
         };
         let kind = self.kind_name();
         self.log(Level::Debug, format_args!("Starting TLS {kind} {side} handshake"));
+        io.arm(TIMER_TLS, millis(login_time(tls.timeout)));
         self.tls = Some(tls);
         if let Err(error) = begun {
             self.tls_failed(io, &error);
@@ -242,6 +252,37 @@ impl Common {
         }
     }
 
+    /// Closes a connection whose TLS handshake takes too long.
+    pub fn tls_overdue(&mut self, io: &mut Io<'_>) {
+        if self.secured.is_none() {
+            self.tls_failed(io, &Failure::timeout().text);
+        }
+    }
+
+    /// Closes a connection whose peer has a key that these rules do not pin.
+    pub fn check_pins(&mut self, io: &mut Io<'_>, tls: Option<Arc<LinkTls>>) {
+        if tls.zip(self.secured.as_ref()).is_some_and(|(tls, state)| !tls.accepts_key(state)) {
+            self.close(io, ClosedState::TlsHandshakeError);
+        }
+    }
+
+    // ---- the handshake ----
+
+    /// Starts the time for the handshake of a route or gateway. `login` is what the block gives a peer that
+    /// has connected; one that was dialed is stale like any peer that does not answer (spec 05 §1.3).
+    pub fn limit_handshake(&self, io: &mut Io<'_>, login: Option<Duration>) {
+        io.arm(TIMER_HANDSHAKE, millis(login.map_or(self.patience.min(HANDSHAKE), login_time)));
+    }
+
+    /// The connection is in use from now on.
+    pub fn register(&mut self, io: &mut Io<'_>, link: &Arc<Link>) {
+        // The handshake took about one round trip, which is all that is known until the first PONG.
+        link.shown.set_round_trip(self.heart.round_trip().unwrap_or(self.started.elapsed()));
+        self.server.links.add(link.clone());
+        self.link = Some(link.clone());
+        self.start_pings(io);
+    }
+
     /// Closes a connection whose handshake takes too long; `awaits_connect` says that the peer should have
     /// said who it is.
     pub fn handshake_overdue(&mut self, io: &mut Io<'_>, awaits_connect: bool) {
@@ -265,13 +306,7 @@ impl Common {
     /// What is sent and received from now on is compressed. With `thresholds`, the level follows the time
     /// that answers take.
     pub fn compress(&mut self, io: &mut Io<'_>, mode: Mode, thresholds: Option<Vec<Duration>>) {
-        let round_trip = self.heart.round_trip().unwrap_or_default();
-        let mode = match &thresholds {
-            Some(thresholds) => cluster::links::compression::level(round_trip, thresholds),
-            None => mode,
-        };
-        self.auto = thresholds.map(|thresholds| AutoLevel::new(thresholds, round_trip));
-        let level = s2::Level::new(mode);
+        let level = s2::Level::new(self.choose_level(mode, thresholds));
         if self.is_websocket {
             // Frames are compressed, not what is in them.
             let has_spoken = !io.reply().is_empty();
@@ -284,17 +319,31 @@ impl Common {
         self.level = Some(level);
     }
 
+    /// Goes on with another level, which `thresholds` make follow the time that answers take.
+    pub fn change_level(&mut self, mode: Mode, thresholds: Option<Vec<Duration>>) {
+        let mode = self.choose_level(mode, thresholds);
+        if let Some(level) = &self.level {
+            level.set(mode);
+        }
+    }
+
+    fn choose_level(&mut self, mode: Mode, thresholds: Option<Vec<Duration>>) -> Mode {
+        let round_trip = self.heart.round_trip().unwrap_or_default();
+        self.auto = thresholds.map(|thresholds| AutoLevel::new(thresholds, round_trip));
+        self.auto.as_ref().map_or(mode, AutoLevel::level)
+    }
+
     // ---- pings ----
 
     /// Pings the peer from now on.
-    pub fn start_pings(&self, io: &mut Io<'_>) {
-        let now = Duration::from_millis(io.now);
-        io.arm(TIMER_PING, millis(self.heart.next().saturating_sub(now)).max(1));
+    fn start_pings(&self, io: &mut Io<'_>) {
+        let now = self.started.elapsed();
+        io.arm(TIMER_PING, millis(self.heart.next().saturating_sub(now)) + 1);
     }
 
     /// Sends a PING.
     pub fn ping(&mut self, io: &mut Io<'_>) {
-        self.heart.pinged(Duration::from_millis(io.now));
+        self.heart.pinged(self.started.elapsed());
         self.pinged_busy = io.egress().pending_bytes() > 0;
         io.reply().extend_from_slice(encode::PING);
     }
@@ -302,7 +351,7 @@ impl Common {
     /// The time of a ping has come.
     pub fn beat(&mut self, io: &mut Io<'_>) {
         let title = self.title();
-        match self.heart.due(Duration::from_millis(io.now)) {
+        match self.heart.due(self.started.elapsed()) {
             Beat::Wait => {}
             Beat::Ping => {
                 self.log(Level::Debug, format_args!("{title} Ping Timer"));
@@ -320,8 +369,8 @@ impl Common {
     }
 
     /// A PONG came.
-    pub fn pong(&mut self, io: &Io<'_>) {
-        self.heart.pong(Duration::from_millis(io.now));
+    pub fn pong(&mut self) {
+        self.heart.pong(self.started.elapsed());
         let Some(time) = self.heart.round_trip() else { return };
         if let Some(link) = &self.link {
             link.shown.set_round_trip(time);

@@ -1,5 +1,8 @@
 //! Connecting to other servers: looking up names and waiting for sockets is done by threads of their own.
 
+use crate::base::advertise::parse_host_port;
+use crate::base::config::options::Options;
+use crate::base::process::host::interface_addresses;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
@@ -41,6 +44,34 @@ pub fn dial(
         }
     }
     Err(failure)
+}
+
+/// Whether a failed attempt is logged as an error, and not for debugging only (spec 05 §1.7). `again` says
+/// that there was a connection before.
+pub fn is_reported(options: &Options, attempt: u32, again: bool) -> bool {
+    let every = if again { options.reconnect_error_reports } else { options.connect_error_reports };
+    attempt == 1 || attempt.is_multiple_of(u32::try_from(every).unwrap_or(1).max(1))
+}
+
+/// The host and port that others are told for a listener: what is to be advertised, else the configured
+/// host, or one of the machine's addresses if it listens on all of them.
+///
+/// # Errors
+/// What is to be advertised is no address; `option` names it.
+pub fn advertised(
+    option: &str,
+    advertise: &str,
+    host: &str,
+    address: SocketAddr,
+) -> Result<(String, i64), String> {
+    if !advertise.is_empty() {
+        return parse_host_port(advertise, address.port()).map_err(|e| {
+            format!("Error setting INFO with {option}.Advertise value of {advertise}, err={e}")
+        });
+    }
+    let all = address.ip().is_unspecified().then(interface_addresses);
+    let reachable = all.into_iter().flatten().find(|ip| !ip.is_loopback());
+    Ok((reachable.map_or_else(|| host.to_owned(), |ip| ip.to_string()), address.port().into()))
 }
 
 fn failed(error: &io::Error) -> String {

@@ -5,37 +5,58 @@
 //! cluster ([`GatewayTeller`]), and messages come in.
 
 use super::cluster::TRACES_SINCE;
+use super::common::TIMER_TLS;
 use super::common::{
-    AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state, login_time,
-    millis,
+    AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state,
 };
+use super::filter::{self, Filter};
 use super::gateways::{DialedGateway, Gateways, Leads};
 use super::link::{Link, Shown};
 use super::remote::RemoteInterest;
 use super::route::{shown_subject, tail_of};
 use super::telling::Telling;
+use super::telling::subscribed;
 use super::tls::certificate_decides;
 use super::traced::may_be_traced;
 use crate::base::closed::ClosedState;
 use crate::base::config::url::Url;
+use crate::base::identity::name_hash;
 use crate::base::logging::Level;
 use crate::core::account::TrafficBatch;
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
 use crate::server::Server;
-use ::sublist::Subscription as _;
+use cluster::links::Reason;
 use cluster::links::gateways::handshake::{judge_connect, judge_info};
+use cluster::links::gateways::interest::{ALL_INTEREST_BEGINS, ALL_INTEREST_ENDS};
 use cluster::links::gateways::interest::{GatewayTeller, TELLS_OF_GATEWAY};
-use cluster::links::interest::Subscribed;
+use cluster::links::gateways::optimistic::Refusals;
+use cluster::links::gateways::replies::HASH_LENGTH;
 use data_encoding::BASE64;
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, DeadlineAction, Input, Io, Recovery, Taken};
 use parser::encode;
 use parser::line::link_control_line_limit;
+use parser::link::Interest;
 use parser::link::{self, Info, LinkKind, Op, Parser, PeerConnect, Rules};
 use smallvec::SmallVec;
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Unknown accounts that one peer is told of.
+const MAX_REFUSED: usize = 4096;
+
+/// Stands for the subscriptions that a cluster in optimistic mode may have. No peer names an origin.
+const ANYTHING: Interest<'static> = Interest {
+    origin: b"*",
+    account: b"",
+    subject: b">",
+    queue: None,
+    weight: 1,
+    verb: "RS+",
+    arg: b"",
+};
 
 /// Longest time between two pings.
 const PING_INTERVAL_MAX: Duration = Duration::from_secs(15);
@@ -55,6 +76,10 @@ pub struct Gateway {
     traffic: AccountTraffic,
     /// For a connection that was accepted.
     told: Option<(GatewayTeller, Telling)>,
+    /// The addresses of this cluster that the peer was told last.
+    told_urls: Vec<String>,
+    /// Accounts that the peer was told not to send messages of.
+    refused: HashSet<Box<[u8]>>,
 }
 
 impl Gateway {
@@ -75,7 +100,7 @@ impl Gateway {
             ..Rules::new(LinkKind::Gateway, link_control_line_limit(line))
         };
         let mut gateway = Gateway {
-            common: Common::new(server, reactor, peer, Kind::Gateway, pings, io),
+            common: Common::new(server, reactor, peer, Kind::Gateway, pings),
             gateways,
             dialed,
             parser: Parser::new(),
@@ -85,8 +110,12 @@ impl Gateway {
             interest: RemoteInterest::default(),
             traffic: AccountTraffic::default(),
             told: None,
+            told_urls: Vec::new(),
+            refused: HashSet::new(),
         };
-        io.arm(TIMER_HANDSHAKE, millis(login_time(options.gateway.auth_timeout)));
+        gateway
+            .common
+            .limit_handshake(io, gateway.dialed.is_none().then_some(options.gateway.auth_timeout));
         let (tls, name) = match &gateway.dialed {
             Some(dialed) => (dialed.tls.clone(), Some(dialed.dial.endpoint.address.clone())),
             None => (gateway.gateways.tls().own.clone(), None),
@@ -121,16 +150,41 @@ impl Gateway {
         }
     }
 
-    fn say_info(&self, io: &mut Io<'_>) {
+    fn say_info(&mut self, io: &mut Io<'_>) {
         let info = self.gateways.own_info(&self.common.server);
         link::encode::info_line(io.reply(), &info.encode());
+        self.told_urls = info.gateway_urls;
     }
 
-    /// Where the servers of this cluster are has changed.
-    pub fn info_changed(&self, io: &mut Io<'_>) {
-        if self.told.is_some() {
+    /// Servers of this cluster have come or gone: the peer hears of their addresses.
+    pub fn peers_changed(&mut self, io: &mut Io<'_>) {
+        if self.told.is_some()
+            && self.told_urls != self.gateways.own_info(&self.common.server).gateway_urls
+        {
             self.say_info(io);
         }
+    }
+
+    /// The options have changed: closes a connection whose key they do not pin any more.
+    pub fn reloaded(&mut self, io: &mut Io<'_>) {
+        let tls = self.gateways.tls();
+        let tls = self.dialed.as_ref().map_or(tls.own.clone(), |dialed| tls.to(&dialed.dial.name));
+        self.common.check_pins(io, tls);
+    }
+
+    /// Closes the connection if the peer has the name of a server of this cluster.
+    fn has_duplicate_name(&mut self, io: &mut Io<'_>, info: &Info) -> bool {
+        let (server, name) = (&self.common.server, &info.server_name);
+        let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
+        let is_taken = !name.is_empty()
+            && (server.info().server_name == *name
+                || peers.iter().any(|peer| peer.server_name == *name));
+        if is_taken {
+            self.common
+                .log(Level::Error, format_args!("Remote server has a duplicate name: {name:?}"));
+            self.common.close(io, ClosedState::DuplicateServerName);
+        }
+        is_taken
     }
 
     fn new_link(&self, io: &Io<'_>, info: &Info) -> Arc<Link> {
@@ -146,10 +200,15 @@ impl Gateway {
             takes_origins: false,
             hub: false,
             cluster: Box::default(),
-            screen: None,
+            filter: Filter::default(),
+            name_hash: name_hash(&info.gateway, HASH_LENGTH),
             peer: None,
             answers: None,
-            reply_prefix: self.gateways.reply_prefix.clone().into(),
+            reply_prefix: if info.gateway_nrp {
+                self.gateways.reply_prefix[..].into()
+            } else {
+                Box::default()
+            },
             shown: Shown {
                 accepted: self.dialed.is_none(),
                 cluster: info.gateway.clone(),
@@ -167,8 +226,7 @@ impl Gateway {
             return;
         }
         if info.gateway_cmd != 0 {
-            // All interest is told anyway.
-            return;
+            return self.switch_account(io, info);
         }
         let Some(dialed) = &self.dialed else { return };
         let server = self.common.server.clone();
@@ -180,6 +238,13 @@ impl Gateway {
         }
         let (name, own) = (dialed.dial.name.clone(), &self.gateways.name);
         if let Err(refusal) = judge_info(info, own, &name) {
+            if refusal.reason == Reason::WrongGateway {
+                let text = format_args!(
+                    "Failing connection to gateway {name:?}, remote gateway name is {:?}",
+                    info.gateway
+                );
+                self.common.log(Level::Error, text);
+            }
             return self.common.refuse(io, &refusal.text, closed_state(refusal.reason));
         }
         let options = server.options();
@@ -194,20 +259,86 @@ impl Gateway {
             gateway: own.clone(),
             ..PeerConnect::default()
         };
+        if self.has_duplicate_name(io, info) {
+            return;
+        }
         link::encode::connect_line(io.reply(), &connect.encode());
         self.say_info(io);
         let link = self.new_link(io, info);
         if !self.gateways.connected(&name, &link) {
             return self.common.close(io, ClosedState::WrongGateway);
         }
-        server.links.add(link.clone());
-        self.common.link = Some(link);
+        if !info.gateway_iom {
+            link.filter.set(filter::Rules::Gateway(Refusals::default()));
+        }
+        self.common.register(io, &link);
+        self.assume_interest();
         let id = &info.server_id;
         let text = format_args!("Outbound gateway connection to \"{name}\" ({id}) registered");
         self.common.log(Level::Notice, text);
-        self.common.start_pings(io);
         self.gateways.told_of(info, true);
         self.tell_cluster();
+    }
+
+    /// Lets a cluster in optimistic mode have the messages of all accounts that it has not switched.
+    fn assume_interest(&mut self) {
+        let (server, Some(link)) = (&self.common.server, &self.common.link) else { return };
+        if link.filter.with_refusals(|_| ()).is_none() {
+            return;
+        }
+        for account in server.accounts() {
+            let name = account.name.as_bytes();
+            if link.filter.with_refusals(|all| all.refused_subjects(name)).flatten().is_some() {
+                self.interest.subscribe(server, link, name, &ANYTHING);
+            }
+        }
+        self.interest.flush();
+    }
+
+    /// The peer begins to tell all its interest in an account, or has done so (spec 05 §7.4).
+    fn switch_account(&mut self, io: &mut Io<'_>, info: &Info) {
+        let (command, name) = (info.gateway_cmd, &info.gateway);
+        let phase = match command {
+            ALL_INTEREST_BEGINS => "start",
+            ALL_INTEREST_ENDS => "complete",
+            _ => {
+                let text = format_args!("Received unknown command {command} from gateway {name:?}");
+                return self.common.log(Level::Warn, text);
+            }
+        };
+        let account = BASE64.decode(info.gateway_cmd_payload.as_bytes()).unwrap_or_default();
+        if account.is_empty() {
+            let text = format!("Account absent from receive-all-subscriptions-{phase} command");
+            return self.common.refuse(io, &text, ClosedState::ProtocolViolation);
+        }
+        if let Some(link) = &self.common.link {
+            link.filter.with_refusals(|all| all.switch(&account));
+        }
+        if command == ALL_INTEREST_ENDS {
+            self.interest.unsubscribe(&account, &ANYTHING);
+        }
+    }
+
+    /// `RS+` or `RS-`: interest, or in optimistic mode what the peer refuses.
+    fn change_interest(&mut self, io: &mut Io<'_>, what: &Interest<'_>, ends: bool) {
+        let Some(link) = self.common.link.as_ref().filter(|link| !link.shown.accepted) else {
+            let text = "Received RS+ from gateway on inbound connection";
+            self.common.log(Level::Error, format_args!("{text}"));
+            return self.common.close(io, ClosedState::ProtocolViolation);
+        };
+        let is_refusal = link.filter.with_refusals(|all| {
+            if what.queue.is_some() && !ends {
+                all.has_queue_group(what.account);
+            }
+            what.queue.is_none() && all.set_subject(what.account, what.subject, ends)
+        });
+        match (is_refusal, ends) {
+            (Some(true), _) => {}
+            (_, true) => self.interest.unsubscribe(what.account, what),
+            (_, false) => {
+                drop(self.interest.subscribe(&self.common.server, link, what.account, what))
+            }
+        }
     }
 
     /// The other servers of this cluster hear of the gateways.
@@ -253,6 +384,12 @@ impl Gateway {
         let own = self.gateways.name.clone();
         let admits = |name: &str| self.gateways.with(|engine, _| engine.admits(name));
         if let Err(refusal) = judge_connect(&connect, &own, admits) {
+            if refusal.reason == Reason::WrongGateway {
+                self.common.log(
+                    Level::Error,
+                    format_args!("Rejecting connection from gateway {:?}", connect.gateway),
+                );
+            }
             return self.common.refuse(io, &refusal.text, closed_state(refusal.reason));
         }
         self.rules.connect_pending = false;
@@ -260,20 +397,19 @@ impl Gateway {
     }
 
     fn accepted_info(&mut self, io: &mut Io<'_>, info: &Info) {
-        if self.told.is_some() || self.name.is_empty() {
+        if self.told.is_some() || self.name.is_empty() || self.has_duplicate_name(io, info) {
             return;
         }
         let (server, name) = (self.common.server.clone(), self.name.clone());
         let link = self.new_link(io, &Info { gateway: name.clone(), ..info.clone() });
-        server.links.add(link.clone());
-        self.common.link = Some(link);
+        self.common.register(io, &link);
         let id = &info.server_id;
         let text = format_args!("Inbound gateway connection from \"{name}\" ({id}) registered");
         self.common.log(Level::Notice, text);
-        let telling = Telling::new(&server, self.common.reactor, io.egress().token());
+        let telling = Telling::new(&server, self.common.reactor, io.egress().clone());
         self.told = Some((GatewayTeller::new(&self.gateways.name), telling));
         self.follow_accounts(io);
-        self.common.start_pings(io);
+        self.peers_changed(io);
         // This cluster connects to that one too, and tells it of the others.
         let there = Info { gateway: name.clone(), ..info.clone() };
         if self.gateways.told_of(&there, false) {
@@ -290,7 +426,15 @@ impl Gateway {
         telling.follow_all(
             &self.common.server,
             |_| true,
-            |account| teller.begin(io.reply(), &BASE64.encode(account.name.as_bytes())),
+            |account| {
+                teller.begin(io.reply(), &BASE64.encode(account.name.as_bytes()));
+                self.refused.remove(account.name.as_bytes());
+                let (cluster, name) = (&self.name, &account.name);
+                let text = format_args!(
+                    "Gateway {cluster:?}: switching account {name:?} to Interest-Only mode complete"
+                );
+                self.common.log(Level::Debug, text);
+            },
         );
     }
 
@@ -299,19 +443,15 @@ impl Gateway {
     /// Accounts have come or gone.
     pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
         self.interest.accounts_changed(&self.common.server);
+        self.assume_interest();
         self.follow_accounts(io);
     }
 
     /// Tells the peer what is new.
     pub fn tell(&mut self, io: &mut Io<'_>) {
         let Some((teller, telling)) = &mut self.told else { return };
-        telling.tell(io, |out, account, change| {
-            let what = Subscribed {
-                subject: change.like.subject(),
-                queue: change.like.queue(),
-                origin: change.like.origin(),
-            };
-            teller.tell(out, &account.name, &what, change.counts, change.known)
+        telling.tell(io, |out, account, change, _| {
+            teller.tell(out, &account.name, &subscribed(change.like), change.counts, change.known)
         });
     }
 
@@ -325,6 +465,7 @@ impl Gateway {
         match kind {
             TIMER_HANDSHAKE => self.common.handshake_overdue(io, self.rules.connect_pending),
             TIMER_TELL => self.tell(io),
+            TIMER_TLS => self.common.tls_overdue(io),
             TIMER_PING if self.common.link.is_some() => self.common.beat(io),
             _ => {}
         }
@@ -368,25 +509,24 @@ impl Gateway {
 
     fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
         match op {
-            Op::Subscribe(what) | Op::Unsubscribe(what) => {
-                let Some(link) = self.common.link.as_ref().filter(|link| !link.shown.accepted)
-                else {
-                    let text = "Received RS+ from gateway on inbound connection";
-                    self.common.log(Level::Error, format_args!("{text}"));
-                    return self.common.close(io, ClosedState::ProtocolViolation);
-                };
-                let (server, account) = (&self.common.server, what.account);
-                if matches!(op, Op::Unsubscribe(_)) {
-                    self.interest.unsubscribe(server, account, &what);
-                } else {
-                    self.interest.subscribe(server, link, account, &what);
+            Op::Subscribe(what) => self.change_interest(io, &what, false),
+            Op::Unsubscribe(what) => self.change_interest(io, &what, true),
+            Op::AccountInterest(account) | Op::NoAccountInterest(account) => {
+                let refused = matches!(op, Op::NoAccountInterest(_));
+                if let Some(link) = &self.common.link {
+                    link.filter.with_refusals(|all| {
+                        all.set_account(
+                            account,
+                            refused && !self.interest.has_queue_group(account),
+                        );
+                    });
                 }
             }
             Op::Ping => {
                 io.hand_over_others();
                 io.reply().extend_from_slice(encode::PONG);
             }
-            Op::Pong => self.common.pong(io),
+            Op::Pong => self.common.pong(),
             Op::Err(text) => {
                 let text = String::from_utf8_lossy(text);
                 self.common.log(Level::Error, format_args!("Gateway Error {text}"));
@@ -402,8 +542,7 @@ impl Gateway {
                 Ok(info) => self.accepted_info(io, &info),
                 Err(e) => self.common.bad_json(io, &e),
             },
-            // Where all interest is told, these say nothing new.
-            Op::Ok | Op::Message(_) | Op::AccountInterest(_) | Op::NoAccountInterest(_) => {}
+            Op::Ok | Op::Message(_) => {}
         }
     }
 
@@ -417,15 +556,23 @@ impl Gateway {
     ) {
         received.in_messages += 1;
         received.in_bytes += message.payload.len() as i64;
-        let server = self.common.server.clone();
-        let Some(account) = self.interest.account(&server, message.account) else { return };
+        let server = &self.common.server;
+        let Some(account) = self.interest.account(server, message.account) else {
+            if self.told.is_some()
+                && self.refused.len() < MAX_REFUSED
+                && self.refused.insert(message.account.into())
+            {
+                io.reply().extend_from_slice(&[b"A- ", message.account, b"\r\n"].concat());
+            }
+            return;
+        };
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let (start, len) = (message.payload_start, message.payload_crlf.len());
         let (subject, route, reply) = match shown_subject(message.reply) {
             None => (message.subject, None, message.reply),
             Some((reply, subject)) => (subject, Some(message.subject), reply),
         };
-        let (reply, far_reply) = account.take_far_reply(&server, reply, None);
+        let (reply, far_reply) = account.take_far_reply(server, reply, None);
         let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
         let mut origin = Origin {
             kind: Kind::Gateway,
@@ -435,6 +582,7 @@ impl Gateway {
             cluster: b"",
             queues: &queues,
             redirected: false,
+            mapped: false,
             client: None,
         };
         let mut message = Message {
@@ -450,7 +598,7 @@ impl Gateway {
         };
         let mut share = || input.slice(start, len);
         if message.routed_by().starts_with(b"_GR_.") {
-            match self.gateways.leads(&server, message.routed_by()) {
+            match self.gateways.leads(server, message.routed_by()) {
                 Leads::Here(subject) => {
                     message = message.routed_to(subject);
                     origin.redirected = true;

@@ -2,9 +2,10 @@
 //! and the ways back to servers that wait for answers (spec 05 §7).
 
 use super::dialing::{DIAL_TIMEOUT, dial};
+use super::dialing::{advertised, is_reported};
 use super::link::Link;
 use super::tls::LinkTls;
-use crate::base::advertise::{join_host_port, parse_host_port};
+use crate::base::advertise::join_host_port;
 use crate::base::config::options::Options;
 use crate::base::config::url::Url;
 use crate::base::identity::name_hash;
@@ -73,15 +74,26 @@ impl GatewayTls {
         let configured = &options.gateway;
         let urls: Vec<Url> = configured.remotes.iter().flat_map(|r| r.urls.clone()).collect();
         let own = configured.tls.as_ref();
-        let own = own.map(|tls| LinkTls::new(server, tls, options, &urls)).transpose()?;
+        let own =
+            own.map(|tls| LinkTls::new(server, "Gateway", tls, options, &urls)).transpose()?;
         let mut of = HashMap::new();
         for remote in &configured.remotes {
             if let Some(tls) = &remote.tls {
-                let tls = LinkTls::connecting(Some(tls), &remote.urls)?;
+                let tls = LinkTls::connecting(
+                    server,
+                    Some(tls),
+                    &remote.urls,
+                    own.as_ref().is_some_and(LinkTls::staples).then_some("Gateway"),
+                )?;
                 of.insert(remote.name.clone(), Arc::new(tls));
             }
         }
         Ok(GatewayTls { own: own.map(Arc::new), of })
+    }
+
+    /// For a connection to that cluster.
+    pub fn to(&self, name: &str) -> Option<Arc<LinkTls>> {
+        self.of.get(name).or(self.own.as_ref()).cloned()
     }
 }
 
@@ -117,20 +129,7 @@ impl Gateways {
         let remotes = configured.remotes.iter();
         let remotes = remotes.map(|r| (r.name.clone(), r.urls.iter().map(endpoint).collect()));
         let remotes = remotes.collect();
-        let mut told_at = (configured.host.clone(), i64::from(address.port()));
-        if configured.advertise.is_empty() {
-            if address.ip().is_unspecified()
-                && let Some(own) = crate::base::process::host::interface_addresses()
-                    .into_iter()
-                    .find(|ip| !ip.is_loopback())
-            {
-                told_at.0 = own.to_string();
-            }
-        } else {
-            let text = &configured.advertise;
-            told_at = parse_host_port(text, address.port())
-                .map_err(|e| format!("invalid gateway advertise value {text}: {e}"))?;
-        }
+        let told_at = advertised("Gateway", &configured.advertise, &configured.host, address)?;
         let settings = Settings {
             name: configured.name.clone(),
             remotes,
@@ -240,9 +239,7 @@ impl Gateways {
     /// The connection to the cluster that these letters stand for.
     pub fn to_cluster(&self, hash: &[u8]) -> Option<Arc<Link>> {
         let state = self.state.lock();
-        let is_it =
-            |(name, _): &(&String, &Arc<Link>)| name_hash(name, HASH_LENGTH).as_bytes() == hash;
-        state.outbound.iter().find(is_it).map(|(_, link)| link.clone())
+        state.outbound.values().find(|link| link.name_hash.as_bytes() == hash).cloned()
     }
 
     /// Where a subject with a way back leads.
@@ -254,10 +251,8 @@ impl Gateways {
         if way.server == self.server_hash.as_bytes() {
             return Leads::Here(way.subject);
         }
-        let is_it = |link: &&Arc<Link>| {
-            !link.one_account
-                && name_hash(&link.shown.server_id, HASH_LENGTH).as_bytes() == way.server
-        };
+        let is_it =
+            |link: &&Arc<Link>| !link.one_account && link.name_hash.as_bytes() == way.server;
         let routes = server.links.of_kind(Kind::Router);
         routes.iter().find(is_it).map_or(Leads::Nowhere, |link| Leads::There(link.clone()))
     }
@@ -337,16 +332,16 @@ impl Gateways {
         let (at, name) = (&due.endpoint.address, &due.name);
         let kind = if due.explicit { "explicit" } else { "implicit" };
         let attempt = due.attempt;
-        let what = format!("{kind} gateway \"{name}\" ({at}) (attempt {attempt})");
-        let every = u32::try_from(server.options().connect_error_reports).unwrap_or(1).max(1);
-        let reported = attempt == 1 || attempt.is_multiple_of(every);
+        let what = format!("{kind} gateway \"{name}\" ({at}) at {at} (attempt {attempt})");
+        let reported = is_reported(&server.options(), attempt, due.again);
         if reported {
             server.log.noticef(format_args!("Connecting to {what}"));
+        } else {
+            server.log.debugf(format_args!("Connecting to {what}"));
         }
         match dial(at, server.random_below(u64::MAX), DIAL_TIMEOUT, |_| false) {
             Ok((stream, address)) => {
-                let tls = self.tls();
-                let tls = tls.of.get(name).or(tls.own.as_ref()).cloned();
+                let tls = self.tls().to(name);
                 let index = server.choose_reactor();
                 match server.reactor(index) {
                     Some(reactor) if !server.is_shutting_down() => {

@@ -2,9 +2,10 @@
 //! to the servers that this one is a leafnode of (spec 05 §8.2).
 
 use super::dialing::{DIAL_TIMEOUT, dial};
+use super::dialing::{advertised, is_reported};
 use super::proxy::dial_through;
 use super::tls::LinkTls;
-use crate::base::advertise::{join_host_port, parse_host_port};
+use crate::base::advertise::join_host_port;
 use crate::base::closed::ClosedState;
 use crate::base::config::options::Options;
 use crate::base::config::options::leafnode::RemoteLeafOptions;
@@ -51,16 +52,24 @@ impl LeafTls {
     pub fn new(server: &Server, options: &Options) -> Result<LeafTls, String> {
         let configured = &options.leafnode;
         let accepted = configured.tls.as_ref().filter(|_| configured.port.is_set());
-        let accepted = accepted.map(|tls| LinkTls::accepting(server, tls, options)).transpose()?;
+        // Stapling does not apply to leafnodes (spec 03 §10).
+        let accepting =
+            |tls| LinkTls::accepting(server, tls, &Options { ocsp: None, ..options.clone() });
+        let accepted = accepted.map(accepting).transpose()?;
         let mut remotes = Vec::new();
         for remote in &configured.remotes {
             let tls = remote.tls.as_ref();
             let is_secure = remote.urls.iter().any(|url| url.scheme == "wss");
-            let connecting = || LinkTls::connecting(tls, &remote.urls);
+            let connecting = || LinkTls::connecting(server, tls, &remote.urls, None);
             let tls = (tls.is_some() || is_secure).then(connecting).transpose()?;
             remotes.push(tls.map(Arc::new));
         }
         Ok(LeafTls { accepted: accepted.map(Arc::new), remotes })
+    }
+
+    /// Whether the status of any hub's certificate is asked for.
+    pub fn verifies_status(&self) -> bool {
+        self.remotes.iter().flatten().any(|tls| tls.verifies_status())
     }
 }
 
@@ -78,7 +87,7 @@ pub struct Remote {
     /// Its block.
     pub options: RemoteLeafOptions,
     /// TLS, if it is configured.
-    tls: Option<Arc<LinkTls>>,
+    pub tls: Option<Arc<LinkTls>>,
 }
 
 /// What makes a remote the same one in another configuration.
@@ -88,12 +97,14 @@ fn identity(options: &RemoteLeafOptions) -> (Vec<String>, &str, &str, &str) {
     (urls, &options.local_account, &options.credentials, options.nkey.expose())
 }
 
-/// Whether a connection can stay although the block has changed: certificates are for handshakes to come.
+/// Whether a connection can stay although the block has changed: certificates are for handshakes to come,
+/// and the connection itself looks at compression.
 fn keeps_connection(old: &RemoteLeafOptions, new: &RemoteLeafOptions) -> bool {
     let apart = |options: &RemoteLeafOptions| RemoteLeafOptions {
         tls: None,
         tls_timeout: Duration::ZERO,
         urls: Vec::new(),
+        compression: Default::default(),
         ..options.clone()
     };
     apart(old) == apart(new)
@@ -175,12 +186,8 @@ impl Leafnodes {
         let acceptor = match address {
             None => None,
             Some(address) => {
-                let (mut host, mut port) = (configured.host.clone(), i64::from(address.port()));
-                if !configured.advertise.is_empty() {
-                    let text = &configured.advertise;
-                    (host, port) = parse_host_port(text, address.port())
-                        .map_err(|e| format!("invalid leafnode advertise value {text}: {e}"))?;
-                }
+                let (host, port) =
+                    advertised("LeafNode", &configured.advertise, &configured.host, address)?;
                 Some(Acceptor { address, host, port })
             }
         };
@@ -243,12 +250,25 @@ impl Leafnodes {
         }
         *self.tls.write() = Arc::new(tls);
         self.changed.notify_all();
-        let connections = self.connections.lock();
-        for (reactor, token) in closed.iter().filter_map(|place| connections.get(place)) {
+        self.close(server, ClosedState::ClientClosed, |place| closed.contains(&place));
+    }
+
+    /// Closes all connections that this server has made; they are made again.
+    pub fn reconnect_all(&self, server: &Server) {
+        self.close(server, ClosedState::ClusterNameConflict, |_| true);
+    }
+
+    fn close(&self, server: &Server, reason: ClosedState, closes: impl Fn(usize) -> bool) {
+        for (_, (reactor, token)) in self.connections.lock().iter().filter(|(at, _)| closes(**at)) {
             if let Some(reactor) = server.reactor(*reactor) {
-                reactor.send(Message::Close(*token, ClosedState::ClientClosed));
+                reactor.send(Message::Close(*token, reason));
             }
         }
+    }
+
+    /// The remote with that number, as it is configured now.
+    pub fn remote(&self, place: usize) -> Option<Arc<Remote>> {
+        self.remotes.read().iter().find(|remote| remote.place == place).cloned()
     }
 
     /// A connection to that place is in the hands of that reactor. `false` if nobody wants it any more.
@@ -338,8 +358,7 @@ impl Leafnodes {
     }
 
     fn dial(&self, server: &Arc<Server>, due: Dial) {
-        let found = self.remotes.read().iter().find(|remote| remote.place == due.place).cloned();
-        let Some(remote) = found else { return };
+        let Some(remote) = self.remote(due.place) else { return };
         let (name, options) = (&due.endpoint.address, server.options());
         let configured = [remote.options.dial_timeout, options.leafnode.dial_timeout];
         let timeout = configured.into_iter().find(|time| !time.is_zero()).unwrap_or(DIAL_TIMEOUT);
@@ -371,8 +390,7 @@ impl Leafnodes {
                     "Error trying to connect as leafnode to remote server \"{name}\" (attempt \
                      {attempt}): {error}"
                 );
-                let every = u32::try_from(options.connect_error_reports).unwrap_or(1).max(1);
-                if attempt == 1 || attempt.is_multiple_of(every) {
+                if is_reported(&options, attempt, due.again) {
                     server.log.errorf(text);
                 } else {
                     server.log.debugf(text);

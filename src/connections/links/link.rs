@@ -1,17 +1,18 @@
 //! A connection to another server as messages are delivered to it, by any thread.
 
+use super::filter::Filter;
 use super::s2::Level;
 use crate::base::tls::TlsState;
 use crate::connections::client::ClientShared;
 use crate::core::account::Account;
 use crate::core::auth::screen;
+use crate::core::delivery::OwnedMessage;
 use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
 use cluster::links::forwarding::Side;
-use cluster::links::leafnodes::rules::Subjects;
-use cluster::links::permissions::Permissions;
 use eventloop::{Egress, Stager};
 use parking_lot::Mutex;
 use parser::encode::Decimal;
+use parser::headers;
 use parser::link::encode::{message_head, reply_and_queues};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -113,24 +114,7 @@ impl Shown {
 /// become subjects of up to 128 KiB: such a message does not go out.
 const MAX_SUBJECT_BYTES: usize = 64 * 1024 - 1024;
 
-/// Which messages may go out, where some may not.
-pub enum Screen {
-    /// Those of a route.
-    Route(Permissions),
-    /// Those of a leafnode connection.
-    Leaf(Subjects),
-}
-
-impl Screen {
-    fn sends(&self, subject: &[u8]) -> bool {
-        match self {
-            Screen::Route(permissions) => permissions.sends(subject),
-            Screen::Leaf(subjects) => subjects.allow_message(subject),
-        }
-    }
-}
-
-/// See the module. Nothing of it but what is shown changes while the connection is used.
+/// See the module. Nothing of it but its filter and what is shown changes while the connection is used.
 pub struct Link {
     /// `Router`, `Gateway` or `Leaf`.
     pub kind: Kind,
@@ -153,7 +137,9 @@ pub struct Link {
     /// The leaf cluster at the other end of a leafnode connection, or empty.
     pub cluster: Box<[u8]>,
     /// Looked at for each message, where some may not go out.
-    pub screen: Option<Screen>,
+    pub filter: Filter,
+    /// Stands in `_GR_.` subjects for the server behind a route, or the cluster behind a gateway.
+    pub name_hash: String,
     /// Put before reply subjects that another cluster may not have heard of; empty for other kinds.
     pub reply_prefix: Box<[u8]>,
     /// The same connection as services and monitoring see who asks, for leafnodes.
@@ -175,6 +161,30 @@ impl Link {
         }
     }
 
+    /// A request whose `Nats-Request-Info` names the account of this leafnode connection, with the name that
+    /// the account has on the hub (spec 05 §4.3); nothing for other messages.
+    fn with_remote_account(
+        &self,
+        account: &Account,
+        message: &Message<'_>,
+    ) -> Option<OwnedMessage> {
+        const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
+        let remote = &self.shown.remote_account;
+        if self.shown.accepted
+            || message.reply.is_empty()
+            || remote.is_empty()
+            || *remote == account.name
+        {
+            return None;
+        }
+        let (header, rest) = message.payload_crlf.split_at_checked(message.header_len)?;
+        let mut info: serde_json::Value =
+            serde_json::from_slice(headers::get(header, REQUEST_INFO)?).ok()?;
+        *info.get_mut("acc").filter(|named| **named == *account.name)? = remote.as_str().into();
+        let header = headers::replace(header, REQUEST_INFO, info.to_string().as_bytes());
+        Some(OwnedMessage::with_rest(&header, rest))
+    }
+
     /// Stages a message in the connection's own protocol, for these queue groups too. Returns the bytes of
     /// headers and body that go out, or nothing if the message does not.
     pub fn send(
@@ -190,9 +200,16 @@ impl Link {
         if subject.is_empty()
             || subject.len() + message.reply.len() > MAX_SUBJECT_BYTES
             || self.egress.is_closed()
-            || self.screen.as_ref().is_some_and(|screen| !screen.sends(subject))
+            || (queues.is_empty() && !self.filter.sends(account.name.as_bytes(), subject, None))
         {
             return None;
+        }
+        if self.kind == Kind::Leaf
+            && message.header_len > 0
+            && let Some(renamed) = self.with_remote_account(account, message)
+        {
+            let message = Message { far_reply: message.far_reply, ..renamed.instead_of(message) };
+            return self.send(stager, account, origin, &message, queues, &mut || renamed.payload());
         }
         if let Some(answers) = &self.answers
             && !message.reply.is_empty()

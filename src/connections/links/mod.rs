@@ -9,6 +9,7 @@
 //! - [`leafnodes`]: the leafnode connections of this server as a whole;
 //! - [`leaf`]: one of them on its reactor;
 //! - [`link`](mod@link): a connection as messages are delivered to it, by any thread;
+//! - [`filter`]: which messages may go out on it;
 //! - [`remote`]: what a peer has subscribed to;
 //! - [`telling`]: what a peer is told of subscriptions here;
 //! - [`proxy`]: connecting through an HTTP proxy;
@@ -20,6 +21,7 @@
 pub mod cluster;
 pub mod common;
 pub mod dialing;
+pub mod filter;
 pub mod gateway;
 pub mod gateways;
 pub mod leaf;

@@ -4,6 +4,7 @@
 
 use super::link::{Link, Remote};
 use crate::core::account::Account;
+use crate::core::delivery::Kind;
 use crate::core::subscription::{Destination, Subscription};
 use crate::server::Server;
 use ::sublist::Subscription as _;
@@ -12,12 +13,18 @@ use hashbrown::HashTable;
 use parser::link::Interest;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// An account that could not be fetched is not asked for again that soon.
+const FETCH_AGAIN: Duration = Duration::from_secs(1);
 
 /// An account that a peer has spoken of.
 struct Known {
     name: Box<str>,
     /// `None` while there is no such account here: what the peer has told of it counts as soon as there is.
     account: Option<Arc<Account>>,
+    /// When it was last asked for in vain.
+    fetched: Option<Instant>,
 }
 
 /// Names one of them.
@@ -34,6 +41,8 @@ pub struct RemoteInterest {
     /// To be added to one account, in one go.
     waiting: Vec<Arc<Subscription>>,
     waiting_for: AccountAt,
+    /// The account that was named last; the next line is likely to name it too.
+    last: AccountAt,
 }
 
 impl Default for RemoteInterest {
@@ -46,6 +55,7 @@ impl Default for RemoteInterest {
             ignores_origins: false,
             waiting: Vec::new(),
             waiting_for: 0,
+            last: 0,
         }
     }
 }
@@ -55,6 +65,11 @@ type Key<'a> = (AccountAt, &'a [u8], &'a [u8], Option<&'a [u8]>);
 fn key(entry: &(AccountAt, Arc<Subscription>), ignores_origins: bool) -> Key<'_> {
     let origin = if ignores_origins { &[] } else { entry.1.sid() };
     (entry.0, origin, entry.1.subject(), entry.1.queue())
+}
+
+/// Imports are applied where a message enters the cluster, so only leafnodes get imported streams.
+fn is_leafnode(subscription: &Arc<Subscription>) -> bool {
+    subscription.link().is_some_and(|link| link.kind == Kind::Leaf)
 }
 
 /// Another subscription to the same.
@@ -76,22 +91,60 @@ impl RemoteInterest {
         if self.ignores_origins { &[] } else { origin }
     }
 
-    fn at(&mut self, server: &Server, name: &[u8]) -> AccountAt {
-        let name = std::str::from_utf8(name).unwrap_or_default();
-        if let Some(at) = self.by_name.get(name) {
-            return *at;
+    #[inline]
+    fn find(&mut self, name: &[u8]) -> Option<AccountAt> {
+        if self.accounts.get(self.last as usize).is_none_or(|last| last.name.as_bytes() != name) {
+            self.last = *self.by_name.get(std::str::from_utf8(name).ok()?)?;
         }
-        // Peers speak of accounts that exist somewhere; there are as many as the cluster has.
-        let at = self.accounts.len() as AccountAt;
-        self.accounts.push(Known { name: name.into(), account: server.account(name) });
-        self.by_name.insert(name.into(), at);
-        at
+        Some(self.last)
     }
 
-    /// The account of that name, if there is one.
+    fn at(&mut self, server: &Server, name: &[u8]) -> AccountAt {
+        if let Some(at) = self.find(name) {
+            return at;
+        }
+        let name = std::str::from_utf8(name).unwrap_or_default();
+        // Peers subscribe in accounts that exist somewhere; there are as many as the cluster has.
+        let next = self.accounts.len() as AccountAt;
+        *self.by_name.entry(name.into()).or_insert_with(|| {
+            self.accounts.push(Known {
+                name: name.into(),
+                account: server.account(name),
+                fetched: None,
+            });
+            next
+        })
+    }
+
+    /// The account of that name, if there is one. A name that is none leaves nothing behind.
+    #[inline]
     pub fn account(&mut self, server: &Server, name: &[u8]) -> Option<&Arc<Account>> {
-        let at = self.at(server, name);
+        let at = match self.find(name) {
+            Some(at) => at,
+            None => {
+                server.account(std::str::from_utf8(name).ok()?)?;
+                self.at(server, name)
+            }
+        };
         self.accounts.get(at as usize)?.account.as_ref()
+    }
+
+    /// Has an account fetched that the peer has subscribed in, where accounts come from a resolver.
+    pub fn fetch_account(&mut self, server: &Server, name: &[u8]) {
+        let known = self.find(name).and_then(|at| self.accounts.get_mut(at as usize));
+        if let Some(known) = known.filter(|k| k.fetched.is_none_or(|at| at.elapsed() > FETCH_AGAIN))
+        {
+            known.fetched = Some(Instant::now());
+            server.fetch_account_then(known.name.to_string(), Box::new(|_| {}));
+        }
+    }
+
+    /// Whether the peer has told of a queue group in that account.
+    pub fn has_queue_group(&mut self, account: &[u8]) -> bool {
+        let at = self.find(account);
+        self.table
+            .iter()
+            .any(|(of, subscription)| Some(*of) == at && subscription.queue().is_some())
     }
 
     /// How many subscriptions there are.
@@ -157,8 +210,8 @@ impl RemoteInterest {
     }
 
     /// The peer has ended a subscription. One that it never told of is no mistake.
-    pub fn unsubscribe(&mut self, server: &Server, account: &[u8], what: &Interest<'_>) {
-        let at = self.at(server, account);
+    pub fn unsubscribe(&mut self, account: &[u8], what: &Interest<'_>) {
+        let Some(at) = self.find(account) else { return };
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (at, self.origin(what.origin), what.subject, what.queue);
         let hash = self.hasher.hash_one(wanted);
@@ -172,6 +225,9 @@ impl RemoteInterest {
             self.accounts.get(at as usize).and_then(|known| known.account.as_ref())
         {
             account.unsubscribe(&subscription);
+            if is_leafnode(&subscription) {
+                account.remove_shadows(&[subscription]);
+            }
         }
     }
 
@@ -185,6 +241,9 @@ impl RemoteInterest {
         if let Some(account) = known.and_then(|known| known.account.as_ref()) {
             // A subject that is none reaches nobody; the peer keeps its connection.
             let _refused = account.subscribe_many(&self.waiting);
+            if self.waiting.first().is_some_and(is_leafnode) {
+                account.add_shadows(&self.waiting);
+            }
         }
         self.waiting.clear();
         self.waiting.shrink_to(64);
@@ -242,9 +301,14 @@ impl RemoteInterest {
 
     /// Removes everything; the connection has ended.
     pub fn forget_all(&mut self) {
+        self.forget(|_| true);
+    }
+
+    /// Removes the subscriptions whose subject is `unwanted`.
+    pub fn forget(&mut self, unwanted: impl Fn(&[u8]) -> bool) {
         self.flush();
         let mut by_account: HashMap<AccountAt, Vec<Arc<Subscription>>> = HashMap::new();
-        for (at, subscription) in std::mem::take(&mut self.table) {
+        for (at, subscription) in self.table.extract_if(|entry| unwanted(entry.1.subject())) {
             by_account.entry(at).or_default().push(subscription);
         }
         for (at, gone) in by_account {
@@ -260,6 +324,9 @@ impl RemoteInterest {
             self.accounts.get(at as usize).and_then(|known| known.account.as_ref())
         {
             account.unsubscribe_many(gone);
+            if gone.first().is_some_and(is_leafnode) {
+                account.remove_shadows(gone);
+            }
         }
     }
 }

@@ -7,24 +7,29 @@
 //! A route is never held back for a slow client: it carries everybody's traffic.
 
 use super::cluster::{Cluster, Dialed, TRACES_SINCE, mode, thresholds};
+use super::common::TIMER_TLS;
 use super::common::{
-    AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state, login_time,
-    millis,
+    AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state,
 };
+use super::filter::{self, Filter};
 use super::gateways::Leads;
-use super::link::{Link, Screen, Shown};
+use super::link::{Link, Shown};
 use super::remote::RemoteInterest;
 use super::telling::Telling;
+use super::telling::subscribed;
 use super::tls::certificate_decides;
 use super::traced::may_be_traced;
 use crate::base::closed::ClosedState;
+use crate::base::config::options::Options;
+use crate::base::identity::name_hash;
 use crate::base::logging::Level;
 use crate::core::account::{Account, TrafficBatch};
+use crate::core::auth::password::{self, Check};
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
 use crate::server::Server;
-use ::sublist::Subscription as _;
 use cluster::links::compression::Mode;
-use cluster::links::interest::{RouteTeller, Subscribed};
+use cluster::links::gateways::replies::HASH_LENGTH;
+use cluster::links::interest::RouteTeller;
 use cluster::links::permissions::Permissions;
 use cluster::links::routes::{Order, Place, Registration};
 use cluster::links::{ConnectionId, Level as Importance};
@@ -63,6 +68,8 @@ pub struct Route {
     in_use: Option<InUse>,
     /// What the peer said in its CONNECT, while its password is being checked.
     connecting: Option<Box<PeerConnect>>,
+    /// The user and password of a peer that has connected, and the options that let it in.
+    login: Option<Box<(String, String, Arc<Options>)>>,
 }
 
 impl Route {
@@ -86,7 +93,7 @@ impl Route {
             ..Rules::new(LinkKind::Route, link_control_line_limit(line))
         };
         let mut route = Route {
-            common: Common::new(server, reactor, peer, Kind::Router, pings, io),
+            common: Common::new(server, reactor, peer, Kind::Router, pings),
             cluster,
             dialed,
             parser: Parser::new(),
@@ -95,8 +102,11 @@ impl Route {
             traffic: AccountTraffic::default(),
             in_use: None,
             connecting: None,
+            login: None,
         };
-        io.arm(TIMER_HANDSHAKE, millis(login_time(options.cluster.auth_timeout)));
+        route
+            .common
+            .limit_handshake(io, route.dialed.is_none().then_some(options.cluster.auth_timeout));
         match route.cluster.tls() {
             None => route.open(io),
             Some(tls) => {
@@ -159,6 +169,17 @@ impl Route {
                         self.tell(io);
                     }
                 }
+                Order::Follow(dedicated) => {
+                    if let Some(in_use) = &mut self.in_use {
+                        in_use.registration.dedicated = dedicated;
+                        self.follow_accounts(io);
+                    }
+                }
+                Order::ApplyPermissions => self.apply_permissions(io),
+                Order::ChangeLevel(mode) => {
+                    let thresholds = self.cluster.settings().thresholds.clone();
+                    self.common.change_level(mode, (mode == Mode::Auto).then_some(thresholds));
+                }
                 Order::ForgetAccount(account) => self.interest.forget_account(&account),
                 Order::Log(importance, text) => {
                     let level = match importance {
@@ -197,7 +218,8 @@ impl Route {
             hub: false,
             cluster: Box::default(),
             reply_prefix: Box::default(),
-            screen: permissions.screens_messages().then(|| Screen::Route(permissions.clone())),
+            filter: Filter::default(),
+            name_hash: name_hash(&registration.server_id, HASH_LENGTH),
             peer: None,
             answers: None,
             shown: Shown {
@@ -205,7 +227,7 @@ impl Route {
                     Place::Account(account) => account.clone(),
                     _ => String::new(),
                 },
-                tls: common.secured.take(),
+                tls: common.secured.clone(),
                 level: common.level.clone(),
                 uncompressed: registration.compression.name(),
                 ..Shown::new(
@@ -215,40 +237,69 @@ impl Route {
                 )
             },
         });
-        common.server.links.add(link.clone());
-        common.link = Some(link.clone());
+        link.filter.set(filter::Rules::Route(permissions.clone()));
+        common.register(io, &link);
         let teller = RouteTeller::new(&registration, permissions.clone());
-        let telling = Telling::new(&common.server, common.reactor, io.egress().token());
+        let telling = Telling::new(&common.server, common.reactor, io.egress().clone());
         self.in_use = Some(InUse { link, registration, permissions, teller, telling });
-        self.follow_accounts();
-        self.common.start_pings(io);
+        self.follow_accounts(io);
+    }
+
+    /// Takes over the permissions of the settings, for the interest of both sides.
+    fn apply_permissions(&mut self, io: &mut Io<'_>) {
+        let Some(in_use) = &mut self.in_use else { return };
+        let permissions = self.cluster.settings().permissions();
+        self.interest.forget(|subject| !permissions.exports(subject));
+        in_use.link.filter.set(filter::Rules::Route(permissions.clone()));
+        in_use.teller.set_permissions(permissions.clone());
+        in_use.permissions = permissions;
+        in_use.telling.repeat();
+        self.tell(io);
+    }
+
+    /// The options have changed: closes a route whose password or key they do not accept any more.
+    pub fn reloaded(&mut self, io: &mut Io<'_>) {
+        self.common.check_pins(io, self.cluster.tls());
+        let Some((user, pass, before)) = self.login.as_deref() else { return };
+        let options = self.common.server.options();
+        let (was, is) = (&before.cluster, &options.cluster);
+        let is_same = (&was.username, &was.password) == (&is.username, &is.password);
+        // A hash is not worth waiting for: the peer connects again.
+        let matches = *user == is.username
+            && matches!(password::check(&is.password, pass), Check::Done(true));
+        if !(is_same || matches || is.username.is_empty()) {
+            self.common.refuse(io, "Authorization Violation", ClosedState::AuthenticationViolation);
+        }
     }
 
     /// Tells the interest of the accounts that this connection is for, and of no others.
-    fn follow_accounts(&mut self) {
-        let Some(in_use) = &mut self.in_use else { return };
+    fn follow_accounts(&mut self, io: &mut Io<'_>) {
+        let Some(InUse { registration, teller, telling, .. }) = &mut self.in_use else { return };
         let settings = self.cluster.settings();
-        let place = &in_use.registration.place;
-        let wanted = |account: &Account| settings.tells(&account.name, place);
-        in_use.telling.follow_all(&self.common.server, wanted, |_| {});
+        let Registration { place, dedicated, .. } = registration;
+        let wanted = |account: &Account| {
+            let has_moved = matches!(place, Place::Pool(_)) && dedicated.contains(&account.name);
+            !has_moved && settings.tells(&account.name, place)
+        };
+        telling.retract(wanted, |account, subscription| {
+            teller.tell(io.reply(), &account.name, &subscribed(subscription), 0, true);
+        });
+        telling.follow_all(&self.common.server, wanted, |_| {});
     }
 
     /// Accounts have come or gone.
-    pub fn accounts_changed(&mut self) {
+    pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
         self.interest.accounts_changed(&self.common.server);
-        self.follow_accounts();
+        self.follow_accounts(io);
     }
 
     /// Tells the peer what is new.
     pub fn tell(&mut self, io: &mut Io<'_>) {
-        let Some(InUse { teller, telling, .. }) = &mut self.in_use else { return };
-        telling.tell(io, |out, account, change| {
-            let what = Subscribed {
-                subject: change.like.subject(),
-                queue: change.like.queue(),
-                origin: change.like.origin(),
-            };
-            teller.tell(out, &account.name, &what, change.counts.here(), change.known)
+        let Some(InUse { teller, telling, permissions, .. }) = &mut self.in_use else { return };
+        telling.tell(io, |out, account, change, again| {
+            let (what, count) = (subscribed(change.like), change.counts.here());
+            let repeats = again && count > 0 && permissions.imports(what.subject);
+            teller.tell(out, &account.name, &what, count, change.known && !repeats)
         });
     }
 
@@ -262,6 +313,7 @@ impl Route {
         match kind {
             TIMER_HANDSHAKE => self.common.handshake_overdue(io, self.rules.connect_pending),
             TIMER_TELL => self.tell(io),
+            TIMER_TLS => self.common.tls_overdue(io),
             TIMER_PING if self.in_use.is_some() => self.common.beat(io),
             _ => {}
         }
@@ -314,12 +366,16 @@ impl Route {
                     _ => what.account,
                 };
                 if matches!(op, Op::Unsubscribe(_)) {
-                    return self.interest.unsubscribe(&self.common.server, account, &what);
+                    return self.interest.unsubscribe(account, &what);
                 }
                 if !in_use.permissions.exports(what.subject) {
                     return;
                 }
                 if !self.interest.subscribe(&self.common.server, &in_use.link, account, &what) {
+                    if self.common.server.gateways().is_some() {
+                        // Other clusters hear of all interest of this one from the server that they dial.
+                        self.interest.fetch_account(&self.common.server, account);
+                    }
                     let (account, subject) =
                         (String::from_utf8_lossy(account), String::from_utf8_lossy(what.subject));
                     self.common.log(
@@ -359,7 +415,7 @@ impl Route {
     }
 
     fn pong(&mut self, io: &mut Io<'_>) {
-        self.common.pong(io);
+        self.common.pong();
         let id = self.id();
         self.cluster.with(&self.common.server, |routes, now| routes.pong(id, now));
         self.follow_orders(io);
@@ -380,6 +436,7 @@ impl Route {
         } else {
             Some(false)
         };
+        self.login = Some(Box::new((connect.user.clone(), connect.pass.clone(), options.clone())));
         self.connecting = Some(Box::new(connect));
         if let Some(matches) = matches {
             self.password_checked(io, matches);
@@ -423,6 +480,7 @@ impl Route {
             cluster: message.origin,
             queues: &queues,
             redirected: false,
+            mapped: false,
             client: None,
         };
         let (start, len) = (message.payload_start, message.payload_crlf.len());

@@ -3,6 +3,11 @@
 //! A connection follows the accounts whose interest it tells. Whoever subscribes wakes it, once for all that
 //! comes until it has looked. It tells a bounded number at a time, and goes on when the peer has taken them:
 //! hundreds of thousands of subscriptions neither fill the output nor hold up the reactor.
+//!
+//! A message must not overtake the subscriptions that were made before it: the answer to a request would
+//! find no interest. Publishers write to the link themselves, so waking it also raises the fence of its
+//! output ([`Egress::raise_fence`]), and [`Telling::tell`] lets their messages go behind the interest. Only
+//! behind a backlog of thousands of subscriptions do messages pass between two parts.
 
 use super::common::TIMER_TELL;
 use crate::connections::worker::Message;
@@ -10,8 +15,10 @@ use crate::core::account::Account;
 use crate::core::account::interest::Follower;
 use crate::core::subscription::Subscription;
 use crate::server::Server;
+use ::sublist::Subscription as _;
 use ::sublist::tally::Change;
-use eventloop::{Io, Token};
+use cluster::links::interest::Subscribed;
+use eventloop::{Egress, Io};
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -24,12 +31,18 @@ const PENDING_BYTES: usize = 1024 * 1024;
 /// Pause before more is told to a peer that has not taken what it was told.
 const TELL_AGAIN_MS: u64 = 5;
 
+/// A subscription as the engines see it.
+pub fn subscribed(subscription: &Subscription) -> Subscribed<'_> {
+    let (subject, queue) = (subscription.subject(), subscription.queue());
+    Subscribed { subject, queue, origin: subscription.origin() }
+}
+
 /// Accounts with news for one connection.
 struct News {
     accounts: Mutex<Vec<u32>>,
     server: Arc<Server>,
     reactor: usize,
-    token: Token,
+    egress: Arc<Egress>,
 }
 
 impl News {
@@ -39,6 +52,7 @@ impl News {
             accounts.push(account);
             accounts.len() == 1
         };
+        self.egress.raise_fence();
         if first {
             self.tell_again();
         }
@@ -46,7 +60,7 @@ impl News {
 
     fn tell_again(&self) {
         if let Some(reactor) = self.server.reactor(self.reactor) {
-            reactor.send(Message::TellInterest(self.token));
+            reactor.send(Message::TellInterest(self.egress.token()));
         }
     }
 }
@@ -63,8 +77,8 @@ pub struct Telling {
 
 impl Telling {
     /// A connection that follows no account yet.
-    pub fn new(server: &Arc<Server>, reactor: usize, token: Token) -> Telling {
-        let news = News { accounts: Mutex::default(), server: server.clone(), reactor, token };
+    pub fn new(server: &Arc<Server>, reactor: usize, egress: Arc<Egress>) -> Telling {
+        let news = News { accounts: Mutex::default(), server: server.clone(), reactor, egress };
         Telling {
             news: Arc::new(news),
             followed: HashMap::new(),
@@ -111,6 +125,26 @@ impl Telling {
         }
     }
 
+    /// Takes back all that the peer was told of the accounts that are not `wanted`, and stops following them.
+    /// `say` appends the line for one subscription.
+    pub fn retract(
+        &mut self,
+        wanted: impl Fn(&Account) -> bool,
+        mut say: impl FnMut(&Account, &Arc<Subscription>),
+    ) {
+        for (_, (account, follower)) in self.followed.extract_if(|_, (account, _)| !wanted(account))
+        {
+            account.read_interest_again(&follower);
+            account.read_interest(&follower, usize::MAX, |change| {
+                if change.known {
+                    say(&account, change.like);
+                }
+                false
+            });
+            account.unfollow(follower);
+        }
+    }
+
     /// Has everything told once more, to a peer that may have refused some of it.
     pub fn repeat(&mut self) {
         for (id, (account, follower)) in &self.followed {
@@ -121,31 +155,37 @@ impl Telling {
     }
 
     /// Tells what is new, a part at a time, and sees to it that the rest follows. `say` appends what the peer
-    /// is told of a change, and returns whether it knows of the subscription from now on.
+    /// is told of a change, and returns whether it knows of the subscription from now on. Its last argument
+    /// says that the peer is to hear of it again, see [`Telling::repeat`].
     pub fn tell(
         &mut self,
         io: &mut Io<'_>,
-        mut say: impl FnMut(&mut Vec<u8>, &Account, Change<'_, Arc<Subscription>>) -> bool,
+        mut say: impl FnMut(&mut Vec<u8>, &Account, Change<'_, Arc<Subscription>>, bool) -> bool,
     ) {
+        let mark = io.egress().fence_mark();
         self.unread.append(&mut self.news.accounts.lock());
+        let (mut out, mut more) = (Vec::new(), false);
         while let Some(id) = self.unread.last().copied() {
-            if io.egress().pending_bytes() > PENDING_BYTES {
-                return io.arm(TIMER_TELL, TELL_AGAIN_MS);
+            if io.egress().pending_bytes() + out.len() > PENDING_BYTES {
+                io.arm(TIMER_TELL, TELL_AGAIN_MS);
+                break;
             }
             if let Some((account, follower)) = self.followed.get(&id) {
-                let out = io.reply();
-                let repeats = self.repeated.contains(&id);
-                let more = account.read_interest(follower, AT_A_TIME, |change| {
-                    let known = change.known && !(repeats && change.counts.total() > 0);
-                    say(out, account, Change { known, ..change })
-                });
+                let again = self.repeated.contains(&id);
+                let say = |change: Change<'_, _>| say(&mut out, account, change, again);
+                more = account.read_interest(follower, AT_A_TIME, say);
                 if more {
-                    // Others have their turn first.
-                    return self.news.tell_again();
+                    // Other connections have their turn first.
+                    break;
                 }
                 self.repeated.remove(&id);
             }
             self.unread.pop();
+        }
+        // What this connection has said in this turn comes first.
+        io.hand_over_now();
+        if io.egress().pass_fence(out, mark, io.now) || more {
+            self.news.tell_again();
         }
     }
 

@@ -1,10 +1,11 @@
 //! TLS between servers. The handshake comes before everything else.
 
 use crate::base::config::options::Options;
-use crate::base::config::options::tls::TlsOptions;
+use crate::base::config::options::tls::{OcspPeerOptions, TlsOptions};
 use crate::base::config::url::{Url, split_host_port};
 use crate::base::tls::dn::DistinguishedName;
 use crate::base::tls::peer::Candidate;
+use crate::base::tls::server_verifier::ServerVerifier;
 use crate::base::tls::{ServerTls, TlsState, client};
 use crate::server::Server;
 use eventloop::Io;
@@ -12,6 +13,7 @@ use eventloop::rustls::{ClientConfig, CommonState};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 use std::time::SystemTime;
 
 /// Both sides of a kind of link, or one of them.
@@ -20,10 +22,16 @@ pub struct LinkTls {
     server: Option<Arc<ServerTls>>,
     /// For those that are made.
     client: Option<Arc<ClientConfig>>,
+    /// Checks the certificates of those.
+    verifier: Option<ServerVerifier>,
     /// What a server is to be called that others told of by its address alone: as one that is configured.
     name: Option<String>,
     /// Keys of which the peer must have one; empty for any.
     pinned: BTreeSet<String>,
+    /// Time for a handshake, as configured.
+    pub timeout: Duration,
+    /// The side that connects asks responders for the status of the other one's certificate.
+    verifies_status: bool,
 }
 
 /// Whether the names in a peer's certificate let it in, where they decide instead of a password (spec 03 §5.3):
@@ -67,18 +75,50 @@ fn covers(name: &str, host: &str) -> bool {
 const NOT_CONFIGURED: &str = "TLS is not configured for this side";
 
 impl LinkTls {
-    /// What a block asks for on both sides. `urls` are the configured servers.
+    /// What a block asks for on both sides. `urls` are the configured servers, and `kind` names the link in
+    /// errors.
+    ///
+    /// Where this server staples the status of its certificate, peers need a good status too (spec 03 §10). One
+    /// that is dialed must staple it. The TLS library takes no staple from one that dials, so its responder is
+    /// asked instead.
     ///
     /// # Errors
     /// The text for the operator.
     pub fn new(
         server: &Server,
+        kind: &'static str,
         tls: &TlsOptions,
         all: &Options,
         urls: &[Url],
     ) -> Result<LinkTls, String> {
-        let accepting = LinkTls::accepting(server, tls, all)?;
-        Ok(LinkTls { server: accepting.server, ..LinkTls::connecting(Some(tls), urls)? })
+        let mut accepting = LinkTls::accepting(server, tls, all)?;
+        let staples = accepting.staples();
+        if staples {
+            let ocsp_peer = Some(OcspPeerOptions { verify: true, ..OcspPeerOptions::default() });
+            accepting = LinkTls::accepting(server, &TlsOptions { ocsp_peer, ..tls.clone() }, all)?;
+        }
+        let connecting = LinkTls::connecting(server, Some(tls), urls, staples.then_some(kind))?;
+        Ok(LinkTls { server: accepting.server, ..connecting })
+    }
+
+    /// The side that accepts connections.
+    pub fn accepts(&self) -> Option<Arc<ServerTls>> {
+        self.server.clone()
+    }
+
+    /// Whether this server hands out the status of its certificate.
+    pub fn staples(&self) -> bool {
+        self.server.as_ref().is_some_and(|tls| tls.staple.is_some())
+    }
+
+    /// Whether the side that connects asks for the status of the other one's certificate.
+    pub fn verifies_status(&self) -> bool {
+        self.verifies_status
+    }
+
+    /// Whether the key of a peer is one of the pinned ones, if any are.
+    pub fn accepts_key(&self, state: &TlsState) -> bool {
+        state.check_pins(&self.pinned).is_ok()
     }
 
     /// For connections that are accepted.
@@ -87,22 +127,44 @@ impl LinkTls {
     /// The text for the operator.
     pub fn accepting(server: &Server, tls: &TlsOptions, all: &Options) -> Result<LinkTls, String> {
         let made = ServerTls::new(tls, all, &server.ocsp)?;
+        if let Some(error) = &made.staple_error {
+            return Err(error.clone());
+        }
         for warning in &made.warnings {
             server.log.warnf(format_args!("{warning}"));
         }
         let pinned = tls.pinned_certs.clone();
-        Ok(LinkTls { server: Some(Arc::new(made)), client: None, name: None, pinned })
+        Ok(LinkTls {
+            server: Some(Arc::new(made)),
+            client: None,
+            verifier: None,
+            name: None,
+            pinned,
+            timeout: tls.timeout,
+            verifies_status: false,
+        })
     }
 
-    /// For connections to one of these servers.
+    /// For connections to one of these servers. With `needs_staple`, which names the kind of link, they must
+    /// staple a good status.
     ///
     /// # Errors
     /// The text for the operator.
-    pub fn connecting(tls: Option<&TlsOptions>, urls: &[Url]) -> Result<LinkTls, String> {
+    pub fn connecting(
+        server: &Server,
+        tls: Option<&TlsOptions>,
+        urls: &[Url],
+        needs_staple: Option<&'static str>,
+    ) -> Result<LinkTls, String> {
         let hosts = urls.iter().filter_map(|url| split_host_port(&url.host).ok());
         let name = hosts.map(|(host, _)| host.to_owned()).find(|h| h.parse::<IpAddr>().is_err());
         let pinned = tls.map(|tls| tls.pinned_certs.clone()).unwrap_or_default();
-        Ok(LinkTls { server: None, client: Some(client::config(tls)?), name, pinned })
+        let client = Some(client::config(tls)?);
+        let verifier = ServerVerifier::new(tls, &server.ocsp, needs_staple);
+        let timeout = tls.map(|tls| tls.timeout).unwrap_or_default();
+        let verifies_status =
+            tls.and_then(|tls| tls.ocsp_peer.as_ref()).is_some_and(|peer| peer.verify);
+        Ok(LinkTls { server: None, client, verifier, name, pinned, timeout, verifies_status })
     }
 
     /// When the certificate that peers are shown ends.
@@ -130,7 +192,13 @@ impl LinkTls {
     /// The address is none, or the library's.
     pub fn connect(&self, io: &mut Io<'_>, address: &str) -> Result<(), String> {
         let config = self.client.as_ref().ok_or(NOT_CONFIGURED)?;
-        io.start_tls(client::session(config, address, self.name.as_deref())?);
+        let session =
+            client::session(config, self.verifier.as_ref(), address, self.name.as_deref())?;
+        if self.verifies_status {
+            io.start_tls_elsewhere(session);
+        } else {
+            io.start_tls(session);
+        }
         Ok(())
     }
 

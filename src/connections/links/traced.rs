@@ -70,13 +70,11 @@ impl Common {
             }
             Begun::Dropped => return,
             Begun::Forbidden(destination) => {
+                let text = format_args!("Publish Violation - Subject \"{destination}\"");
+                self.log(Level::Error, text);
                 if self.kind() == Kind::Leaf {
                     let text = format!("Permissions Violation for Publish to \"{destination}\"");
-                    self.log(Level::Error, format_args!("{text}"));
                     encode::error_line(io.reply(), text.as_bytes());
-                } else {
-                    let text = format_args!("Publish Violation - Subject \"{destination}\"");
-                    self.log(Level::Error, text);
                 }
                 return;
             }

@@ -6,7 +6,8 @@
 
 use super::Account;
 use crate::connections::links::Link;
-use crate::core::subscription::{Destination, Subscription};
+use crate::core::delivery::Kind;
+use crate::core::subscription::Subscription;
 use crate::server::Server;
 use ::sublist::Matches;
 use cluster::links::gateways::replies::way_back;
@@ -113,6 +114,9 @@ impl Account {
         }
         let mut matches: Matches<Arc<Subscription>> = Matches::new();
         self.sublist().match_into(reply, &mut matches);
-        matches.plain().iter().any(|s| !matches!(s.to, Destination::Link(_)))
+        let members = matches.queues().iter().flat_map(|group| group.members());
+        let is_in_cluster =
+            |s: &Arc<Subscription>| s.link().is_none_or(|l| l.kind != Kind::Gateway);
+        matches.plain().iter().chain(members).any(is_in_cluster)
     }
 }

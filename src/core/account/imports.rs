@@ -236,8 +236,8 @@ pub(crate) fn shadows<'a>(
     })
 }
 
-/// What parts of this server subscribe to in an account, and its shadows in the accounts that export
-/// to that one. Connections look after their own.
+/// What leafnodes and parts of this server subscribe to in an account, and its shadows in the accounts
+/// that export to that one. Clients look after their own.
 ///
 /// Sublists are locked under its lock: a subscription must not end while its shadows are made.
 #[derive(Default)]
@@ -253,6 +253,8 @@ impl Shadowed {
         if self.subscriptions.len() == self.subscriptions.capacity() {
             // Those that have ended make room before it grows.
             self.subscriptions.retain(|known| known.strong_count() > 0);
+            // Without that much room, every new subscription would look at all others.
+            self.subscriptions.reserve(self.subscriptions.len());
         }
         self.subscriptions.push(Arc::downgrade(subscription));
         self.renew(account, subscription);
@@ -294,6 +296,17 @@ impl Shadowed {
         }
         if !current.is_empty() {
             self.shadows.insert(Arc::as_ptr(subscription) as usize, current);
+        }
+    }
+
+    /// The shadows of a leafnode's queue subscription have its weight.
+    pub(super) fn weight_changed(&self, subscription: &Arc<Subscription>) {
+        let shadows = self.shadows.get(&(Arc::as_ptr(subscription) as usize));
+        for shadow in shadows.into_iter().flatten() {
+            if let Destination::Shadow(of) = &shadow.to {
+                // Not `Account::weight_changed`: a shadow has no shadows, and that takes this lock.
+                of.import.exporter.recount(shadow);
+            }
         }
     }
 

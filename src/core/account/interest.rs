@@ -14,7 +14,7 @@ use slab::Slab;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Wakes a connection to another server, without waiting for it.
+/// Wakes a connection to another server, without waiting for it. It must not use the account.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
 
 /// Names who follows the subscriptions of one account.
@@ -46,9 +46,12 @@ impl State {
         self.tally.change(subscription, part, before, weight.unwrap_or(0))
     }
 
-    fn take_idle(&mut self) -> Vec<Wake> {
-        let idle = std::mem::take(&mut self.idle);
-        idle.into_iter().filter_map(|at| Some(self.followers.get(at)?.1.clone())).collect()
+    fn wake_idle(&mut self) {
+        for at in self.idle.drain(..) {
+            if let Some((_, wake)) = self.followers.get(at) {
+                wake();
+            }
+        }
     }
 }
 
@@ -57,6 +60,8 @@ fn part(subscription: &Subscription) -> Option<Part> {
     match &subscription.to {
         // Leafnodes are told all the same.
         Destination::Internal(endpoint) if endpoint.is_everywhere() => Some(Part::Above),
+        // The interest of a leafnode in an imported stream counts like its interest here.
+        Destination::Shadow(shadow) if shadow.link().is_some() => part(&shadow.parent),
         Destination::Client(_)
         | Destination::Mqtt(_)
         | Destination::Internal(_)
@@ -82,16 +87,14 @@ impl Interest {
         if !self.is_followed.load(Ordering::Acquire) {
             return;
         }
-        let woken = {
-            let mut state = self.state.lock();
-            let mut news = false;
-            for subscription in subscriptions {
-                news |= state.count(subscription, ended);
-            }
-            if news { state.take_idle() } else { Vec::new() }
-        };
-        for wake in woken {
-            wake();
+        let mut state = self.state.lock();
+        let mut news = false;
+        for subscription in subscriptions {
+            news |= state.count(subscription, ended);
+        }
+        if news {
+            // Under the lock: the next subscriber finds no idle follower, and relies on this call.
+            state.wake_idle();
         }
     }
 }
@@ -119,6 +122,10 @@ impl Account {
     /// Adds many subscriptions. Returns the places of those that cannot be added, in order.
     pub fn subscribe_many(&self, subscriptions: &[Arc<Subscription>]) -> Vec<usize> {
         let refused = self.sublist.insert_batch(subscriptions);
+        let is_of_leafnode = |s: &Arc<Subscription>| s.link().is_some_and(|l| l.kind == Kind::Leaf);
+        if subscriptions.first().is_some_and(is_of_leafnode) {
+            self.far.note_subscription();
+        }
         let added = subscriptions.iter().enumerate();
         let added = added.filter(|(at, _)| refused.binary_search(at).is_err());
         self.interest.changed(added.map(|(_, subscription)| subscription), false);
@@ -127,8 +134,27 @@ impl Account {
 
     /// The weight of a subscription has changed, which stands for members of a queue group elsewhere.
     pub fn weight_changed(&self, subscription: &Arc<Subscription>) {
+        self.recount(subscription);
+        if self.has_stream_imports() {
+            self.shadowed.lock().weight_changed(subscription);
+        }
+    }
+
+    pub(super) fn recount(&self, subscription: &Arc<Subscription>) {
         self.sublist.update_remote_queue_sub(subscription);
         self.interest.changed([subscription], false);
+    }
+
+    /// Lets a leafnode's subscriptions also get the streams that the account imports, now or later.
+    pub fn add_shadows(self: &Arc<Self>, subscriptions: &[Arc<Subscription>]) {
+        let mut shadowed = self.shadowed.lock();
+        subscriptions.iter().for_each(|subscription| shadowed.add(self, subscription));
+    }
+
+    /// Removes the shadows of subscriptions that have been closed.
+    pub fn remove_shadows(&self, subscriptions: &[Arc<Subscription>]) {
+        let mut shadowed = self.shadowed.lock();
+        super::imports::remove_shadows(subscriptions.iter().flat_map(|s| shadowed.take(s)));
     }
 
     /// Removes a subscription. It may have been removed already.

@@ -372,6 +372,9 @@ impl Fanout {
         };
         let answer = answer.routed_to(reply);
         let hop = Hop { export: export.clone(), share: false, info: None, is_stored: false };
+        // Whoever waits for it may be connected to any server, wherever the answer came from.
+        let redirected = origin.redirected || matches!(origin.kind, Kind::Router | Kind::Gateway);
+        let origin = &Origin { redirected, ..*origin };
         let any = self.cross(stager, requestor, hop, origin, &answer, share);
         if !any && let Some(reply) = expected {
             requestor.responses(0).forget(&reply);

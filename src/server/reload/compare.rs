@@ -264,6 +264,17 @@ fn links(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), 
             parse_host_port(text, 0)
                 .map_err(|e| format!("invalid Cluster.Advertise value of {text}, err={e}"))?;
         }
+        let exists = |name: &&String| {
+            !new.trusted_keys.is_empty()
+                || ["$G", DEFAULT_SYSTEM_ACCOUNT].contains(&name.as_str())
+                || was.pinned_accounts.contains(name)
+                || new.accounts.iter().any(|account| account.name == **name)
+        };
+        if let Some(name) = is.pinned_accounts.iter().find(|name| !exists(name)) {
+            return Err(format!(
+                "unable to add account {name:?} to the list of dedicated routes: account missing"
+            ));
+        }
         changes.push(Change::Cluster);
     }
     let (was, is) = (&old.gateway, &new.gateway);
@@ -280,6 +291,10 @@ fn links(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), 
         };
         sorted(&o.gateway.remotes.iter().map(address).collect::<Vec<_>>(), |r| r.0.clone())
     };
+    let timeout = |o: &Options| o.gateway.tls.as_ref().map(|tls| tls.timeout);
+    if timeout(old).zip(timeout(new)).is_some_and(|(was, is)| was != is) {
+        return Err(refused("Gateway", "{TLSTimeout}", "{TLSTimeout changed}"));
+    }
     if remotes(old) != remotes(new) {
         return Err(refused("Gateway", "{Gateways}", "{Gateways changed}"));
     }

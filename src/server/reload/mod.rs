@@ -70,8 +70,9 @@ pub fn reload(server: &Arc<Server>) -> Result<(), String> {
     let tls = made_tls(server, &old, &new, &changes)?;
     let websocket_tls = made_websocket_tls(server, &old, &new)?;
     let cluster_tls = match (server.cluster(), &new.cluster.tls) {
-        (Some(cluster), tls) if *tls == old.cluster.tls => cluster.tls(),
-        (Some(_), Some(tls)) => Some(Arc::new(LinkTls::new(server, tls, &new, &new.routes)?)),
+        (Some(_), Some(tls)) => {
+            Some(Arc::new(LinkTls::new(server, "Router", tls, &new, &new.routes)?))
+        }
         _ => None,
     };
     let mqtt_tls = made_mqtt_tls(server, &old, &new)?;
@@ -99,7 +100,6 @@ pub fn reload(server: &Arc<Server>) -> Result<(), String> {
         mqtt_tls,
         authenticator: Arc::new(authenticator),
     });
-    restart_ocsp(server, &before);
     for change in &changes {
         apply(server, change, &old, &new);
     }
@@ -113,11 +113,13 @@ pub fn reload(server: &Arc<Server>) -> Result<(), String> {
     {
         server.log.errorf(format_args!("{error}"));
     }
-    if let Some(cluster) = server.cluster()
-        && changes.iter().any(|change| matches!(change, Change::Cluster | Change::Routes))
-    {
+    if let Some(cluster) = server.cluster() {
         cluster.reconfigure(server, &new, cluster_tls);
+        let insecure =
+            |options: &Options| options.cluster.tls.as_ref().is_some_and(|tls| tls.insecure);
+        server.warn_of_insecure_links("routes", insecure(&new) && !insecure(&old));
     }
+    restart_ocsp(server, &before);
     if let Some(log) = log {
         server.log.install_opened(log);
     }

@@ -12,6 +12,7 @@ use crate::core::delivery::Kind;
 use crate::core::subscription::{Destination, Subscription};
 use crate::server::Server;
 use ::sublist::Subscription as _;
+use parser::json_input::SubjectLists;
 use serde::Serialize;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -30,6 +31,12 @@ pub struct Permission {
 impl From<&SubjectPermission> for Permission {
     fn from(p: &SubjectPermission) -> Permission {
         Permission { allow: p.allow.clone().unwrap_or_default(), deny: p.deny.clone() }
+    }
+}
+
+impl From<SubjectLists> for Permission {
+    fn from(lists: SubjectLists) -> Permission {
+        Permission { allow: lists.allow, deny: lists.deny }
     }
 }
 
@@ -95,6 +102,10 @@ struct RouteInfo {
     rtt: String,
     uptime: String,
     idle: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    import: Option<Permission>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    export: Option<Permission>,
     pending_size: usize,
     #[serde(flatten)]
     traffic: Traffic,
@@ -139,8 +150,12 @@ pub fn routez(server: &Server, subscriptions: Subscriptions) -> Routez {
             server.cluster().map_or((false, false), |cluster| cluster.is_solicited(link.id));
         let its = told.get(&link.id).map_or(&[][..], |its| its);
         let detail = |s: &Arc<Subscription>| SubDetail::new(&ShownSubscription::of(s), link.id);
+        let peer = server.cluster().and_then(|cluster| cluster.peer(&shown.server_id));
+        let (import, export) = peer.map(|peer| (peer.import, peer.export)).unwrap_or_default();
         RouteInfo {
             rid: link.id,
+            import: import.map(Permission::from),
+            export: export.map(Permission::from),
             remote_id: shown.server_id.clone(),
             remote_name: shown.server_name.clone(),
             did_solicit,
@@ -201,8 +216,9 @@ struct GatewayConnection {
 #[derive(Clone, Debug, Serialize)]
 struct GatewayAccount {
     name: String,
-    /// All interest is told from the beginning.
     interest_mode: &'static str,
+    #[serde(skip_serializing_if = "is_default")]
+    no_interest_count: usize,
     #[serde(skip_serializing_if = "is_default")]
     num_subs: usize,
     #[serde(skip_serializing_if = "is_default")]
@@ -247,10 +263,13 @@ impl GatewayzOptions {
             let grouped = its.iter().filter(|s| s.queue().is_some()).count();
             let detail = |s: &Arc<Subscription>| SubDetail::new(&ShownSubscription::of(s), link.id);
             let list = |kind| self.subscriptions == kind;
+            let refused =
+                link.filter.with_refusals(|all| all.refused_subjects(name.as_bytes())).flatten();
             GatewayAccount {
                 name,
-                interest_mode: "Interest-Only",
-                num_subs: its.len() - grouped,
+                interest_mode: if refused.is_some() { "Optimistic" } else { "Interest-Only" },
+                no_interest_count: refused.unwrap_or(0),
+                num_subs: its.len(),
                 num_queue_subs: grouped,
                 subscriptions_list: if list(Subscriptions::List) {
                     subjects(its)

@@ -152,7 +152,8 @@ impl Topology {
 
     /// The configuration of the server `name`.
     pub(super) fn configure(&mut self, name: &str, text: &str) -> String {
-        let mut port = |kind: &str| format!("\"{}\"", self.ports.address(&format!("{name}.{kind}")));
+        let mut port =
+            |kind: &str| format!("\"{}\"", self.ports.address(&format!("{name}.{kind}")));
         let mut config = format!("listen: {}\nhttp: {}\n", port("client"), port("http"));
         let (mut leafnodes, mut remotes, mut accounts) = (String::new(), Vec::new(), Vec::new());
         let mut server_name = name;
@@ -194,9 +195,14 @@ impl Topology {
                         "hub" => leafnodes += &listen("leaf"),
                         "leafnodes" => leafnodes += &format!("{block}\n"),
                         "remote" => {
-                            remotes.push(format!("{{ urls: [{}]\n{block} }}", self.urls(value, "leaf")));
+                            remotes.push(format!(
+                                "{{ urls: [{}]\n{block} }}",
+                                self.urls(value, "leaf")
+                            ));
                         }
-                        "account" | "accounts" => accounts.extend(value.split(',').map(|a| (a, block))),
+                        "account" | "accounts" => {
+                            accounts.extend(value.split(',').map(|a| (a, block)))
+                        }
                         _ => panic!("what is {word:?}?"),
                     }
                     continue;
@@ -208,7 +214,8 @@ impl Topology {
         }
         if !leafnodes.is_empty() || !remotes.is_empty() {
             let remotes = remotes.join(", ");
-            config += &format!("leafnodes {{ reconnect: \"50ms\"\n{leafnodes}remotes: [{remotes}] }}\n");
+            config +=
+                &format!("leafnodes {{ reconnect: \"50ms\"\n{leafnodes}remotes: [{remotes}] }}\n");
         }
         config + &accounts_block(&accounts)
     }
@@ -227,6 +234,8 @@ fn accounts_block(accounts: &[(&str, &str)]) -> String {
     let system = if system { "system_account: SYS\n" } else { "" };
     match accounts {
         [] => String::new(),
-        _ => format!("accounts {{\n{}}}\n{system}", accounts.iter().map(account).collect::<String>()),
+        _ => {
+            format!("accounts {{\n{}}}\n{system}", accounts.iter().map(account).collect::<String>())
+        }
     }
 }

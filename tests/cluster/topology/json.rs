@@ -10,7 +10,8 @@ use serde_json::Value;
 pub fn select<'a>(document: &'a Value, path: &str) -> Vec<&'a Value> {
     let mut found = vec![document];
     for step in path.split('.').filter(|step| !step.is_empty()) {
-        let filter = step.strip_prefix('[').and_then(|step| step.strip_suffix(']')?.split_once(':'));
+        let filter =
+            step.strip_prefix('[').and_then(|step| step.strip_suffix(']')?.split_once(':'));
         let members = |value: &'a Value| -> Vec<&'a Value> {
             let all: Vec<&Value> = match value {
                 Value::Array(list) => list.iter().collect(),
@@ -19,7 +20,9 @@ pub fn select<'a>(document: &'a Value, path: &str) -> Vec<&'a Value> {
             };
             match (step, filter, step.parse::<usize>()) {
                 ("*", ..) => all,
-                (_, Some((key, is)), _) => all.into_iter().filter(|v| text(&v[key]) == is).collect(),
+                (_, Some((key, is)), _) => {
+                    all.into_iter().filter(|v| text(&v[key]) == is).collect()
+                }
                 (.., Ok(index)) => value.get(index).into_iter().collect(),
                 _ => value.get(step).into_iter().collect(),
             }

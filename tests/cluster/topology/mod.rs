@@ -8,7 +8,7 @@
 //! | `kill A`, `signal A TERM`, `restart A` | ends a server, or starts it again on the same ports |
 //! | `let name text` | defines `%name` |
 //! | `peers A=2`, `routes A=8`, `leafs A=1`, `gateways A=1/2` | waits for these counts (outbound/inbound) |
-//! | `see A /path checks`, `log A text`, `nolog A text` | looks at monitoring ([`json`]) or the log |
+//! | `see A /path checks`, `log A,B text`, `nolog A text` | looks at monitoring ([`json`]) or the log of one of them |
 //! | `interest A subject 1` | waits until links have told `A` of that many such subscriptions |
 //! | `remember A`, `same A`, `new A` | whether `A` has the same links as before, or only new ones |
 //! | `sub`, `unsub`, `close`, `pub`, `ask`, `request`, `event`, `trace` | clients, see [`traffic`] |
@@ -33,7 +33,7 @@ use config::Certificates;
 use ports::Ports;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -152,7 +152,10 @@ impl Topology {
                 assert!(said.contains(text.trim()), "{said}");
             }
             "kill" => rest.split(' ').for_each(|name| self.kill(name)),
-            "signal" => self.server(name).signal(more),
+            "signal" => {
+                self.clients.forget_server(name);
+                self.server(name).signal(more);
+            }
             "restart" => {
                 self.kill(name);
                 let known = self.configs.iter().find(|(known, _)| known == name);
@@ -163,7 +166,10 @@ impl Topology {
                 let (path, checks) = split(more);
                 eventually(|| json::check(&self.server(name).monitor(path), checks));
             }
-            "log" => drop(self.server(name).wait_for_log(more)),
+            "log" => eventually(|| {
+                let mut lines = name.split(',').flat_map(|name| self.server(name).log_lines());
+                lines.any(|line| line.contains(more)).then_some(()).ok_or("no such line".to_owned())
+            }),
             "nolog" => {
                 let lines = self.server(name).log_lines();
                 assert_eq!(lines.iter().find(|line| line.contains(more)), None);
@@ -298,7 +304,11 @@ impl Topology {
                 actor.sync();
                 actor
             }
-            "open" => Actor::server(Wire::raw(self.ports.address(at))),
+            "open" => {
+                let address = self.ports.address(at);
+                let connect = || TcpStream::connect(address).map_err(|e| e.to_string());
+                Actor::server(Wire::over(eventually(connect)))
+            }
             "accept" => {
                 let listener = &self.listeners[at];
                 let (stream, _) = eventually(|| listener.accept().map_err(|e| e.to_string()));
@@ -325,8 +335,11 @@ impl Topology {
             "." => actor.skip_to_end(),
             "?" => drop(actor.skip_to(|line| {
                 let object = line.find('{').and_then(|at| {
- serde_json::Deserializer::from_str(&line[at..]).into_iter::<Value>().next()?.ok()
-});
+                    serde_json::Deserializer::from_str(&line[at..])
+                        .into_iter::<Value>()
+                        .next()?
+                        .ok()
+                });
                 object.is_some_and(|object| json::check(&object, rest).is_ok())
             })),
             _ => play("actor", &mut [(letter, actor)], line),

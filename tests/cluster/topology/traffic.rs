@@ -51,7 +51,9 @@ pub struct Clients {
 pub fn login(place: &str) -> (&str, String) {
     match place.split_once('/') {
         None => (place, String::new()),
-        Some((server, token)) if token.starts_with("eyJ") => (server, format!(r#","jwt":"{token}""#)),
+        Some((server, token)) if token.starts_with("eyJ") => {
+            (server, format!(r#","jwt":"{token}""#))
+        }
         Some((server, user)) => (server, format!(r#","user":"{user}","pass":"p""#)),
     }
 }
@@ -71,7 +73,8 @@ impl Client {
             };
             let number = |back: usize| words[words.len() - back].parse::<usize>().expect("a size");
             let payload = self.wire.bytes(number(1) + 2);
-            let (header, body) = payload[..number(1)].split_at(if sizes == 2 { number(2) } else { 0 });
+            let (header, body) =
+                payload[..number(1)].split_at(if sizes == 2 { number(2) } else { 0 });
             let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
             let reply = if words.len() > 3 + sizes { words[3] } else { "" };
             let (subject, reply) = (words[1].to_owned(), reply.to_owned());
@@ -113,7 +116,8 @@ impl Clients {
         if !self.all.contains_key(name) {
             let (server, login) = login(if word == "sub" { split(rest).0 } else { name });
             let label = name.split('/').next().unwrap_or_default();
-            let wire = servers[server].client(&format!(r#""headers":true,"name":"{label}"{login}"#));
+            let wire =
+                servers[server].client(&format!(r#""headers":true,"name":"{label}"{login}"#));
             let client = Client { wire, server: server.into(), subscriptions: 0, received: vec![] };
             self.all.insert(name.to_owned(), client);
         }
@@ -194,7 +198,9 @@ impl Clients {
             };
             for_a_while(&mut patience, &mut collect);
             collect();
-            if let Some((name, wrong)) = got.iter().find(|(_, got)| !got.header.contains(header.trim_end())) {
+            if let Some((name, wrong)) =
+                got.iter().find(|(_, got)| !got.header.contains(header.trim_end()))
+            {
                 panic!("{name} got {wrong:?}");
             }
             compare(&got, count, expected).map(|()| body)
@@ -206,7 +212,8 @@ impl Clients {
     fn ask(&mut self, from: &str, subject: &str, expected: &str) {
         self.publish(from, subject, expected);
         let first = split(expected).0.split(['|', '+']);
-        let responders: Vec<&str> = first.map(|name| name.split([':', '@']).next().unwrap_or(name)).collect();
+        let responders: Vec<&str> =
+            first.map(|name| name.split([':', '@']).next().unwrap_or(name)).collect();
         for _ in 0..4 {
             let (question, answer) = (self.unique(), self.unique());
             let inbox = format!("_INBOX.{question}");
@@ -221,7 +228,11 @@ impl Clients {
                     }
                 }
                 let answers = self.client(from).take(|message| message.body == answer);
-                if answers.is_empty() { Err(format!("no answer to {question}")) } else { Ok(answers) }
+                if answers.is_empty() {
+                    Err(format!("no answer to {question}"))
+                } else {
+                    Ok(answers)
+                }
             });
             assert_eq!(answers.len(), 1, "{answers:?}");
             self.client(from).poll();
@@ -240,10 +251,12 @@ impl Clients {
             let mut outcome = Err("no answer".to_owned());
             let mut answers = Vec::new();
             for_a_while(&mut patience, || {
-                answers.extend(client.take(|message| message.subject == inbox).iter().map(document));
+                answers
+                    .extend(client.take(|message| message.subject == inbox).iter().map(document));
                 // Checks that count are about the answers of all servers.
                 let several = checks.starts_with(['*', '[']);
-                let found = if several { Some(answers.clone().into()) } else { answers.first().cloned() };
+                let found =
+                    if several { Some(answers.clone().into()) } else { answers.first().cloned() };
                 if let Some(found) = &found {
                     outcome = json::check(found, checks);
                 }
@@ -327,12 +340,17 @@ fn summary(trace: &Value) -> String {
     let mut words = Vec::new();
     for event in json::select(trace, "events.*") {
         let field = |key: &str| json::text(&event[key]);
-        let kind = ["", "route:", "gateway:", "", "leaf:"].get(event["kind"].as_u64().unwrap_or(0) as usize);
+        let kind = ["", "route:", "gateway:", "", "leaf:"]
+            .get(event["kind"].as_u64().unwrap_or(0) as usize);
         let peer = format!("{}{}", kind.unwrap_or(&""), field("name"));
-        let mark = |sign: &str, key: &str| if field(key).is_empty() { String::new() } else { sign.to_owned() };
+        let mark = |sign: &str, key: &str| {
+            if field(key).is_empty() { String::new() } else { sign.to_owned() }
+        };
         words.push(match field("type").as_str() {
             "in" => format!("<{peer}"),
-            "eg" => format!(">{peer}{}{}", mark("/", "queue") + &field("queue"), mark("!", "error")),
+            "eg" => {
+                format!(">{peer}{}{}", mark("/", "queue") + &field("queue"), mark("!", "error"))
+            }
             "sm" => format!("map:{}", field("to")),
             "se" => format!("stream:{}:{}", field("acc"), field("to")),
             "si" => format!("service:{}:{}", field("acc"), field("to")),

@@ -21,13 +21,7 @@ pub fn judge_info(info: &Info, own: &str, wanted: &str) -> Result<(), Refusal> {
         );
         return refuse(text, Reason::WrongGateway);
     }
-    if !info.gateway_iom {
-        let text = format!(
-            "Gateway \"{name}\" runs version {}, which does not tell all interest: 2.9 is needed",
-            info.version
-        );
-        return refuse(text, Reason::WrongGateway);
-    }
+
     Ok(())
 }
 

@@ -6,7 +6,7 @@
 //!
 //! All peers since 2.9 say that they tell all interest of every account, and are told the same: nothing is
 //! sent to a cluster that has not asked for it. Older ones expect to be sent everything until they say that
-//! they do not want it; there is no connection to those.
+//! they do not want it ([`optimistic`]).
 //!
 //! - [`handshake`]: who may be at the other end;
 //! - [`interest`]: what it is told of subscriptions;
@@ -15,6 +15,7 @@
 
 pub mod handshake;
 pub mod interest;
+pub mod optimistic;
 pub mod replies;
 
 use crate::links::Endpoint;
@@ -58,6 +59,8 @@ pub struct Dial {
     pub explicit: bool,
     /// Which round in a row it is.
     pub attempt: u32,
+    /// There was a connection to the cluster before.
+    pub again: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +79,7 @@ struct Remote {
     round: Vec<Endpoint>,
     state: State,
     failures: u32,
+    was_connected: bool,
     /// Connections that servers of the cluster have made.
     inbound: u32,
 }
@@ -164,7 +168,13 @@ impl Gateways {
             let endpoint = remote.round.swap_remove(at);
             remote.state = State::Busy;
             let (explicit, attempt) = (remote.explicit, remote.failures + 1);
-            due.push(Dial { name: name.clone(), endpoint, explicit, attempt });
+            due.push(Dial {
+                name: name.clone(),
+                endpoint,
+                explicit,
+                attempt,
+                again: remote.was_connected,
+            });
         }
         due
     }
@@ -193,6 +203,7 @@ impl Gateways {
     pub fn connected(&mut self, name: &str) {
         if let Some(remote) = self.remotes.get_mut(name) {
             remote.failures = 0;
+            remote.was_connected = true;
             remote.round.clear();
         }
     }
@@ -250,6 +261,7 @@ fn explicit(configured: Vec<Endpoint>) -> Remote {
         round: Vec::new(),
         state: State::Waits(Time::ZERO),
         failures: 0,
+        was_connected: false,
         inbound: 0,
     }
 }

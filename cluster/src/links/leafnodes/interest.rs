@@ -36,6 +36,11 @@ impl LeafTeller {
         LeafTeller { hub, isolated, cluster: cluster.into(), rules, ..LeafTeller::default() }
     }
 
+    /// Replaces what may be told. Everything has to be read again then.
+    pub fn set_rules(&mut self, rules: Subjects) {
+        self.rules = rules;
+    }
+
     /// How many there are to tell of. `own` of them are subscriptions of the other side itself.
     fn count(&self, what: &Subscribed<'_>, counts: Counts, own: u32) -> u32 {
         let same = !what.origin.is_empty() && *what.origin == *self.cluster;
@@ -51,9 +56,10 @@ impl LeafTeller {
         // Marks find their way back whoever the hub is.
         if self.hub || (what.subject.starts_with(LOOP_MARK) && !self.isolated) {
             all = all.saturating_add(above);
-        }
-        if self.hub {
-            all = all.saturating_add(counts.routed);
+            // Routes name the origin of what leafnodes of other servers have subscribed to.
+            if !self.isolated || what.origin.is_empty() {
+                all = all.saturating_add(counts.routed);
+            }
         }
         all
     }

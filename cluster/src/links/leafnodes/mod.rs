@@ -16,3 +16,6 @@ pub mod rules;
 
 /// Subjects by which a server finds out that leafnode connections lead back to it.
 pub const LOOP_MARK: &[u8] = b"$LDS.";
+
+/// The origin of the interest of an isolated leafnode that has no cluster name (spec 10b §14.4).
+pub const UNNAMED_ORIGIN: &[u8] = b"_";

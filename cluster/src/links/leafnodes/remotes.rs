@@ -27,6 +27,8 @@ pub struct Dial {
     pub endpoint: Endpoint,
     /// Which attempt in a row it is.
     pub attempt: u32,
+    /// There was a connection to one of its servers before.
+    pub again: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +45,7 @@ struct Remote {
     urls: Vec<Endpoint>,
     state: State,
     failures: u32,
+    was_connected: bool,
 }
 
 /// See the module.
@@ -65,7 +68,13 @@ impl Remotes {
             if !place.keeps_order {
                 shuffle(&mut urls, &mut random);
             }
-            remotes.push(Remote { place, urls, state: State::Waits(Time::ZERO), failures: 0 });
+            remotes.push(Remote {
+                place,
+                urls,
+                state: State::Waits(Time::ZERO),
+                failures: 0,
+                was_connected: false,
+            });
         }
         Remotes { remotes, reconnect, random, stopped: false }
     }
@@ -86,7 +95,7 @@ impl Remotes {
             }
             None => {
                 let state = State::Waits(now);
-                self.remotes.push(Remote { place, urls, state, failures: 0 });
+                self.remotes.push(Remote { place, urls, state, failures: 0, was_connected: false });
             }
         }
     }
@@ -141,7 +150,12 @@ impl Remotes {
             // The next attempt is for the next server.
             remote.urls.rotate_left(1);
             remote.state = State::Busy;
-            due.push(Dial { place, endpoint, attempt: remote.failures + 1 });
+            due.push(Dial {
+                place,
+                endpoint,
+                attempt: remote.failures + 1,
+                again: remote.was_connected,
+            });
         }
         due
     }
@@ -160,6 +174,7 @@ impl Remotes {
     pub fn connected(&mut self, place: usize) {
         if let Some(remote) = self.remotes.get_mut(place) {
             remote.failures = 0;
+            remote.was_connected = true;
         }
     }
 

@@ -4,6 +4,7 @@
 //! be about, what it may subscribe to is what it may ask for. Both sides know these rules, and the side that
 //! connects adds its own.
 
+use crate::links::gateways::replies::way_back;
 use parser::json_input::SubjectLists;
 use sublist::subject::{is_subset_match, match_literal, subject_has_wildcard, subjects_collide};
 
@@ -18,6 +19,8 @@ pub struct Subjects {
     /// All, if there are none.
     allow: Vec<Entry>,
     deny: Vec<Entry>,
+    /// Denied by this server, whatever the lists of the user are.
+    own_deny: Vec<Entry>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +35,13 @@ impl Entry {
         let mut parts = text.split_ascii_whitespace().map(str::as_bytes);
         let subject = parts.next().unwrap_or_default().into();
         Entry { subject, queue: parts.next().map(Into::into) }
+    }
+
+    fn matches(&self, subject: &[u8]) -> bool {
+        // Every message is compared with the subjects of JetStream, and nearly all differ at once.
+        let first = self.subject.first();
+        (first == subject.first() || matches!(first, Some(b'*' | b'>')))
+            && match_literal(subject, &self.subject)
     }
 
     fn is_about(&self, queue: Option<&[u8]>) -> bool {
@@ -54,33 +64,48 @@ impl Subjects {
         lists.map_or_else(Subjects::default, |lists| Subjects {
             allow: entries(&lists.allow),
             deny: entries(&lists.deny),
+            own_deny: Vec::new(),
         })
+    }
+
+    /// Replaces the lists of the user; what [`Subjects::deny`] has added stays.
+    pub fn set_lists(&mut self, lists: Option<&SubjectLists>) {
+        *self = Subjects { own_deny: std::mem::take(&mut self.own_deny), ..Subjects::new(lists) };
+    }
+
+    fn denied(&self) -> impl Iterator<Item = &Entry> {
+        self.deny.iter().chain(&self.own_deny)
     }
 
     /// Denies more.
     pub fn deny<'a>(&mut self, subjects: impl IntoIterator<Item = &'a str>) {
-        self.deny.extend(subjects.into_iter().map(Entry::new));
+        self.own_deny.extend(subjects.into_iter().map(Entry::new));
     }
 
     /// Whether everything is allowed.
     #[must_use]
     pub fn is_everything(&self) -> bool {
-        self.allow.is_empty() && self.deny.is_empty()
+        self.allow.is_empty() && self.denied().next().is_none()
     }
 
     /// Whether a message may cross.
     #[must_use]
     pub fn allow_message(&self, subject: &[u8]) -> bool {
-        let matches = |entry: &Entry| match_literal(subject, &entry.subject);
-        if self.deny.iter().any(|entry| entry.queue.is_none() && matches(entry)) {
+        self.allow_for_queue(subject, None)
+    }
+
+    /// Whether a message may cross for that queue group. The prefix of a routed reply does not count.
+    #[must_use]
+    pub fn allow_for_queue(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        let subject = way_back(subject).map_or(subject, |way| way.subject);
+        let matches = |entry: &Entry| entry.matches(subject);
+        if self.denied().any(|entry| matches(entry) && entry.is_about(queue)) {
             return false;
         }
         // Sessions of MQTT and answers find their way, whatever is allowed.
         self.allow.is_empty()
             || self.allow.iter().any(matches)
-            || [&b"$MQTT."[..], b"_R_.", b"$JS.ACK.", b"_GR_."]
-                .iter()
-                .any(|p| subject.starts_with(p))
+            || [&b"$MQTT."[..], b"_R_.", b"$JS.ACK."].iter().any(|p| subject.starts_with(p))
     }
 
     /// Whether a subscription may cross. One with a wildcard may if a part of it is allowed: the messages
@@ -93,7 +118,7 @@ impl Subjects {
         let wild = subject_has_wildcard(subject);
         let denied =
             |entry: &Entry| entry.is_about(queue) && is_subset_match(subject, &entry.subject);
-        if self.deny.iter().any(denied) {
+        if self.denied().any(denied) {
             return false;
         }
         let allowed = |entry: &Entry| {

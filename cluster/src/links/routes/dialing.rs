@@ -7,7 +7,7 @@
 //! nobody. The reference tries once, and the cluster stays incomplete.
 
 use super::gossip::OVERRIDE;
-use super::{ConnectionId, Dial, Effect, Endpoint, Order, Phase, Reason, Routes, Settings};
+use super::{ConnectionId, Dial, Effect, Endpoint, Order, Phase, Reason, Routes};
 use crate::raft::Time;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -86,13 +86,19 @@ impl Routes {
             return;
         }
         for goal in self.missing() {
+            let again = match &goal {
+                Goal::Target(number) => {
+                    self.targets.get(number).is_some_and(|t| t.looked_for.is_some())
+                }
+                Goal::Server(..) => true,
+            };
             let Some((attempt, endpoint, explicit)) = self.attempt_at(&goal) else { continue };
             if attempt.busy || now < attempt.not_before {
                 continue;
             }
             attempt.busy = true;
             let (attempt, endpoint) = (attempt.failures + 1, endpoint.clone());
-            self.effects.push(Effect::Dial(Dial { goal, explicit, attempt }, endpoint));
+            self.effects.push(Effect::Dial(Dial { goal, explicit, attempt, again }, endpoint));
         }
     }
 
@@ -263,24 +269,18 @@ impl Routes {
         target.attempt.not_before = now + pause(target.attempt.failures);
     }
 
-    /// Other settings hold from now on. Connections that were made with others are made anew.
-    pub fn reconfigure(&mut self, mut settings: Settings, now: Time) {
-        let routes = std::mem::take(&mut settings.routes);
-        settings.routes.clone_from(&self.settings.routes);
-        if settings.info.cluster_dynamic && self.settings.info.cluster_dynamic {
-            settings.info.cluster.clone_from(&self.settings.info.cluster);
-        }
-        let told = &mut self.settings.info.connect_urls;
-        told.clone_from(&settings.info.connect_urls);
-        if settings != self.settings {
-            self.settings = settings;
-            let connections: Vec<ConnectionId> = self.connections.keys().copied().collect();
-            for connection in connections {
-                self.order(connection, Order::Close(Reason::RouteRemoved));
-                self.unregister(connection, now);
-            }
-        }
-        self.set_routes(routes, now);
+    /// Lets this server dial one that has always dialed it, at the address that it announces.
+    pub(super) fn reach_back(&mut self, server_id: &str) {
+        let Some(remote) = self.remotes.get_mut(server_id) else { return };
+        let user = self.settings.user.clone().filter(|_| remote.info.auth_required);
+        let endpoint = Endpoint { address: super::gossip::address(&remote.info).to_owned(), user };
+        remote.reach.get_or_insert_with(|| Reach {
+            endpoint,
+            explicit: false,
+            gossip_mode: 0,
+            pool: Attempt::default(),
+            accounts: BTreeMap::new(),
+        });
     }
 
     /// Takes over another list of servers to connect to. Connections to those that are not in it any more

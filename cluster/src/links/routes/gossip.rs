@@ -10,6 +10,11 @@ const DISABLED: u8 = 1;
 /// Tell others in any case.
 pub(super) const OVERRIDE: u8 = 2;
 
+/// The `host:port` of a server's `nats-route://host:port/`.
+pub(super) fn address(info: &Info) -> &str {
+    info.ip.split("//").nth(1).unwrap_or_default().trim_end_matches('/')
+}
+
 impl Routes {
     /// Tells the other servers of a new one.
     pub(super) fn tell_others(&mut self, info: &Info, dial: Option<&Dial>) {
@@ -87,6 +92,9 @@ impl Routes {
                 self.effects.push(Effect::Leaving(Box::new(peer)));
             }
         } else {
+            if let Some(remote) = self.remotes.get_mut(&server_id) {
+                (remote.info.import, remote.info.export) = (info.import, info.export);
+            }
             // The peer may accept what it has refused before.
             self.order(id, Order::TellAgain);
         }
@@ -120,8 +128,7 @@ impl Routes {
                     })
             }
         };
-        // `nats-route://host:port/`
-        let address = info.ip.split("//").nth(1).unwrap_or_default().trim_end_matches('/');
+        let address = address(info);
         let host = address.rsplit_once(':').map_or("", |(host, _)| host);
         if known || host.is_empty() {
             return;

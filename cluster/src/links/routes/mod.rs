@@ -25,6 +25,7 @@ mod dialing;
 mod gossip;
 mod handshake;
 mod registering;
+mod reload;
 #[cfg(test)]
 mod tests;
 
@@ -123,6 +124,8 @@ pub struct Registration {
     pub protocol: i64,
     /// What was agreed on.
     pub compression: Mode,
+    /// See [`Order::Follow`].
+    pub dedicated: Vec<String>,
 }
 
 /// What the owner of a connection is to do, in this order.
@@ -139,6 +142,13 @@ pub enum Order {
     Register(Box<Registration>),
     /// Tell the peer all interest once more.
     TellAgain,
+    /// Tell the interest of the accounts for which [`Settings::tells`] holds now, except these: they have a
+    /// connection of their own to the peer.
+    Follow(Vec<String>),
+    /// The permissions of the settings have changed.
+    ApplyPermissions,
+    /// Go on with the level of this mode.
+    ChangeLevel(Mode),
     /// An account gets a connection of its own: forget what the peer has told of it on this one.
     ForgetAccount(String),
     /// Write a line to the log.
@@ -189,6 +199,8 @@ pub struct Dial {
     pub explicit: bool,
     /// Which attempt in a row it is.
     pub attempt: u32,
+    /// There was a connection to the server before.
+    pub again: bool,
 }
 
 /// A connection of this server.
@@ -250,7 +262,8 @@ pub struct Routes {
     remotes: BTreeMap<String, Remote>,
     targets: BTreeMap<u64, Target>,
     next_target: u64,
-    /// Accounts that peers have moved to connections of their own.
+    /// Accounts that are not pinned here, but may be on a peer: it has asked for that, or a reload has
+    /// unpinned them here first.
     moved_accounts: BTreeSet<String>,
     effects: Vec<Effect>,
     stopped: bool,
@@ -284,9 +297,10 @@ impl Routes {
         &self.settings
     }
 
-    /// Replaces what this server tells of itself, for the connections to come.
-    pub fn update_info(&mut self, change: impl FnOnce(&mut Info)) {
-        change(&mut self.settings.info);
+    /// What the server behind a connection has told of itself.
+    #[must_use]
+    pub fn peer(&self, server_id: &str) -> Option<&Peer> {
+        self.remotes.get(server_id).map(|remote| &remote.info)
     }
 
     /// Takes what is to be done.

@@ -205,6 +205,11 @@ impl Routes {
                 remote.accounts.insert(account.clone(), id);
             }
         }
+        if matches!(place, Place::Pool(_)) {
+            // A reload on either side may have changed it, while pinned accounts stayed connected.
+            remote.pool_size = pool_size;
+        }
+        let dedicated = remote.accounts.keys().cloned().collect();
         if joins {
             remote.info = info.clone();
             remote.all_in_one = place == Place::Everything;
@@ -234,8 +239,14 @@ impl Routes {
             takes_origins_at_the_end: info.lnocu,
             protocol: info.proto,
             compression,
+            dedicated,
         };
         self.order(id, Order::Register(Box::new(registration)));
+        if let Place::Account(account) = &place {
+            // Interest that stood on two connections would get every message twice.
+            self.order_pool(&info.server_id, &Order::ForgetAccount(account.clone()));
+            self.follow_dedicated(&info.server_id);
+        }
         if dial.is_some() {
             // The answer says that the other side has the connection too.
             self.order(id, Order::Ping);
@@ -299,6 +310,9 @@ impl Routes {
                 let reach = self.remotes.remove(&server_id).and_then(|remote| remote.reach);
                 self.lost(&server_id, reach, now);
             } else {
+                if account.is_some() {
+                    self.follow_dedicated(&server_id);
+                }
                 self.postpone(&Goal::Server(server_id, account), now);
             }
             // What the peer has confirmed was no failure.

@@ -266,6 +266,7 @@ impl World {
         let mut routes: BTreeMap<ConnectionId, Vec<&[u8]>> = BTreeMap::new();
         let message: u64 = text(payload).parse().expect("a number");
         let describe = |sub: &Arc<Sub>| Target {
+            denied: false,
             side: if let To::Client(_) = sub.to { Side::Local } else { Side::Route },
             cluster: b"",
             distance: 0,

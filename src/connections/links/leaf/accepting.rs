@@ -1,6 +1,7 @@
 //! The side of a leafnode connection that was connected to: it logs the other one in (spec 05 §8.5).
 
 use super::*;
+use crate::base::tls::dn::DistinguishedName;
 
 impl Leaf {
     /// An INFO of a peer that has connected: it wants compression.
@@ -92,7 +93,10 @@ impl Leaf {
                     | Candidate::Dns(name)
                     | Candidate::Uri(name)
                     | Candidate::Subject(name) => own.users.iter().find(|u| u.username == name),
-                    Candidate::Name(_) => None,
+                    Candidate::Name(name) => own.users.iter().find(|user| {
+                        DistinguishedName::parse(&user.username)
+                            .is_some_and(|own| own.equals_in_any_order(name))
+                    }),
                 };
                 names.filter_map(named).next()
             } else {
@@ -107,9 +111,7 @@ impl Leaf {
                 (user.password.clone(), account(user.account.as_deref().unwrap_or_default()))
             });
             return match found {
-                Some((password, account)) if by_certificate && password.is_empty() => {
-                    self.granted(io, account, None)
-                }
+                Some((_, account)) if by_certificate => self.granted(io, account, None),
                 found => self.check(io, found),
             };
         }
@@ -200,18 +202,6 @@ impl Leaf {
         self.common.close(io, denial.reason);
     }
 
-    /// The configuration has changed: the peer is judged again.
-    pub fn reloaded(&mut self, io: &mut Io<'_>) {
-        if let Some(in_use) = &mut self.in_use {
-            in_use.mappings = in_use.account.mappings();
-            self.tell_also(io);
-        }
-        if self.in_use.is_some() && self.login.has_begun() {
-            let step = self.login.renew(&self.shared);
-            self.go_on(io, step);
-        }
-    }
-
     /// The credentials are right: looks at the rest of what the peer has said, and binds it to the account.
     pub(super) fn granted(&mut self, io: &mut Io<'_>, account: Arc<Account>, user: Option<&User>) {
         let permissions = user.and_then(|user| user.permissions.clone());
@@ -243,6 +233,12 @@ impl Leaf {
         if !account.takes_leafnode() {
             let text = "maximum account active connections exceeded";
             return self.common.refuse(io, text, ClosedState::MaxAccountConnectionsExceeded);
+        }
+        if self.compression.1.is_none() {
+            let unknown = Mode::NotSupported;
+            let knows = self.configured_compression() != unknown
+                && !["", unknown.name()].contains(&&*connect.compress_mode);
+            self.compression.1 = Some(if knows { Mode::Off } else { unknown });
         }
         let configured = permissions.as_ref().map(|permissions| permissions.configured());
         let publish = lists(configured.and_then(|c| c.publish.as_ref()), true);
@@ -292,8 +288,7 @@ impl Leaf {
         for other in server.links.of_kind(Kind::Leaf) {
             if other.id < own.id && other.cluster == own.cluster && is_same(&other) {
                 let text = "Duplicate Remote LeafNode Connection";
-                self.common
-                    .log(Level::Notice, format_args!("Replacing connection from same server"));
+                self.common.log(Level::Warn, format_args!("Replacing connection from same server"));
                 if let Some(reactor) = server.reactor(other.reactor) {
                     let reason = ClosedState::DuplicateRemoteLeafnodeConnection;
                     reactor.send(worker::Message::Expel(other.egress.token(), reason, text));

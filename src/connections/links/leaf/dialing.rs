@@ -55,7 +55,12 @@ impl Leaf {
                 }
                 let tls = match (&dialed.tls, info.tls_required && !is_websocket) {
                     (Some(tls), _) => Some(tls.clone()),
-                    (None, true) => match LinkTls::connecting(None, &dialed.remote.options.urls) {
+                    (None, true) => match LinkTls::connecting(
+                        &self.common.server,
+                        None,
+                        &dialed.remote.options.urls,
+                        None,
+                    ) {
                         Ok(tls) => Some(Arc::new(tls)),
                         Err(error) => {
                             return self.common.refuse(io, &error, ClosedState::TlsHandshakeError);
@@ -74,6 +79,9 @@ impl Leaf {
             }
             Stage::AwaitsCompressed => self.present(io, info),
             Stage::AwaitsWelcome if info.connect_info => self.welcome(io, &info),
+            Stage::InUse if info.import.is_some() || info.export.is_some() => {
+                self.change_permissions(io, &info)
+            }
             _ => {}
         }
     }
@@ -81,10 +89,16 @@ impl Leaf {
     /// Agrees on compression, then says who this is.
     pub(super) fn agree(&mut self, io: &mut Io<'_>, info: Info) {
         let configured = self.configured_compression();
-        let agreed = match configured.negotiate(&info.compression) {
+        // A hub that deflates WebSocket messages offers nothing else.
+        let deflates = self.dialed.as_ref().is_some_and(|d| d.remote.options.websocket_compression)
+            && self.websocket.is_some()
+            && info.compression.is_empty();
+        let offered = if deflates { Mode::Off.name() } else { &info.compression };
+        let agreed = match configured.negotiate(offered) {
             Ok(agreed) => agreed,
             Err(text) => return self.common.refuse(io, &text, ClosedState::ProtocolViolation),
         };
+        self.compression.1 = Some(agreed);
         if !agreed.compresses() {
             return self.present(io, info);
         }
@@ -95,13 +109,9 @@ impl Leaf {
     }
 
     pub(super) fn compress(&mut self, io: &mut Io<'_>, agreed: Mode) {
-        let options = self.compression_options();
-        let thresholds = (agreed == Mode::Auto).then(|| thresholds(&options));
-        let resolved = match &thresholds {
-            Some(thresholds) => level(Duration::ZERO, thresholds),
-            None => agreed,
-        };
-        self.common.compress(io, resolved, thresholds);
+        self.compression.1 = Some(agreed);
+        let thresholds = (agreed == Mode::Auto).then(|| thresholds(&self.compression.0));
+        self.common.compress(io, agreed, thresholds);
     }
 
     /// Says who this is.
@@ -125,7 +135,7 @@ impl Leaf {
             jetstream: local.as_ref().is_some_and(has_jetstream),
             deny_pub: options.deny_imports.clone(),
             isolate: options.request_isolation,
-            compress_mode: level.unwrap_or(Mode::Off).name().to_owned(),
+            compress_mode: level.or(self.compression.1).unwrap_or(Mode::Off).name().to_owned(),
             remote_account: options.local_account.clone(),
             protocol: crate::connections::links::cluster::LINK_PROTOCOL,
             ..LeafConnect::default()
@@ -135,7 +145,10 @@ impl Leaf {
             return self.common.close(io, ClosedState::ProtocolViolation);
         }
         link::encode::connect_line(io.reply(), &connect.encode());
-        self.common.log(Level::Notice, format_args!("Leafnode connection created"));
+        self.common.log(
+            Level::Notice,
+            format_args!("Leafnode connection created for account: {}", options.local_account),
+        );
         let welcomes = info.info_on_connect;
         self.stage = Stage::AwaitsWelcome;
         self.info = Some(Box::new(info));

@@ -36,14 +36,14 @@ impl Leaf {
             return;
         }
         let max = in_use.account.limits().max_subscriptions;
-        let cluster = &in_use.link.cluster;
+        let cluster = &in_use.origin;
         let is_new = self.interest.weight(what.subject, what.queue, cluster) == 0;
         if is_new && usize::try_from(max).is_ok_and(|max| self.interest.count() >= max) {
             let text = "maximum subscriptions exceeded";
             self.common.log(Level::Error, format_args!("{text}"));
             return encode::error_line(io.reply(), text.as_bytes());
         }
-        let what = Interest { origin: &in_use.link.cluster, ..*what };
+        let what = Interest { origin: &in_use.origin, ..*what };
         let account = in_use.account.name.as_bytes();
         self.interest.subscribe(&self.common.server, &in_use.link, account, &what);
     }
@@ -60,7 +60,9 @@ impl Leaf {
         received.in_bytes += message.payload.len() as i64;
         let Some(in_use) = &self.in_use else { return };
         self.interest.flush();
-        if !in_use.rules.taken.allow_message(message.subject) {
+        // The hub has judged a routed reply by the subject that it had there.
+        let is_routed_reply = !in_use.link.hub && way_back(message.subject).is_some();
+        if !is_routed_reply && !in_use.rules.taken.allow_message(message.subject) {
             let answers = in_use.link.answers.as_ref();
             if !answers.is_some_and(|a| a.lock().takes_reply(message.subject, Instant::now())) {
                 if in_use.link.hub {
@@ -81,9 +83,9 @@ impl Leaf {
             None => (message.subject, None, message.reply),
             Some((reply, subject)) => (subject, Some(message.subject), reply),
         };
-        let server = self.common.server.clone();
+        let server = &self.common.server;
         let from = Some(&in_use.link);
-        let (reply, far_reply) = in_use.account.take_far_reply(&server, reply, from);
+        let (reply, far_reply) = in_use.account.take_far_reply(server, reply, from);
         let mut mapped = Vec::new();
         let change = match &in_use.mappings {
             Some(mappings) if route.is_none() => {
@@ -100,7 +102,8 @@ impl Leaf {
             spoke: !in_use.link.hub,
             cluster: &in_use.link.cluster,
             queues: &queues,
-            redirected: is_mapped,
+            redirected: false,
+            mapped: is_mapped,
             client: Some(&self.shared),
         };
         let (start, len) = (message.payload_start, message.payload_crlf.len());
@@ -121,7 +124,7 @@ impl Leaf {
             && let Some(way) = way_back(message.routed_by())
         {
             // The answer to a request of another cluster, or of another server of this one.
-            match gateways.leads(&server, message.routed_by()) {
+            match gateways.leads(server, message.routed_by()) {
                 Leads::Here(subject) => {
                     message = message.routed_to(subject);
                     origin.redirected = true;

@@ -8,17 +8,21 @@
 mod accepting;
 mod dialing;
 mod messages;
+mod reload;
 
 use super::cluster::{TRACES_SINCE, mode, thresholds};
 use super::common::{
     AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state, login_time,
     millis,
 };
+use super::common::{HANDSHAKE, TIMER_TLS};
+use super::filter::{self, Filter};
 use super::leafnodes::{DialedLeaf, Leafnodes};
-use super::link::{Link, Screen, Shown};
+use super::link::{Link, Shown};
 use super::remote::RemoteInterest;
 use super::route::{shown_subject, tail_of};
 use super::telling::Telling;
+use super::telling::subscribed;
 use super::tls::LinkTls;
 use super::traced::may_be_traced;
 use crate::base::closed::ClosedState;
@@ -46,8 +50,8 @@ use crate::services::callout::Outcome;
 use crate::services::operator::user::Fetched;
 use ::sublist::Subscription as _;
 use ::sublist::subject::subject_has_wildcard;
-use cluster::links::compression::{Mode, level};
-use cluster::links::interest::Subscribed;
+use cluster::links::compression::Mode;
+use cluster::links::leafnodes::UNNAMED_ORIGIN;
 use cluster::links::leafnodes::handshake::{delay_after, judge_connect, judge_info, loop_text};
 use cluster::links::leafnodes::interest::LeafTeller;
 use cluster::links::leafnodes::rules;
@@ -103,6 +107,8 @@ struct InUse {
     telling: Telling,
     /// By which this server knows that the connection leads back to it.
     mark: Arc<[u8]>,
+    /// The origin of the peer's subscriptions, as routes are told it.
+    origin: Box<[u8]>,
 }
 
 /// What is known of a peer that is bound to an account.
@@ -148,6 +154,10 @@ pub struct Leaf {
     delay: Option<Duration>,
     /// Set where frames of WebSocket are exchanged.
     websocket: Option<OverWebsocket>,
+    /// What this side was configured with when it last looked, and what both have agreed on.
+    compression: (CompressionOptions, Option<Mode>),
+    /// Stands for the addresses of hubs that the peer was told last.
+    told_urls: u64,
 }
 
 /// A connection whose upgrade to WebSocket was accepted.
@@ -229,7 +239,7 @@ impl Leaf {
             max_payload: i64::from(options.max_payload),
             ..Rules::new(LinkKind::Leaf, link_control_line_limit(line))
         };
-        let mut common = Common::new(server.clone(), reactor, peer, Kind::Leaf, pings, io);
+        let mut common = Common::new(server.clone(), reactor, peer, Kind::Leaf, pings);
         let (kind, connected_by) = if is_websocket {
             common.is_over_websocket();
             (ConnectionKind::LeafWebSocket, ConnectionType::LeafnodeWs)
@@ -249,6 +259,14 @@ impl Leaf {
             }
         }
         let nonce = if dialed.is_none() { server.nonce() } else { String::new() };
+        let compression = dialed
+            .as_ref()
+            .map_or(&options.leafnode.compression, |d| &d.remote.options.compression);
+        let compression = (compression.clone(), None);
+        let patience = match &dialed {
+            Some(dialed) => HANDSHAKE + dialed.remote.options.first_info_timeout,
+            None => login_time(options.leafnode.auth_timeout),
+        };
         let mut leaf = Leaf {
             common,
             leafnodes,
@@ -267,8 +285,10 @@ impl Leaf {
             in_use: None,
             delay: None,
             websocket,
+            compression,
+            told_urls: 0,
         };
-        io.arm(TIMER_HANDSHAKE, millis(login_time(options.leafnode.auth_timeout)));
+        io.arm(TIMER_HANDSHAKE, millis(patience));
         if let Some(dialed) = &leaf.dialed
             && !leaf.leafnodes.place(&dialed.remote, reactor, io.egress().token())
         {
@@ -331,22 +351,16 @@ impl Leaf {
         self.common.log(Level::Notice, format_args!("Leafnode connection created"));
     }
 
-    fn send_info(&self, io: &mut Io<'_>, info: &Info) {
+    fn send_info(&mut self, io: &mut Io<'_>, info: &Info) {
+        self.told_urls = reload::urls_hash(info);
         encode::info_line(io.reply(), &info.encode());
-    }
-
-    fn compression_options(&self) -> CompressionOptions {
-        match &self.dialed {
-            Some(dialed) => dialed.remote.options.compression.clone(),
-            None => self.common.server.options().leafnode.compression.clone(),
-        }
     }
 
     fn configured_compression(&self) -> Mode {
         if self.websocket == Some(OverWebsocket::Deflated) {
-            return Mode::NotSupported;
+            return Mode::Off;
         }
-        mode(&self.compression_options(), Mode::Auto)
+        mode(&self.compression.0, Mode::Auto)
     }
 
     /// What this server tells leafnodes of itself.
@@ -428,7 +442,8 @@ impl Leaf {
             takes_origins: false,
             hub,
             cluster: bound.cluster.as_bytes().into(),
-            screen: (!rules.out.is_everything()).then(|| Screen::Leaf(rules.out.clone())),
+            filter: Filter::default(),
+            name_hash: String::new(),
             reply_prefix: Box::default(),
             peer: Some(self.shared.clone()),
             answers: bound.answers.map(|permissions| Mutex::new(screen::Screen::new(permissions))),
@@ -439,7 +454,7 @@ impl Leaf {
                 isolated: bound.isolated,
                 tls: self.common.secured.clone(),
                 level: self.common.level.clone(),
-                uncompressed: Mode::Off.name(),
+                uncompressed: self.compression.1.unwrap_or(Mode::Off).name(),
                 ..Shown::new(self.common.peer, bound.server_id, bound.server_name)
             },
         });
@@ -456,32 +471,43 @@ impl Leaf {
                 system.leafnode_connected(&account);
             }
         }
-        server.links.add(link.clone());
-        self.common.link = Some(link.clone());
+        link.filter.set(filter::Rules::Leaf(rules.out.clone()));
+        self.common.register(io, &link);
         let teller = LeafTeller::new(hub, bound.isolated, &link.cluster, rules.told.clone());
-        let mut telling = Telling::new(&server, self.common.reactor, io.egress().token());
+        let mut telling = Telling::new(&server, self.common.reactor, io.egress().clone());
         telling.follow(&account);
         let mark = self.leafnodes.mark(&server, &account);
         let mappings = account.mappings();
-        let in_use = InUse { link, account, mappings, rules, teller, telling, mark };
+        // Hubs of the same cluster must know that this is a leafnode's interest to keep it isolated.
+        let origin = if link.cluster.is_empty() && bound.isolated {
+            UNNAMED_ORIGIN.into()
+        } else {
+            link.cluster.clone()
+        };
+        let in_use = InUse { link, account, mappings, rules, teller, telling, mark, origin };
         self.in_use = Some(Box::new(in_use));
         self.stage = Stage::InUse;
-        self.tell_also(io);
-        self.common.start_pings(io);
+        self.apply_account(io);
         true
     }
 
-    /// Tells of what there is in the account besides subscriptions.
-    fn tell_also(&mut self, io: &mut Io<'_>) {
+    /// Takes over the mappings and the payload limit of the account, and tells the peer of what there is in it
+    /// besides subscriptions.
+    fn apply_account(&mut self, io: &mut Io<'_>) {
         let Some(in_use) = &mut self.in_use else { return };
         let account = &in_use.account;
+        in_use.mappings = account.mappings();
+        let limits =
+            [i64::from(self.common.server.options().max_payload), account.limits().max_payload];
+        self.rules.max_payload =
+            limits.into_iter().filter(|limit| *limit >= 0).min().unwrap_or(i64::MAX);
         let services = account.service_imports();
         let services = services.iter().map(|service| service.subject().to_vec());
         let mapped = in_use.mappings.iter().flat_map(|mappings| mappings.iter());
         let mut also: BTreeSet<Vec<u8>> =
             services.chain(mapped.map(|mapping| mapping.source().to_vec())).collect();
         also.insert(in_use.mark.to_vec());
-        if in_use.link.hub && self.common.server.gateways().is_some() {
+        if self.common.server.gateways().is_some() {
             // Answers to other clusters, which this server passes on.
             also.extend([b"_GR_.>".to_vec(), b"$GR.*.>".to_vec()]);
         }
@@ -490,8 +516,7 @@ impl Leaf {
 
     /// The account has changed.
     pub fn account_changed(&mut self, io: &mut Io<'_>) {
-        let Some(in_use) = &mut self.in_use else { return };
-        in_use.mappings = in_use.account.mappings();
+        let Some(in_use) = &self.in_use else { return };
         if in_use.account.is_expired() {
             let reason = ClosedState::AuthenticationExpired;
             return self.common.refuse(io, "Account Authentication Expired", reason);
@@ -504,7 +529,7 @@ impl Leaf {
                 Verdict::Closed(reason) => return self.common.close(io, reason),
             }
         }
-        self.tell_also(io);
+        self.apply_account(io);
     }
 
     /// Accounts have come or gone.
@@ -521,12 +546,8 @@ impl Leaf {
         let Some(in_use) = &mut self.in_use else { return };
         let InUse { teller, telling, link, .. } = &mut **in_use;
         let interest = &self.interest;
-        telling.tell(io, |out, _, change| {
-            let what = Subscribed {
-                subject: change.like.subject(),
-                queue: change.like.queue(),
-                origin: change.like.origin(),
-            };
+        telling.tell(io, |out, _, change, _| {
+            let what = subscribed(change.like);
             let own = if *what.origin == *link.cluster {
                 interest.weight(what.subject, what.queue, what.origin)
             } else {
@@ -550,7 +571,8 @@ impl Leaf {
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
             TIMER_HANDSHAKE => self.common.handshake_overdue(io, self.rules.connect_pending),
-            TIMER_INFO if matches!(self.stage, Stage::AwaitsInfo) => {
+            TIMER_TLS => self.common.tls_overdue(io),
+            TIMER_INFO if self.stage == Stage::AwaitsInfo && self.info.is_none() => {
                 let text = "Error reading remote leafnode's INFO: i/o timeout";
                 self.common.log(Level::Error, format_args!("{text}"));
                 self.common.close(io, ClosedState::ReadError);
@@ -625,19 +647,15 @@ impl Leaf {
                 let Some(in_use) = &self.in_use else {
                     return self.common.close(io, ClosedState::ProtocolViolation);
                 };
-                let what = Interest { origin: &in_use.link.cluster, ..what };
-                self.interest.unsubscribe(
-                    &self.common.server,
-                    in_use.account.name.as_bytes(),
-                    &what,
-                );
+                let what = Interest { origin: &in_use.origin, ..what };
+                self.interest.unsubscribe(in_use.account.name.as_bytes(), &what);
             }
             Op::Ping => {
                 io.hand_over_others();
                 io.reply().extend_from_slice(encode::PONG);
             }
             Op::Pong => {
-                self.common.pong(io);
+                self.common.pong();
                 if let Some(link) = &self.common.link {
                     self.shared.set_rtt(link.shown.round_trip());
                 }

@@ -1,0 +1,82 @@
+//! The optimistic mode of an outbound gateway connection (spec 05 §7.4).
+//!
+//! A server before 2.9 does not announce `gateway_iom`. It expects every message of an account until it refuses
+//! the account (`A-`) or the subject (`RS-`), or switches the account to interest-only mode.
+
+use super::replies::PREFIX;
+use std::collections::{HashMap, HashSet};
+use sublist::subject::match_literal;
+
+/// Refused subjects that are remembered for one account; peers switch it after 1,000.
+const MAX_SUBJECTS: usize = 16 * 1024;
+
+#[derive(Debug)]
+enum Mode {
+    /// The peer has refused the whole account.
+    Refused,
+    /// It has refused these subjects.
+    Optimistic(HashSet<Box<[u8]>>),
+    /// It tells all its interest, or is about to.
+    InterestOnly,
+}
+
+/// What the peer has refused, by account. An account without an entry is optimistic.
+#[derive(Debug, Default)]
+pub struct Refusals(HashMap<Box<[u8]>, Mode>);
+
+impl Refusals {
+    /// Whether a message goes out for plain subscriptions that the peer may have.
+    #[must_use]
+    pub fn sends(&self, account: &[u8], subject: &[u8]) -> bool {
+        subject.starts_with(PREFIX)
+            || match self.0.get(account) {
+                None | Some(Mode::InterestOnly) => true,
+                Some(Mode::Refused) => false,
+                Some(Mode::Optimistic(refused)) => !refused.contains(subject),
+            }
+    }
+
+    /// How many subjects of the account are refused; nothing in interest-only mode.
+    #[must_use]
+    pub fn refused_subjects(&self, account: &[u8]) -> Option<usize> {
+        match self.0.get(account) {
+            Some(Mode::InterestOnly) => None,
+            Some(Mode::Optimistic(refused)) => Some(refused.len()),
+            None | Some(Mode::Refused) => Some(0),
+        }
+    }
+
+    /// `A+`, or with `refused` an `A-`. The latter counts as the former where the peer has queue groups in the
+    /// account: it sends no `A+` after telling of one.
+    pub fn set_account(&mut self, account: &[u8], refused: bool) {
+        if self.refused_subjects(account).is_some() {
+            let mode = if refused { Mode::Refused } else { Mode::Optimistic(HashSet::new()) };
+            self.0.insert(account.into(), mode);
+        }
+    }
+
+    /// The peer tells of a queue group, so the account is in use there.
+    pub fn has_queue_group(&mut self, account: &[u8]) {
+        if matches!(self.0.get(account), Some(Mode::Refused)) {
+            self.0.remove(account);
+        }
+    }
+
+    /// A plain `RS+`, or with `refused` an `RS-`. Returns `false` in interest-only mode, where these are
+    /// subscriptions.
+    pub fn set_subject(&mut self, account: &[u8], subject: &[u8], refused: bool) -> bool {
+        let optimistic = || Mode::Optimistic(HashSet::new());
+        match self.0.entry(account.into()).or_insert_with(optimistic) {
+            Mode::InterestOnly => return false,
+            Mode::Optimistic(all) if !refused => all.retain(|one| !match_literal(one, subject)),
+            Mode::Optimistic(all) if all.len() < MAX_SUBJECTS => drop(all.insert(subject.into())),
+            Mode::Optimistic(_) | Mode::Refused => {}
+        }
+        true
+    }
+
+    /// The peer begins to tell all its interest in the account.
+    pub fn switch(&mut self, account: &[u8]) {
+        self.0.insert(account.into(), Mode::InterestOnly);
+    }
+}

@@ -1,0 +1,62 @@
+//! Which messages may go out on a link. Its reactor replaces the rules; every publisher reads them.
+
+use cluster::links::gateways::optimistic::Refusals;
+use cluster::links::leafnodes::rules::Subjects;
+use cluster::links::permissions::Permissions;
+use parking_lot::RwLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The rules of one kind of link.
+#[derive(Default)]
+pub enum Rules {
+    /// Everything may go out.
+    #[default]
+    None,
+    /// The `export` permissions of the cluster.
+    Route(Permissions),
+    /// What the user of a leafnode may subscribe to, and what either side denies.
+    Leaf(Subjects),
+    /// What a cluster in optimistic mode has refused.
+    Gateway(Refusals),
+}
+
+/// See the module. A link without rules costs a publisher one look at a flag.
+#[derive(Default)]
+pub struct Filter {
+    active: AtomicBool,
+    rules: RwLock<Rules>,
+}
+
+impl Filter {
+    /// Replaces the rules.
+    pub fn set(&self, rules: Rules) {
+        let active = match &rules {
+            Rules::None => false,
+            Rules::Route(permissions) => permissions.screens_messages(),
+            Rules::Leaf(subjects) => !subjects.is_everything(),
+            Rules::Gateway(_) => true,
+        };
+        *self.rules.write() = rules;
+        self.active.store(active, Ordering::Relaxed);
+    }
+
+    /// Whether a message of the account may go out: for a queue group, or for plain subscriptions.
+    #[inline]
+    pub fn sends(&self, account: &[u8], subject: &[u8], queue: Option<&[u8]>) -> bool {
+        !self.active.load(Ordering::Relaxed)
+            || match &*self.rules.read() {
+                Rules::None => true,
+                Rules::Route(permissions) => permissions.sends(subject),
+                Rules::Leaf(subjects) => subjects.allow_for_queue(subject, queue),
+                Rules::Gateway(refusals) => queue.is_some() || refusals.sends(account, subject),
+            }
+    }
+
+    /// Reads or changes what a cluster in optimistic mode has refused; nothing for other links.
+    pub fn with_refusals<R>(&self, call: impl FnOnce(&mut Refusals) -> R) -> Option<R> {
+        match &mut *self.rules.write() {
+            Rules::Gateway(refusals) => Some(call(refusals)),
+            _ => None,
+        }
+    }
+}

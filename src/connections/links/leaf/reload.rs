@@ -1,0 +1,84 @@
+//! What changes for a leafnode connection while it is in use: the options, the hubs of the cluster, and the
+//! permissions that a hub announces.
+
+use super::Leaf;
+use crate::base::closed::ClosedState;
+use crate::connections::links::cluster::thresholds;
+use crate::connections::links::filter;
+use cluster::links::compression::{AfterReload, Mode, after_reload};
+use eventloop::Io;
+use parser::link::Info;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+/// Stands for the addresses of hubs in an INFO.
+pub(super) fn urls_hash(info: &Info) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (&info.leafnode_urls, &info.ws_connect_urls).hash(&mut hasher);
+    hasher.finish()
+}
+
+impl Leaf {
+    /// The configuration has changed: the peer is judged again.
+    pub fn reloaded(&mut self, io: &mut Io<'_>) {
+        if self.in_use.is_none() {
+            return;
+        }
+        let (tls, compression) = match &self.dialed {
+            None => {
+                let tls =
+                    self.leafnodes.tls().accepted.clone().filter(|_| self.websocket.is_none());
+                (tls, self.common.server.options().leafnode.compression.clone())
+            }
+            Some(dialed) => {
+                // The connection of a remote that is gone is being closed.
+                let Some(remote) = self.leafnodes.remote(dialed.remote.place) else { return };
+                (remote.tls.clone(), remote.options.compression.clone())
+            }
+        };
+        self.common.check_pins(io, tls);
+        if compression != self.compression.0 {
+            self.compression.0 = compression;
+            self.change_compression(io);
+        }
+        self.apply_account(io);
+        if self.login.has_begun() {
+            let step = self.login.renew(&self.shared);
+            self.go_on(io, step);
+        }
+    }
+
+    fn change_compression(&mut self, io: &mut Io<'_>) {
+        let mode = self.configured_compression();
+        match after_reload(self.compression.1.unwrap_or(Mode::Off), mode) {
+            AfterReload::Keep => {}
+            AfterReload::ChangeLevel => {
+                let thresholds = (mode == Mode::Auto).then(|| thresholds(&self.compression.0));
+                self.common.change_level(mode, thresholds);
+            }
+            AfterReload::Reconnect => self.common.close(io, ClosedState::ClientClosed),
+        }
+    }
+
+    /// Servers of this cluster have come or gone: a leafnode that has connected hears of their addresses.
+    pub fn peers_changed(&mut self, io: &mut Io<'_>) {
+        if self.in_use.is_some() && self.dialed.is_none() {
+            let info = self.own_info();
+            if urls_hash(&info) != self.told_urls {
+                self.send_info(io, &info);
+            }
+        }
+    }
+
+    /// The server that was dialed announces other permissions (spec 05 §8.9).
+    pub(super) fn change_permissions(&mut self, io: &mut Io<'_>, info: &Info) {
+        let Some(in_use) = &mut self.in_use else { return };
+        let rules = &mut in_use.rules;
+        rules.out.set_lists(info.export.as_ref());
+        rules.told.set_lists(info.import.as_ref());
+        rules.taken.set_lists(info.import.as_ref());
+        in_use.link.filter.set(filter::Rules::Leaf(rules.out.clone()));
+        in_use.teller.set_rules(rules.told.clone());
+        in_use.telling.repeat();
+        self.tell(io);
+    }
+}

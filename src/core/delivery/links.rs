@@ -1,0 +1,206 @@
+//! The part of a delivery that goes to other servers (spec 05 §4): each connection gets a message once,
+//! with the queue groups that were chosen for it.
+
+use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
+use crate::connections::links::Link;
+use crate::core::account::{Account, TrafficBatch};
+use crate::core::message_trace::HOP;
+use crate::core::subscription::{Destination, Shadow, Subscription};
+use ::sublist::Subscription as _;
+use cluster::links::forwarding::{Side, Target};
+use eventloop::Stager;
+use parser::headers;
+use smallvec::SmallVec;
+use std::sync::Arc;
+
+/// A connection to another server that gets the message.
+pub(super) struct LinkTarget<'m> {
+    link: &'m Arc<Link>,
+    /// Set for a leafnode of another account, which imports the message as a stream.
+    shadow: Option<&'m Shadow>,
+    queues: SmallVec<[&'m [u8]; 2]>,
+}
+
+pub(super) type LinkTargets<'m> = SmallVec<[LinkTarget<'m>; 2]>;
+
+fn shadow_of(subscription: &Subscription) -> Option<&Shadow> {
+    match &subscription.to {
+        Destination::Shadow(shadow) => Some(shadow),
+        _ => None,
+    }
+}
+
+/// Adds the connection of a subscription to those that get the message.
+#[inline]
+pub(super) fn add_link<'m>(
+    targets: &mut LinkTargets<'m>,
+    subscription: &'m Subscription,
+    queue: Option<&'m [u8]>,
+) {
+    let Some(link) = subscription.link() else { return };
+    let shadow = shadow_of(subscription);
+    let import = |shadow: Option<&Shadow>| shadow.map(|shadow| Arc::as_ptr(&shadow.import));
+    let is_same = |target: &&mut LinkTarget<'m>| {
+        Arc::ptr_eq(target.link, link) && import(target.shadow) == import(shadow)
+    };
+    match targets.iter_mut().find(is_same) {
+        Some(target) => target.queues.extend(queue),
+        None => targets.push(LinkTarget { link, shadow, queues: queue.into_iter().collect() }),
+    }
+}
+
+/// A subscription, as the rules of forwarding see it.
+#[inline]
+pub(super) fn target(subscription: &Subscription) -> Target<'_> {
+    let Some(link) = subscription.link() else {
+        return Target { side: Side::Local, cluster: b"", distance: 0, denied: false };
+    };
+    let distance = if link.kind == Kind::Gateway { link.shown.distance() } else { 0 };
+    Target { side: link.side(), cluster: subscription.origin(), distance, denied: false }
+}
+
+/// The same for a member of a queue group: one that must not get the message must not be chosen for it.
+/// `exports` says whether the message may go to accounts that import it as a stream.
+#[inline]
+pub(super) fn member<'m>(
+    subscription: &'m Subscription,
+    message: &Message<'_>,
+    exports: bool,
+) -> Target<'m> {
+    let denied = subscription.link().is_some_and(|link| match shadow_of(subscription) {
+        None => !link.filter.sends(&[], message.routed_by(), subscription.queue()),
+        Some(shadow) => {
+            let subject = shadow.import.delivered_subject(message.routed_by());
+            !exports || !link.filter.sends(&[], &subject, subscription.queue())
+        }
+    });
+    Target { denied, ..target(subscription) }
+}
+
+impl Fanout {
+    /// Sends the message on these connections. Returns whether any of them took it.
+    #[inline]
+    pub(super) fn forward(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        links: &mut LinkTargets<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        if self.tracer.is_some() {
+            // The numbers of their hops are in this order.
+            links.sort_by_key(|target| target.link.kind == Kind::Gateway);
+        }
+        let mut any = false;
+        for LinkTarget { link, shadow, queues } in &*links {
+            let to = (*link, queues.as_slice());
+            any |= match shadow {
+                None => self.forward_to(stager, account, origin, message, to, &mut *share),
+                Some(shadow) => {
+                    self.forward_imported(stager, shadow, origin, message, to, &mut *share)
+                }
+            };
+        }
+        any
+    }
+
+    #[inline]
+    fn forward_to(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        (link, queues): (&Arc<Link>, &[&[u8]]),
+        share: Share<'_>,
+    ) -> bool {
+        let sent = if self.tracer.is_some() {
+            self.forward_traced(stager, account, origin, message, (link, queues), share)
+        } else {
+            link.send(stager, account, origin, message, queues, share)
+        };
+        let Some(bytes) = sent else { return false };
+        let batch =
+            TrafficBatch { out_messages: 1, out_bytes: bytes as i64, ..TrafficBatch::default() };
+        self.forwarded.add(&batch);
+        account.link_traffic.of(link.kind).add(&batch);
+        true
+    }
+
+    /// Sends a message of a stream to a leafnode of the account that imports it, under the subject there.
+    #[cold]
+    fn forward_imported(
+        &mut self,
+        stager: &mut Stager,
+        shadow: &Shadow,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        to: (&Arc<Link>, &[&[u8]]),
+        share: Share<'_>,
+    ) -> bool {
+        let subject = shadow.import.delivered_subject(message.routed_by());
+        let message = message.routed_to(&subject);
+        let hidden = self.tracer.take_if(|_| !shadow.import.wanted.allow_trace);
+        let sent = hidden.as_ref().is_some_and(|tracer| tracer.only)
+            || self.forward_to(stager, &shadow.importer, origin, &message, to, share);
+        if hidden.is_some() {
+            self.tracer = hidden;
+        }
+        sent
+    }
+
+    /// Sends the answer to a request from another cluster the way that the request came, if it is one.
+    #[cold]
+    pub(super) fn send_back(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
+        let far = account.far.get(message.routed_by());
+        // An answer that comes from there has arrived already.
+        let Some(far) = far.filter(|far| far.link.id != origin.id) else { return false };
+        let message = message.routed_to(&far.subject);
+        self.forward_to(stager, account, origin, &message, (&far.link, &[]), share)
+    }
+
+    /// Sends a message that is traced to another server, with its place on the way.
+    #[cold]
+    fn forward_traced(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        (link, queues): (&Arc<Link>, &[&[u8]]),
+        share: Share<'_>,
+    ) -> Option<usize> {
+        const NOT_SENT: &str = "Not delivered because remote does not support message tracing";
+        const NO_TRACE: &str = "Message delivered but remote does not support message tracing so \
+                                no trace event generated from there";
+        const DENIED: &str = "Not delivered because publish denied for this subject";
+        let mut tracer = self.tracer.take()?;
+        let (sent, hop, error) = if link.traces {
+            let hop = tracer.next_hop();
+            let (header, rest) = message.payload_crlf.split_at(message.header_len);
+            let header = headers::set(header, HOP.as_bytes(), hop.as_bytes());
+            let owned = OwnedMessage::with_rest(&header, rest);
+            let message = Message { far_reply: message.far_reply, ..owned.instead_of(message) };
+            let mut share = || owned.payload();
+            let sent = link.send(stager, account, origin, &message, queues, &mut share);
+            (sent, hop, if sent.is_some() { "" } else { DENIED })
+        } else if tracer.only {
+            (None, String::new(), NOT_SENT)
+        } else {
+            let sent = link.send(stager, account, origin, message, queues, share);
+            (sent, String::new(), if sent.is_some() { NO_TRACE } else { DENIED })
+        };
+        tracer.forwarded(link, account, hop, error);
+        self.tracer = Some(tracer);
+        sent
+    }
+}
