@@ -321,3 +321,20 @@ fn small_messages_that_wait_are_put_together() {
     let expected: Vec<u8> = (0..1000_u32).flat_map(u32::to_le_bytes).collect();
     assert_eq!(reader.join().unwrap(), expected);
 }
+
+#[test]
+fn output_of_others_waits_behind_a_fence_for_what_the_owner_puts_first() {
+let (egress, mut peer) = egress(LIMITS);
+egress.raise_fence();
+give(&egress, b"b".to_vec(), 0);
+let mark = egress.fence_mark();
+// Raised again while the owner collects: what follows has to wait for the next pass.
+egress.raise_fence();
+give(&egress, b"d".to_vec(), 0);
+assert!(egress.pass_fence(b"a".to_vec(), mark, 0));
+assert!(!egress.pass_fence(b"c".to_vec(), egress.fence_mark(), 0));
+give(&egress, b"e".to_vec(), 0);
+let mut sent = [0; 5];
+peer.read_exact(&mut sent).unwrap();
+assert_eq!(&sent, b"abcde");
+}

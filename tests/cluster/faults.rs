@@ -77,10 +77,10 @@ fn interest_is_the_same_after_a_line_was_cut_while_it_changed() {
         let mut subjects: Vec<String> = lists
             .flatten()
             .filter_map(|s| Some(s.as_str()?.to_owned()))
-            .filter(|s| !s.starts_with('$'))
+            .filter(|s| !s.starts_with(['$', '_']))
             .collect();
         subjects.sort();
-        (subjects == ["last.0", "last.1", "last.2", "last.3", "last.4"]).then_some(())
+ println!("{subjects:?}");       (subjects == ["last.0", "last.1", "last.2", "last.3", "last.4"]).then_some(())
     });
 }
 

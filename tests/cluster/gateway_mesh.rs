@@ -43,7 +43,7 @@ fn gateways_are_dialed_where_they_say_that_they_are() {
         g? gateway_urls.*#2 gateway_urls~b2:7222
         # Configured addresses that lead nowhere do not keep a cluster from the one that it is told of.
         start D {gateway { name: D, listen: "<D.gateway>", gateways: [{ name: E, urls: ["nats://noport", "nats://<Z.gateway>"] }] }}
-        start E gateway=E:localhost!D
+        start E gateway=E:D/localhost!D
         gateways D,E=1/1
         fail F gateway=F{advertise: "wrong:address"} => Gateway.Advertise
         fail F cluster=F{advertise: "addr:::123"} => Cluster.Advertise

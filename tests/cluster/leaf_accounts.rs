@@ -195,7 +195,7 @@ fn a_hub_checks_what_a_leafnode_publishes_on_the_wire() {
         event traces _subject=trace.ok
         l: HMSG pub.ok 60 60~NATS/1.0~Nats-Trace-Dest: trace.no~Nats-Trace-Only: on~~~
         log H Publish Violation - Subject "trace.no"
-        l.
+        l~ -ERR 'Permissions Violation for Publish to "trace.no"'
         leaf l H {"user":"l","pass":"p"}
         l: LMSG pub.no 2~no~
         l~ -ERR 'Permissions Violation for Publish to "pub.no"'

@@ -123,12 +123,13 @@ fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
         r#"start A cluster=C{pool_size: -1, write_deadline: "1s"}
         line P A.route
         start B cluster=C:P
-        client s B
-        s> SUB load 1
-        interest A load 1
-        remember A
-        delay P 2"#,
+        peers A=1
+        remember A"#,
     );
+    let mut subscriber = topology.server("B").client("");
+    subscriber.send("SUB load 1\r\n");
+    topology.run("interest A load 1\ndelay P 2");
+    std::thread::spawn(move || while subscriber.try_bytes(1 << 20).is_some() {});
     let mut publisher = topology.server("A").client("");
     publisher.send(large_message().repeat(48));
     topology.run(

@@ -6,6 +6,9 @@ mod certificates;
 #[allow(dead_code)] // Shared with the tests of security.
 #[path = "../security/realm.rs"]
 mod realm;
+#[allow(dead_code)] // Shared with the tests of TLS.
+#[path = "../support/responder.rs"]
+mod responder;
 #[path = "../support/mod.rs"]
 mod support;
 
@@ -22,7 +25,13 @@ mod leaf_mesh;
 mod leaf_protocol;
 mod leafnodes;
 mod line;
+mod leaf_streams;
+mod link_ocsp;
+mod link_operator;
+mod link_options;
 mod link_reload;
+mod link_system;
+mod link_traces;
 mod link_security;
 mod link_timing;
 mod meetings;

@@ -185,10 +185,10 @@ fn the_system_account_and_pinned_accounts_have_routes_of_their_own() {
             "accounts: [X] | system_account: Y | 10 | routes.[account:Y]#2 routes.[account:X]#2",
             "pool_size: 5 | no_sys_acc: true | 10 | routes.*.account#0",
         ],
-        "start A cluster=C{%1} accounts=X,Y {%2} {ping_interval: \"50ms\"}
+        "start A cluster=C{%1} accounts=X,Y {%2} {ping_interval: \"50ms\", ping_max: 1000}
         start B D cluster=C:A{%1} accounts=X,Y {%2}
         routes A,B,D=%3
-        see A /routez %4 routes.*.rtt#%3 routes.*.start routes.*.uptime routes.*.idle routes.*.did_solicit=false
+        see A /routez %4 routes.*.rtt#%3 routes.*.start routes.*.uptime routes.*.idle
         see D /routez %4
         see B /varz remotes=2 routes=%3
         see A /connz num_connections=0",

@@ -33,10 +33,12 @@ fn is_noise(line: &str) -> bool {
 impl Actor {
     /// A client.
     pub fn client(server: &Server, options: &str) -> Actor {
-        let has_headers = Wire::raw(server.address()).line().contains("\"headers\":true");
-        let headers = format!("\"headers\":true,\"no_responders\":{has_headers}");
-        let comma = if options.is_empty() { "" } else { "," };
-        let wire = server.client(&format!("{headers}{comma}{options}"));
+        let mut wire = server.connect();
+let headers = wire.info["headers"] == true;
+let comma = if options.is_empty() { "" } else { "," };
+wire.answer_pings();
+wire.send(format!("CONNECT {{\"verbose\":false,\"headers\":true,\"no_responders\":{headers}{comma}{options}}}\r\nPING\r\n"));
+wire.until_pong();
         Actor { wire, heard: Vec::new(), noise: Vec::new(), is_server: false }
     }
 

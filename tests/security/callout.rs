@@ -182,6 +182,35 @@ fn the_service_is_told_of_the_certificate_and_whom_it_goes_back_to() {
     );
 }
 
+fn leafnode_port(server: &Server) -> std::net::SocketAddr {
+let line = server.wait_for_log("Listening for leafnode connections on");
+line.rsplit(' ').next().and_then(|address| address.parse().ok()).expect("an address")
+}
+
+#[test]
+fn the_service_decides_about_leafnodes_and_their_accounts() {
+let issuer = KeyPair::new_account();
+let server = Server::start(&format!(
+"http: \"127.0.0.1:-1\"\nleafnodes {{ listen: \"127.0.0.1:-1\" }}\n\
+         accounts {{ AUTH {{ users = [ {{user: auth, password: pw}} ] }}, APP {{}} }}\n\
+         authorization {{ auth_callout {{ issuer: {}, account: AUTH, auth_users: [ auth ] }} }}", issuer.public_key()));
+let mut service = Service::new(&server, issuer, AUTH);
+let connect = || { let mut leaf = Wire::open(leafnode_port(&server));
+leaf.answer_pings();
+leaf.send("CONNECT {\"user\":\"edge\",\"pass\":\"x\"}\r\n");
+leaf
+};
+let mut refused = connect();
+let asked = service.next();
+assert_eq!(asked.request.client_info.kind, "Leafnode");
+service.refuse(&asked, "no");
+refused_by(&mut refused);
+let _granted = connect();
+let asked = service.next();
+service.grant(&asked, |claims| claims.base.audience = "APP".to_owned());
+server.wait_for_monitor("/leafz", |leafz| leafz["leafs"][0]["account"] == "APP");
+}
+
 #[test]
 fn the_service_decides_about_users_the_server_does_not_know() {
     let issuer = KeyPair::new_account();
@@ -485,6 +514,7 @@ mod with_operators {
         let plain = |key: &KeyPair| line(key, &AccountClaims::new(&key.public_key()));
         let server = Server::start(&format!(
             "operator: {op}\nsystem_account: {}\nresolver: MEMORY\n\
+             leafnodes {{ listen: \"127.0.0.1:-1\" }}\n\
              resolver_preload: {{ {}{}{} }}\n",
             system.public_key(),
             plain(&system),
@@ -510,6 +540,28 @@ mod with_operators {
     }
 
     #[test]
+fn the_service_decides_about_a_leafnode_that_has_a_token() {
+let mut world = world(true);
+for is_signed in [true, false] {
+let mut leaf = Wire::open(leafnode_port(&world.server));
+leaf.answer_pings();
+let nonce = leaf.info["nonce"].as_str().filter(|_| is_signed).unwrap_or("another");
+let signature = BASE64URL_NOPAD.encode(&world.sentinel.key.sign(nonce.as_bytes()).expect("signs"));
+let jwt = &world.sentinel.jwt;
+leaf.send(format!("CONNECT {{\"jwt\":\"{jwt}\",\"sig\":\"{signature}\",\"auth_token\":\"t\"}}\r\nPING\r\n"));
+if !is_signed {
+return refused_by(&mut leaf);
+}
+let asked = world.service.next();
+assert_eq!(asked.request.client_info.kind, "Leafnode");
+assert_eq!(asked.request.connect_opts.auth_token, "t");
+grant(&mut world, &asked);
+let account = world.app.public_key();
+while !leaf.line().contains(&account) {}
+}
+}
+
+#[test]
     fn the_account_of_the_token_names_the_service() {
         let mut world = world(true);
         let mut user = login_with(&world.server, &world.sentinel, r#","protocol":1,"user":"joe""#);

@@ -86,3 +86,25 @@ fn plain(error: &io::Error) -> String {
     let text = text.rsplit(": ").next().unwrap_or_default();
     if text == "Name or service not known" { "no such host".to_owned() } else { text.to_owned() }
 }
+
+#[cfg(test)]
+mod tests {
+use super::*;
+
+#[test]
+fn a_name_is_looked_up_and_the_own_addresses_are_left_out() {
+let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+let at = listener.local_addr().unwrap();
+let reached = |host: &str, random, is_own: bool| {
+let address = format!("{host}:{}", at.port());
+dial(&address, random, DIAL_TIMEOUT, |_| is_own).map(|(_, address)| address)
+};
+// Wherever the turn begins, all addresses of the name are tried.
+for random in 0..4 {
+assert_eq!(reached("localhost", random, false), Ok(at));
+}
+assert_eq!(reached("localhost", 0, true), Err("no other server has that name".to_owned()));
+assert_eq!(reached("127.0.0.1", 0, true), Ok(at), "an address is taken as it is");
+assert!(dial("localhost", 0, DIAL_TIMEOUT, |_| false).unwrap_err().contains("missing port"));
+}
+}

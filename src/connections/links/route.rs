@@ -556,6 +556,10 @@ impl Route {
         io.hand_over_now();
         self.common.ended(cause);
         self.cluster.closed(&self.common.server, self.id());
+if let Some(dialed) = &self.dialed {
+// The TLS handshake has failed, so the engine has not heard of this connection.
+self.cluster.with(&self.common.server, |routes, now| routes.dial_failed(&dialed.dial, now));
+}
     }
 }
 
@@ -581,4 +585,20 @@ pub fn tail_of<'a>(input: &'a [u8], message: &link::Message<'_>) -> Option<&'a [
         message.size_digits,
         start..start + message.payload_crlf.len(),
     )
+}
+
+#[cfg(test)]
+mod tests {
+use super::*;
+
+#[test]
+fn only_the_reply_of_a_consumer_carries_a_subject_to_show() {
+let ack = "$JS.ACK.S.C.1.2.3.4.5";
+let shown = |reply: &str| shown_subject(reply.as_bytes()).map(|(reply, subject)| (reply.len(), subject.to_vec()));
+assert_eq!(shown(&format!("{ack}@a@b")), Some((ack.len(), b"a@b".to_vec())));
+assert_eq!(shown("$JS.ACK.S@x.C.1.2.3.4.5@foo"), Some((ack.len() + 2, b"foo".to_vec())));
+for plain in [ack, "$JS.ACK.S@x.C.1.2.3.4.5", "inbox.a.b.c.d.e.f.g.h@foo", ""] {
+assert_eq!(shown(plain), None, "{plain}");
+}
+}
 }

@@ -75,7 +75,7 @@ impl Common {
                 if self.kind() == Kind::Leaf {
                     let text = format!("Permissions Violation for Publish to \"{destination}\"");
                     encode::error_line(io.reply(), text.as_bytes());
-                }
+}
                 return;
             }
             Begun::Traced(tracer) => tracer,

@@ -120,7 +120,10 @@ impl Layer for Dialing {
         }
         let before = self.head.len();
         self.head.extend_from_slice(buffer.get(..received).unwrap_or_default());
-        let from = before.saturating_sub(3);
+        if self.head.iter().zip(b"HTTP/").any(|(got, wanted)| got != wanted) {
+return Err("Error soliciting websocket connection: malformed HTTP response".into());
+}
+let from = before.saturating_sub(3);
         let end = memchr::memmem::find(self.head.get(from..).unwrap_or_default(), b"\r\n\r\n");
         let Some(end) = end.map(|end| from + end + 4) else {
             if self.head.len() > MAX_HEAD_BYTES {

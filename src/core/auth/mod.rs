@@ -108,15 +108,12 @@ struct Door {
     maps_certificates: bool,
     /// Its block has credentials or a user without any of its own.
     overrides: bool,
-    /// There is such a port.
-    exists: bool,
 }
 
 impl Door {
     /// The door of a port with a block of its own, which says what counts there if it has any credentials.
     fn own(
         standard: &Door,
-        port: Port,
         tls: &Option<TlsOptions>,
         single: Single,
         user: &str,
@@ -129,12 +126,30 @@ impl Door {
         };
         // This flag is always that of the port's own block.
         let maps_certificates = maps(tls);
-        Door { maps_certificates, overrides, exists: port.is_set(), ..base }
+        Door { maps_certificates, overrides, ..base }
     }
 }
 
 fn maps(tls: &Option<TlsOptions>) -> bool {
     tls.as_ref().is_some_and(|tls| tls.verify_and_map)
+}
+
+/// The kinds of connections for which a certificate can name one of the server's users.
+fn certified_kinds(o: &Options) -> Vec<ConnectionType> {
+let (websocket, leaf) = (&o.websocket, &o.leafnode);
+let websocket_verifies = websocket.port.is_set() && websocket.tls.as_ref().is_some_and(|tls| tls.verify);
+let mqtt = o.mqtt.port.is_set() && maps(&o.mqtt.tls);
+let has_own_users = !(leaf.username.is_empty() && leaf.nkey.is_empty() && leaf.users.is_empty());
+let leafnode = leaf.port.is_set() && maps(&leaf.tls) && !has_own_users;
+let kinds = [
+(ConnectionType::Standard, maps(&o.tls)),
+(ConnectionType::Websocket, websocket.port.is_set() && maps(&websocket.tls)),
+(ConnectionType::Mqtt, mqtt),
+(ConnectionType::MqttWs, mqtt && websocket_verifies),
+(ConnectionType::Leafnode, leafnode),
+(ConnectionType::LeafnodeWs, leafnode && websocket_verifies),
+];
+kinds.into_iter().filter_map(|(kind, maps)| maps.then_some(kind)).collect()
 }
 
 /// A connection that wants to authenticate.
@@ -236,6 +251,10 @@ pub struct Authenticator {
     websocket: Door,
     /// The port for clients of MQTT.
     mqtt: Door,
+leafnode: Door,
+leafnode_over_websocket: Door,
+/// The kinds of connections for which a certificate can name a user.
+certified: Vec<ConnectionType>,
     /// The user without credentials was made up by the server and is not announced.
     no_auth_user_is_internal: bool,
     proxy_required: bool,
@@ -320,19 +339,23 @@ impl Authenticator {
             no_auth_user,
             maps_certificates: maps(&o.tls),
             overrides: false,
-            exists: true,
         };
         let (w, m) = (&o.websocket, &o.mqtt);
         let single = Single::new(&w.token, &w.username, &w.password);
-        let websocket = Door::own(&standard, w.port, &w.tls, single, &w.no_auth_user);
+        let websocket = Door::own(&standard, &w.tls, single, &w.no_auth_user);
         let single = Single::new(&m.token, &m.username, &m.password);
-        let mqtt = Door::own(&standard, m.port, &m.tls, single, &m.no_auth_user);
-        Authenticator {
+        let mqtt = Door::own(&standard, &m.tls, single, &m.no_auth_user);
+        let leafnode = Door { maps_certificates: maps(&o.leafnode.tls), ..standard.clone() };
+let mut leafnode_over_websocket = leafnode.clone();
+if !w.no_auth_user.is_empty() {
+leafnode_over_websocket.no_auth_user.clone_from(&w.no_auth_user);
+}
+Authenticator {
             users,
             nkeys,
             standard,
             websocket,
-            mqtt,
+            mqtt, leafnode, leafnode_over_websocket, certified: certified_kinds(o),
             no_auth_user_is_internal: internal_user.is_some(),
             proxy_required: o.proxy_required,
             trusted_proxies: trusted.iter().filter_map(|key| nkey::verifier(key)).collect(),
@@ -369,7 +392,9 @@ impl Authenticator {
         match kind {
             ConnectionType::Websocket => &self.websocket,
             ConnectionType::Mqtt | ConnectionType::MqttWs => &self.mqtt,
-            _ => &self.standard,
+            ConnectionType::Leafnode => &self.leafnode,
+ConnectionType::LeafnodeWs => &self.leafnode_over_websocket,
+_ => &self.standard,
         }
     }
 
@@ -472,16 +497,7 @@ impl Authenticator {
     fn needs_certificate(&self, attempt: &Attempt<'_>) -> Option<Denial> {
         let user = self.users.get(&attempt.options.user)?;
         let types = &user.connection_types;
-        let kinds = [
-            ConnectionType::Standard,
-            ConnectionType::Websocket,
-            ConnectionType::Mqtt,
-            ConnectionType::MqttWs,
-        ];
-        let mapped = kinds.into_iter().any(|kind| {
-            let door = self.door(kind);
-            door.exists && door.maps_certificates && types.allows(kind)
-        });
+        let mapped = self.certified.iter().any(|kind| types.allows(*kind));
         let certificate_only = user.password.is_empty()
             && user.name != self.door(attempt.kind).no_auth_user
             && types.allows(attempt.kind)

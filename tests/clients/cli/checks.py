@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import socket
 import sys
 import tempfile
 
@@ -227,9 +228,33 @@ async def benchmarks(_):
             assert "msgs/sec" in await nats("bench", "kv", kind, "--bucket", "B", *few)
 
 
+async def servers_of_a_cluster(_):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        seed = f"127.0.0.1:{free.getsockname()[1]}"
+    with tempfile.TemporaryDirectory() as home:
+        def member(name, listen):
+            path = os.path.join(home, f"{name}.conf")
+            with open(path, "w", encoding="utf-8") as file:
+                file.write(f"""server_name: {name}
+                    accounts {{ SYS {{ users: [{{ user: sys, password: p }}] }} }}, system_account: SYS
+                    cluster {{ name: C, listen: "{listen}", routes: ["nats://{seed}"] }}""")
+            return Server("-c", path)
+
+        async with member("first", seed) as first, member("second", "127.0.0.1:-1"):
+            nats = Tool(first, home)
+            nats.env.update(NATS_USER="sys", NATS_PASSWORD="p")
+            async with asyncio.timeout(STEP_SECONDS):
+                while len(await nats.json("server", "ls", "2", "--json")) < 2:
+                    await asyncio.sleep(0.1)
+            for command in ["ls 2", "ping 2", "report routes", "report cpu", "report mem"]:
+                output = await nats("server", *command.split())
+                assert "first" in output and "second" in output, f"{command}: {output}"
+            assert "SYS" in await nats("server", "report", "connections")
+
+
 SCENARIOS = [
     streams, mirrors_and_sources, batches_and_schedules, consumers, buckets_of_keys,
-    buckets_of_objects, backup_and_restore, benchmarks,
+    buckets_of_objects, backup_and_restore, benchmarks, servers_of_a_cluster,
 ]
 
 if __name__ == "__main__":

@@ -334,7 +334,7 @@ impl Topology {
             "~" => drop(actor.skip_to(|line| line.contains(rest))),
             "." => actor.skip_to_end(),
             "?" => drop(actor.skip_to(|line| {
-                let object = line.find('{').and_then(|at| {
+                let object = line.find("{\"").and_then(|at| {
                     serde_json::Deserializer::from_str(&line[at..])
                         .into_iter::<Value>()
                         .next()?

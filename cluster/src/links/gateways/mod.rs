@@ -335,4 +335,16 @@ mod tests {
         gateways.ended("B", SECOND);
         assert!(gateways.deadline().is_some_and(|at| at < SECOND + AFTER_LOSS));
     }
+
+#[test]
+fn pauses_between_attempts_double_where_that_is_configured() {
+let backoff = Settings { connect_backoff: true, ..settings(&[("B", &["b:1"])]) };
+let (mut gateways, mut now) = (Gateways::new(backoff, 1), Time::ZERO);
+for seconds in [1, 2, 4, 8, 16, 30, 30] {
+assert_eq!(gateways.due(now).len(), 1);
+gateways.failed("B", now);
+now += seconds * SECOND;
+assert_eq!(gateways.deadline(), Some(now));
+}
+}
 }

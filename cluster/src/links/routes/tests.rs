@@ -204,3 +204,17 @@ fn a_route_that_is_removed_is_not_completed() {
     routes.set_routes(Vec::new(), NOW);
     assert_eq!(closed_for(&routes.take_orders(id)), Some((None, Reason::RouteRemoved)));
 }
+
+#[test]
+fn pauses_between_attempts_double_where_that_is_configured() {
+let there = Endpoint { address: "10.0.0.2:6222".to_owned(), user: None };
+let settings = Settings { routes: vec![there], connect_backoff: true, ..settings("A") };
+let (mut routes, mut now) = (Routes::new(settings, 1), NOW);
+for seconds in [1, 2, 4, 8, 16, 30, 30] {
+routes.tick(now);
+let Some(Effect::Dial(dial, _)) = routes.take_effects().pop() else { panic!("no attempt") };
+routes.dial_failed(&dial, now);
+now += std::time::Duration::from_secs(seconds);
+assert_eq!(routes.deadline(), Some(now));
+}
+}

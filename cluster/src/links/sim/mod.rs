@@ -272,7 +272,7 @@ impl World {
                     self.send(at, id, line);
                 }
                 Order::Close(reason) => self.close(at, id, Some(reason)),
-                Order::TellAgain | Order::ForgetAccount(_) | Order::Log(..) => {}
+                Order::TellAgain | Order::ForgetAccount(_) | Order::Follow(_) | Order::ApplyPermissions | Order::ChangeLevel(_) | Order::Log(..) => {}
             }
         }
     }

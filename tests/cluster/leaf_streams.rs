@@ -1,0 +1,86 @@
+//! JetStream on both sides of leafnodes, without replicas.
+
+use crate::topology::run;
+
+// go: JetStreamLeafNodeAndMirrorResyncAfterConnectionDown JetStreamLeafNodeAndMirrorResyncAfterLeafEstablished JetStreamSourceConsumerLeafReconnectStorm
+/// Scenario 48.
+#[test]
+fn copies_of_a_stream_at_the_edge_go_on_when_it_is_back() {
+    run(r#"let from {"name":"EDGE","external":{"api":"$JS.edge.API"}}
+        start H hub jetstream=hub
+        line P H.leaf
+        start L remote=P jetstream=edge
+        start M remote=H jetstream=other
+        request L $JS.API.STREAM.CREATE.EDGE {"name":"EDGE","subjects":["e"]} => config
+        request L e one => seq=1
+        request H $JS.edge.API.INFO => streams=1
+        request H $JS.API.STREAM.CREATE.M {"name":"M","mirror":%from} => config
+        request H $JS.API.STREAM.CREATE.S {"name":"S","sources":[%from]} => config
+        request H $JS.API.STREAM.INFO.M => state.messages=1
+        request H $JS.API.STREAM.INFO.S => state.messages=1
+        # Another domain that comes and goes disturbs nothing.
+        restart M
+        leafs H=2
+        request L $JS.API.STREAM.INFO.EDGE => state.consumer_count=2
+        start L jetstream=edge
+        request L e two => seq=2
+        start L remote=P jetstream=edge
+        request H $JS.API.STREAM.INFO.M => state.messages=2
+        request H $JS.API.STREAM.INFO.S => state.messages=2
+        hold P
+        client l L
+        l> PUB e 5|three
+        cut P
+        pass P
+        request H $JS.API.STREAM.INFO.M => state.messages=3 state.last_seq=3
+        request H $JS.API.STREAM.INFO.S => state.messages=3 state.last_seq=3"#);
+}
+
+// go: JetStreamLeafNodeDefaultDomainCfg LeafNodeHubSideLMSGAllowsJSAPI
+/// Scenario 51.
+#[test]
+fn a_server_without_streams_passes_requests_to_its_default_domain() {
+    run(r#"let with account=X{jetstream: enabled} accounts=SYS
+        start H hub jetstream=hub %with
+        start L remote=x@H{account: X} accounts=X,SYS {default_js_domain { X: hub }}
+        request L/x $JS.API.STREAM.CREATE.S {"name":"S"} => config.name=S
+        request H/x $JS.API.STREAM.INFO.S => config.name=S
+        start H hub jetstream %with {default_js_domain { X: "" }}
+        start L remote=x@H{account: X} accounts=X,SYS {default_js_domain { X: "" }}
+        request L/x $JS.API.STREAM.CREATE.T {"name":"T"} => config.name=T
+        start H hub jetstream %with
+        start L remote=x@H{account: X} jetstream %with
+        log L JetStream using domains: local "", remote ""
+        request H/x $JS.API.STREAM.CREATE.U {"name":"U"} => *#1
+        request L/x $JS.API.INFO => *#1 *.streams=0
+        fail F jetstream=own %with {default_js_domain { X: hub }} => default_js_domain contains account name "X" with enabled JetStream"#);
+}
+
+// go: JetStreamLeafNodeSvcImportExportCycle LeafNodeDaisyChainWithAccountImportExport
+#[test]
+fn the_api_of_a_domain_can_be_imported_along_a_chain() {
+    run(r#"let accounts accounts=SYS \
+            account=IN{jetstream: enabled, exports: [{ service: foo }, { service: "_INBOX.>" }, { service: "$JS.edge.API.>", response_type: stream }]} \
+            account=U{imports: [{ service: { account: IN, subject: foo } }, { service: { account: IN, subject: "_INBOX.>" } }, \
+                { service: { account: IN, subject: "$JS.edge.API.>" }, to: "edge.>" }]}
+        start H hub %accounts
+        start L remote=in@H{account: IN} jetstream=edge %accounts
+        start M hub remote=u@H
+        start N remote=M
+        request L/u edge.STREAM.CREATE.S {"name":"S","subjects":["foo"]} => config.name=S
+        request L/u foo one => seq=1
+        request N edge.STREAM.INFO.S => state.messages=1
+        request N foo two => stream=S"#);
+}
+
+// go: ConfigReloadGlobalAccountWithMappingAndJetStream
+#[test]
+fn a_reload_changes_mappings_into_a_stream_for_leafnodes_too() {
+    run(r#"start H hub jetstream=hub {mappings { in: "s.one" }}
+        start L remote=H
+        request H $JS.API.STREAM.CREATE.S {"name":"S","subjects":["s.*"]} => config
+        request L in x => stream=S
+        reload H hub jetstream=hub {mappings { other: "s.two" }}
+        request L other x => stream=S
+        request L $JS.hub.API.STREAM.MSG.GET.S {"last_by_subj":"s.two"} => message"#);
+}

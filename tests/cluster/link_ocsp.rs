@@ -1,0 +1,92 @@
+//! The status of the certificates of links (spec 03 §10, §11).
+
+use crate::certificates::{Authority, with_must_staple, with_responder};
+use crate::responder::{Known, Responder, Signer};
+use crate::topology::Topology;
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::{DnType, SanType};
+
+/// Runs a script with `%good` and `%revoked` as members of `tls {}` blocks, and `%unstapled` for a good certificate
+/// that does not ask for a staple.
+fn run_with_responder(variables: &[&str], script: &str) {
+    let (authority, mut topology) = (Authority::new(), Topology::default());
+    let responder = Responder::start(Signer { key: authority.key(), certificate: None });
+    for (name, known) in [("good", Known::Good), ("revoked", Known::Revoked), ("unstapled", Known::Good)] {
+        let pair = authority.issue(|params| {
+            params.distinguished_name.push(DnType::CommonName, name);
+            params.subject_alt_names = vec![SanType::IpAddress([127, 0, 0, 1].into())];
+            params.extended_key_usages = vec![ServerAuth, ClientAuth];
+            with_responder(params, &responder.url());
+            if name == "good" {
+                with_must_staple(params);
+            }
+        });
+        responder.knows(&pair.serial(), known);
+        let ((cert, key), ca) = (authority.write(name, &pair), authority.ca_config());
+        topology.set(name, format!("cert_file: {cert:?}, key_file: {key:?}, {ca}"));
+    }
+    for (at, value) in variables.iter().enumerate() {
+        topology.set(&(at + 1).to_string(), *value);
+    }
+    topology.run(script);
+}
+
+// go: OCSPCluster OCSPGateway OCSPGatewayReload OCSPSuperCluster GatewayOCSPMissingPeerStapleIssue
+#[test]
+fn a_server_that_staples_needs_a_good_status_of_its_peers() {
+    for links in [["cluster=C", "cluster=C:A", "cluster=C:Z", "cluster=C"], ["gateway=A", "gateway=B:A", "gateway=A:B/Z", "gateway=B"]] {
+        run_with_responder(
+            &links,
+            "start Z %4{tls { %unstapled }}
+            start A %3{tls { %good }}
+            log A peer missing OCSP Staple
+            kill Z
+            start A %1{tls { %good }}
+            start B %2{tls { %revoked }}
+            log A TLS Handshake Failure
+            start B %2{tls { %good }}
+            sub s A foo
+            pub B foo => s
+            reload A %1{tls { %good, timeout: 5 }}
+            restart B
+            pub B foo => s",
+        );
+    }
+}
+
+// go: OCSPLeaf OCSPLeafNoVerify
+#[test]
+fn a_leafnode_that_staples_needs_a_staple_of_its_hub() {
+    run_with_responder(
+        &[],
+        "start H hub{tls { %unstapled }}
+        start L remote=H{tls { %good }}
+        log L peer missing OCSP Staple
+        start H hub{tls { %good }}
+        start M remote=H{tls { %unstapled }}
+        leafs H=2
+        kill M
+        start H hub{tls { %good, verify: true }}
+        start M remote=H{tls { %revoked }}
+        log H TLS Handshake Failure
+        leafs H=1",
+    );
+}
+
+// go: OCSPPeerLeafGood OCSPPeerLeafReject OCSPPeerMonitor
+#[test]
+fn either_side_of_a_leafnode_asks_the_responder_about_the_other() {
+    run_with_responder(
+        &[],
+        "start H hub{tls { %unstapled, verify: true, ocsp_peer: true }}
+        start L remote=H{tls { %revoked }}
+        log H client not OCSP valid
+        start L remote=H{tls { %unstapled, ocsp_peer: true }}
+        leafs H=1
+        see H /varz leaf.tls_ocsp_peer_verify=true
+        see L /varz leaf.remotes.0.tls_ocsp_peer_verify=true
+        start H hub{tls { %revoked }}
+        log L server not OCSP valid
+        leafs H=0",
+    );
+}
