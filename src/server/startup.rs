@@ -89,7 +89,7 @@ fn obey(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
     log.noticef(format_args!("Trapped \"{}\" signal", signal.name()));
     match signal {
         ServerSignal::Interrupt => server.shutdown(),
-        ServerSignal::Terminate if server.is_lame_duck() => {}
+        ServerSignal::Terminate if server.lifetime.is_lame_duck() => {}
         ServerSignal::Terminate => server.shutdown(),
         ServerSignal::User1 => {
             if let Err(e) = log.reopen() {
@@ -266,7 +266,7 @@ fn announce(server: &Server, options: &Options, log: &Logger) {
         operators: &operators,
         has_system_account: server.system_account().is_some(),
         max_payload: i64::from(options.max_payload),
-        has_default_js_domain: false,
+        has_default_js_domain: !options.default_js_domain.is_empty(),
     });
     say(log, lines);
 }

@@ -11,7 +11,9 @@ use rcgen::{DnType, SanType};
 fn run_with_responder(variables: &[&str], script: &str) {
     let (authority, mut topology) = (Authority::new(), Topology::default());
     let responder = Responder::start(Signer { key: authority.key(), certificate: None });
-    for (name, known) in [("good", Known::Good), ("revoked", Known::Revoked), ("unstapled", Known::Good)] {
+    for (name, known) in
+        [("good", Known::Good), ("revoked", Known::Revoked), ("unstapled", Known::Good)]
+    {
         let pair = authority.issue(|params| {
             params.distinguished_name.push(DnType::CommonName, name);
             params.subject_alt_names = vec![SanType::IpAddress([127, 0, 0, 1].into())];
@@ -34,7 +36,10 @@ fn run_with_responder(variables: &[&str], script: &str) {
 // go: OCSPCluster OCSPGateway OCSPGatewayReload OCSPSuperCluster GatewayOCSPMissingPeerStapleIssue
 #[test]
 fn a_server_that_staples_needs_a_good_status_of_its_peers() {
-    for links in [["cluster=C", "cluster=C:A", "cluster=C:Z", "cluster=C"], ["gateway=A", "gateway=B:A", "gateway=A:B/Z", "gateway=B"]] {
+    for links in [
+        ["cluster=C", "cluster=C:A", "cluster=C:Z", "cluster=C"],
+        ["gateway=A", "gateway=B:A", "gateway=A:B/Z", "gateway=B"],
+    ] {
         run_with_responder(
             &links,
             "start Z %4{tls { %unstapled }}

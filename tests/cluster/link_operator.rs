@@ -23,20 +23,20 @@ fn with(token: &str, signer: &KeyPair, changes: &Value) -> String {
             None => *into = changes.clone(),
         }
     }
-let parts: Vec<&str> = token.split('.').collect();
-let claims = BASE64URL_NOPAD.decode(parts[1].as_bytes()).expect("base64");
-let mut claims: Value = serde_json::from_slice(&claims).expect("JSON");
-merge(&mut claims["nats"], changes);
-claims["iss"] = signer.public_key().into();
-let signed = format!("{}.{}", parts[0], BASE64URL_NOPAD.encode(claims.to_string().as_bytes()));
-let signature = signer.sign(signed.as_bytes()).expect("a signature");
-format!("{signed}.{}", BASE64URL_NOPAD.encode(&signature))
+    let parts: Vec<&str> = token.split('.').collect();
+    let claims = BASE64URL_NOPAD.decode(parts[1].as_bytes()).expect("base64");
+    let mut claims: Value = serde_json::from_slice(&claims).expect("JSON");
+    merge(&mut claims["nats"], changes);
+    claims["iss"] = signer.public_key().into();
+    let signed = format!("{}.{}", parts[0], BASE64URL_NOPAD.encode(claims.to_string().as_bytes()));
+    let signature = signer.sign(signed.as_bytes()).expect("a signature");
+    format!("{signed}.{}", BASE64URL_NOPAD.encode(&signature))
 }
 
 /// A user of the account with such claims.
 fn user(tenant: &Tenant, signer: &KeyPair, changes: &Value) -> Credentials {
-let plain = tenant.user();
-Credentials { jwt: with(&plain.jwt, signer, changes), ..plain }
+    let plain = tenant.user();
+    Credentials { jwt: with(&plain.jwt, signer, changes), ..plain }
 }
 
 impl Signed {
@@ -55,7 +55,7 @@ impl Signed {
     /// leafnode. `%memory` is a resolver that has all accounts so far.
     fn account(&mut self, name: &str, changes: &Value) -> Tenant {
         let tenant = Tenant::new(name);
-let token = self.token(&tenant, changes);
+        let token = self.token(&tenant, changes);
         self.tokens.push(format!("{}: {token}", tenant.id()));
         let memory = format!("resolver: MEMORY, resolver_preload {{ {} }}", self.tokens.join(", "));
         let bearer = tenant.user_with(|user| user.user.bearer_token = true);
@@ -65,7 +65,9 @@ let token = self.token(&tenant, changes);
         tenant
     }
 
-    fn token(&self, tenant: &Tenant, changes: &Value) -> String { with(&self.realm.token(tenant), &self.realm.operator, changes) }
+    fn token(&self, tenant: &Tenant, changes: &Value) -> String {
+        with(&self.realm.token(tenant), &self.realm.operator, changes)
+    }
 
     /// Defines `%name` as the member of a remote that names a file with these credentials.
     fn credentials(&mut self, name: &str, user: &Credentials, line_end: &str) {
@@ -86,7 +88,7 @@ let token = self.token(&tenant, changes);
 fn a_leafnode_logs_in_with_a_token_that_says_what_it_may_do() {
     let (mut signed, signer) = (Signed::new(), KeyPair::new_account());
     let tenant = signed.account("X", &json!({ "signing_keys": [signer.public_key()] }));
-    
+
     let rights = json!({ "pub": { "deny": ["up.no"] }, "sub": { "deny": ["down.no"] }, "issuer_account": tenant.id() });
     signed.credentials("limited", &user(&tenant, &signer, &rights), "\r\n");
     signed.credentials("stranger", &Tenant::new("stranger").user(), "\n");
@@ -114,15 +116,16 @@ fn a_leafnode_logs_in_with_a_token_that_says_what_it_may_do() {
 #[test]
 fn signed_imports_reach_a_leafnode_of_another_server_also_after_a_reload() {
     let mut signed = Signed::new();
-    let exports = json!([{ "subject": "news", "type": "stream" }, { "subject": "svc", "type": "service" }]);
+    let exports =
+        json!([{ "subject": "news", "type": "stream" }, { "subject": "svc", "type": "service" }]);
     let from = signed.account("X", &json!({ "exports": exports })).id();
     let imports = json!([
         { "account": from, "subject": "news", "local_subject": "in.news", "type": "stream" },
         { "account": from, "subject": "svc", "local_subject": "ask", "type": "service" },
     ]);
     let to = signed.account("Y", &json!({ "imports": imports }));
-let limited = user(&to, &to.key, &json!({ "bearer_token": true, "pub": { "deny": ["no"] } }));
-signed.topology.set("limited", limited.jwt).run(
+    let limited = user(&to, &to.key, &json!({ "bearer_token": true, "pub": { "deny": ["no"] } }));
+    signed.topology.set("limited", limited.jwt).run(
         "let hub cluster=C:A{accounts: [%X]} gateway=C hub {%trust %memory}
         start A B %hub
         start G gateway=G:A {%trust %memory}
@@ -214,7 +217,10 @@ fn an_account_that_one_server_has_is_fetched_by_the_others() {
 #[test]
 fn denials_of_a_token_and_of_domains_hold_together() {
     let mut signed = Signed::new();
-    let tenant = signed.account("X", &json!({ "limits": { "mem_storage": -1, "disk_storage": -1, "streams": -1 } }));
+    let tenant = signed.account(
+        "X",
+        &json!({ "limits": { "mem_storage": -1, "disk_storage": -1, "streams": -1 } }),
+    );
     let denied = json!({ "pub": { "deny": ["up.no"] }, "sub": { "deny": ["down.no"] } });
     signed.credentials("limited", &user(&tenant, &tenant.key, &denied), "\n");
     signed.account("Y", &json!({}));

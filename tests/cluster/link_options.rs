@@ -32,7 +32,8 @@ fn compression_has_many_spellings() {
 // go: RouteConfig ParsingLeafNodeRemotes ConfigReloadLeafNodeUnsupportedChangesFail
 #[test]
 fn options_are_shown_and_some_cannot_be_reloaded() {
-    run(r#"let cluster cluster=abc:u@Y,u@Z{authorization { user: u, password: p, timeout: 1 }, connect_retries: 2, no_advertise: true}
+    run(
+        r#"let cluster cluster=abc:u@Y,u@Z{authorization { user: u, password: p, timeout: 1 }, connect_retries: 2, no_advertise: true}
         let remote remote=x@H1,x@H2{account: X, no_randomize: true, deny_exports: up} accounts=X
         start A %cluster hub %remote
         see A /varz cluster.name=abc cluster.auth_timeout=1 cluster.urls.0=<Y.route> cluster.urls.1=<Z.route> \
@@ -40,7 +41,8 @@ fn options_are_shown_and_some_cannot_be_reloaded() {
         refuse A %cluster hub{no_advertise: true} %remote => not supported
         refuse A %cluster hub{authorization { user: u, password: p }} %remote => not supported
         refuse A %cluster hub{min_version: "2.9.0"} %remote => not supported
-        refuse A %cluster %remote => not supported"#);
+        refuse A %cluster %remote => not supported"#,
+    );
 }
 
 // go: LeafNodeHttpProxyConfigParsing LeafNodeHttpProxyConfigWarnings LeafNodeHttpProxyConnectionToTCP LeafNodeHttpProxyTunnelFailsWithoutAuth LeafNodeHttpProxyTunnelWithAuth LeafNodeHttpProxyTunnelBasic LeafNodeWSRemoteCompressAndMaskingOptions

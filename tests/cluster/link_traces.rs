@@ -49,7 +49,9 @@ fn a_server_that_knows_no_traces_gets_only_what_is_to_be_delivered() {
         &[
             r#"cluster=C{pool_size: -1} | route o A {"server_name":"OLD"} | | RS+ $G foo"#,
             r#"hub | leaf o A {"name":"OLD","headers":true} | | LS+ foo"#,
-            &format!(r#"gateway=A:B/P | accept o P {{{old},"gateway":"B","gateway_iom":true}} | o~ INFO | RS+ $G foo"#),
+            &format!(
+                r#"gateway=A:B/P | accept o P {{{old},"gateway":"B","gateway_iom":true}} | o~ INFO | RS+ $G foo"#
+            ),
         ],
         r"listen P
         start A %1

@@ -34,11 +34,11 @@ impl Actor {
     /// A client.
     pub fn client(server: &Server, options: &str) -> Actor {
         let mut wire = server.connect();
-let headers = wire.info["headers"] == true;
-let comma = if options.is_empty() { "" } else { "," };
-wire.answer_pings();
-wire.send(format!("CONNECT {{\"verbose\":false,\"headers\":true,\"no_responders\":{headers}{comma}{options}}}\r\nPING\r\n"));
-wire.until_pong();
+        let headers = wire.info["headers"] == true;
+        let comma = if options.is_empty() { "" } else { "," };
+        wire.answer_pings();
+        wire.send(format!("CONNECT {{\"verbose\":false,\"headers\":true,\"no_responders\":{headers}{comma}{options}}}\r\nPING\r\n"));
+        wire.until_pong();
         Actor { wire, heard: Vec::new(), noise: Vec::new(), is_server: false }
     }
 

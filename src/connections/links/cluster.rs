@@ -14,8 +14,8 @@ use crate::base::config::options::compression::{CompressionMode, CompressionOpti
 use crate::base::config::url::Url;
 use crate::base::info::{RUNTIME, VERSION};
 use crate::base::process::host::interface_addresses;
+use crate::connections::server::ServerConnections;
 use crate::connections::worker::Message;
-use crate::server::Server;
 use cluster::links::compression::{DEFAULT_THRESHOLDS, Mode};
 use cluster::links::gateways::interest::TELLS_OF_GATEWAY;
 use cluster::links::routes::{Dial, Effect, Order, Peer, Routes, Settings};
@@ -108,7 +108,7 @@ fn lists(permission: Option<&SubjectPermission>) -> Option<SubjectLists> {
 }
 
 /// Where clients can connect to this server.
-fn own_connect_urls(server: &Server, options: &Options) -> Vec<String> {
+fn own_connect_urls(server: &ServerConnections, options: &Options) -> Vec<String> {
     let port = server.address().map_or(0, |address| address.port());
     let interfaces = interface_addresses();
     // What is advertised was checked at start.
@@ -118,7 +118,7 @@ fn own_connect_urls(server: &Server, options: &Options) -> Vec<String> {
 }
 
 /// What the options say of routes.
-pub fn settings(server: &Server, options: &Options, address: SocketAddr) -> Settings {
+pub fn settings(server: &ServerConnections, options: &Options, address: SocketAddr) -> Settings {
     let own = server.info();
     let cluster = &options.cluster;
     let (mut host, mut port, mut ip) =
@@ -233,7 +233,7 @@ impl Cluster {
     /// Calls the engine, and has done what it wants done.
     pub fn with<R>(
         &self,
-        server: &Arc<Server>,
+        server: &Arc<ServerConnections>,
         call: impl FnOnce(&mut Routes, Duration) -> R,
     ) -> R {
         let now = self.started.elapsed();
@@ -254,7 +254,7 @@ impl Cluster {
             (result, effects, woken)
         };
         for (reactor, token) in woken {
-            if let Some(reactor) = server.reactor(reactor) {
+            if let Some(reactor) = server.reactors.get(reactor) {
                 reactor.send(Message::FollowOrders(token));
             }
         }
@@ -299,7 +299,7 @@ impl Cluster {
     }
 
     /// Tells the other servers of the cluster which gateways there are.
-    pub fn tell_of_gateways(&self, server: &Arc<Server>, gateways: &Gateways) {
+    pub fn tell_of_gateways(&self, server: &Arc<ServerConnections>, gateways: &Gateways) {
         let mut lines = Vec::new();
         for info in gateways.gossip(server) {
             parser::link::encode::info_line(&mut lines, &info.encode());
@@ -310,9 +310,9 @@ impl Cluster {
     }
 
     /// A server has come or gone: clients, gateways and leafnodes are told where else they can connect.
-    fn peers_changed(&self, server: &Arc<Server>) {
+    fn peers_changed(&self, server: &Arc<ServerConnections>) {
         if server.gateways().is_some() || server.leafnodes().is_some() {
-            server.tell_reactors(|| Message::PeersChanged);
+            server.reactors.tell_all(|| Message::PeersChanged);
         }
         let options = server.options();
         // Held to the end, so that the INFO of clients is made from the latest list.
@@ -327,7 +327,7 @@ impl Cluster {
             let others: Vec<String> =
                 urls[0].iter().filter(|url| !own.contains(url)).cloned().collect();
             server.change_info(|info| info.connect_urls = [own, others].concat());
-            server.tell_reactors(|| Message::InfoChanged);
+            server.reactors.tell_all(|| Message::InfoChanged);
             *known = urls;
         }
     }
@@ -344,7 +344,7 @@ impl Cluster {
     }
 
     /// A connection has ended.
-    pub fn closed(&self, server: &Arc<Server>, id: ConnectionId) {
+    pub fn closed(&self, server: &Arc<ServerConnections>, id: ConnectionId) {
         self.engine.lock().places.remove(&id);
         self.with(server, |routes, now| routes.closed(id, now));
     }
@@ -360,7 +360,12 @@ impl Cluster {
     }
 
     /// Other options hold from now on.
-    pub fn reconfigure(&self, server: &Arc<Server>, options: &Options, tls: Option<Arc<LinkTls>>) {
+    pub fn reconfigure(
+        &self,
+        server: &Arc<ServerConnections>,
+        options: &Options,
+        tls: Option<Arc<LinkTls>>,
+    ) {
         let settings = settings(server, options, self.address);
         *self.tls.write() = tls;
         *self.settings.write() = Arc::new(settings.clone());
@@ -384,7 +389,7 @@ impl Cluster {
     }
 
     /// Tells the others that this server is about to go.
-    pub fn lame_duck(&self, server: &Arc<Server>) {
+    pub fn lame_duck(&self, server: &Arc<ServerConnections>) {
         self.with(server, |routes, _| routes.lame_duck());
     }
 
@@ -394,7 +399,7 @@ impl Cluster {
     }
 
     /// Calls the engine when it is time, until [`Cluster::stop`].
-    pub fn keep_time(&self, server: &Arc<Server>) {
+    pub fn keep_time(&self, server: &Arc<ServerConnections>) {
         loop {
             self.with(server, |routes, now| routes.tick(now));
             let mut engine = self.engine.lock();
@@ -424,7 +429,7 @@ impl Cluster {
 }
 
 /// Connects to another server beside everything else.
-fn dial_in_thread(server: &Arc<Server>, dialed: Dial, endpoint: Endpoint) {
+fn dial_in_thread(server: &Arc<ServerConnections>, dialed: Dial, endpoint: Endpoint) {
     let (own, again) = (server.clone(), dialed.clone());
     let thread = std::thread::Builder::new().name("dial".to_owned());
     let started: io::Result<_> = thread.spawn(move || dial_route(&own, dialed, &endpoint));
@@ -436,7 +441,7 @@ fn dial_in_thread(server: &Arc<Server>, dialed: Dial, endpoint: Endpoint) {
     }
 }
 
-fn dial_route(server: &Arc<Server>, wanted: Dial, endpoint: &Endpoint) {
+fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint) {
     let Some(cluster) = server.cluster() else { return };
     let name = &endpoint.address;
     server.log.debugf(format_args!("Trying to connect to route on {name}"));
@@ -447,13 +452,13 @@ fn dial_route(server: &Arc<Server>, wanted: Dial, endpoint: &Endpoint) {
     match dial(name, server.random_below(u64::MAX), DIAL_TIMEOUT, is_own) {
         Ok((stream, address)) => {
             let dialed = Box::new(Dialed { dial: wanted, name: name.clone() });
-            let index = server.choose_reactor();
-            match server.reactor(index) {
+            let index = server.reactors.choose();
+            match server.reactors.get(index) {
                 Some(reactor) if !server.is_shutting_down() => {
                     let stream = TcpStream::from_std(stream);
                     reactor.send(Message::AdoptRoute(dialed, stream, address));
                 }
-                _ => server.release_reactor(index),
+                _ => server.reactors.release(index),
             }
         }
         Err(error) => {

@@ -9,9 +9,7 @@ use super::common::TIMER_TLS;
 use super::common::{
     AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state,
 };
-use super::filter::{self, Filter};
 use super::gateways::{DialedGateway, Gateways, Leads};
-use super::link::{Link, Shown};
 use super::remote::RemoteInterest;
 use super::route::{shown_subject, tail_of};
 use super::telling::Telling;
@@ -22,9 +20,11 @@ use crate::base::closed::ClosedState;
 use crate::base::config::url::Url;
 use crate::base::identity::name_hash;
 use crate::base::logging::Level;
+use crate::connections::server::ServerConnections;
 use crate::core::account::TrafficBatch;
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
-use crate::server::Server;
+use crate::core::peers::filter::{self, Filter};
+use crate::core::peers::link::{Link, Shown};
 use cluster::links::Reason;
 use cluster::links::gateways::handshake::{judge_connect, judge_info};
 use cluster::links::gateways::interest::{ALL_INTEREST_BEGINS, ALL_INTEREST_ENDS};
@@ -85,7 +85,7 @@ pub struct Gateway {
 impl Gateway {
     /// A connection that was accepted, or dialed.
     pub fn new(
-        server: Arc<Server>,
+        server: Arc<ServerConnections>,
         gateways: Arc<Gateways>,
         reactor: usize,
         peer: SocketAddr,
@@ -572,7 +572,8 @@ impl Gateway {
             None => (message.subject, None, message.reply),
             Some((reply, subject)) => (subject, Some(message.subject), reply),
         };
-        let (reply, far_reply) = account.take_far_reply(server, reply, None);
+        let (reply, far_reply) =
+            account.take_far_reply(|hash| server.gateway_to(hash), reply, None);
         let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
         let mut origin = Origin {
             kind: Kind::Gateway,

@@ -8,12 +8,9 @@
 //! - [`gateway`]: one of their connections on its reactor;
 //! - [`leafnodes`]: the leafnode connections of this server as a whole;
 //! - [`leaf`]: one of them on its reactor;
-//! - [`link`](mod@link): a connection as messages are delivered to it, by any thread;
-//! - [`filter`]: which messages may go out on it;
 //! - [`remote`]: what a peer has subscribed to;
 //! - [`telling`]: what a peer is told of subscriptions here;
 //! - [`proxy`]: connecting through an HTTP proxy;
-//! - [`registry`]: all of them, for monitoring;
 //! - [`s2`]: compressing what is sent;
 //! - [`tls`]: encrypting it;
 //! - [`traced`]: messages that are traced.
@@ -21,14 +18,11 @@
 pub mod cluster;
 pub mod common;
 pub mod dialing;
-pub mod filter;
 pub mod gateway;
 pub mod gateways;
 pub mod leaf;
 pub mod leafnodes;
-pub mod link;
 pub mod proxy;
-pub mod registry;
 pub mod remote;
 pub mod route;
 pub mod s2;
@@ -39,5 +33,3 @@ pub mod traced;
 pub use cluster::Cluster;
 pub use gateways::Gateways;
 pub use leafnodes::Leafnodes;
-pub use link::{Link, Remote};
-pub use registry::Links;

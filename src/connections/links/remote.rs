@@ -2,11 +2,11 @@
 //!
 //! Subscriptions are added to an account many at a time: what one read brought is one change of its sublist.
 
-use super::link::{Link, Remote};
 use crate::core::account::Account;
 use crate::core::delivery::Kind;
+use crate::core::peers::link::{Link, Remote};
+use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
-use crate::server::Server;
 use ::sublist::Subscription as _;
 use ahash::RandomState;
 use hashbrown::HashTable;
@@ -99,7 +99,7 @@ impl RemoteInterest {
         Some(self.last)
     }
 
-    fn at(&mut self, server: &Server, name: &[u8]) -> AccountAt {
+    fn at(&mut self, server: &ServerCore, name: &[u8]) -> AccountAt {
         if let Some(at) = self.find(name) {
             return at;
         }
@@ -118,7 +118,7 @@ impl RemoteInterest {
 
     /// The account of that name, if there is one. A name that is none leaves nothing behind.
     #[inline]
-    pub fn account(&mut self, server: &Server, name: &[u8]) -> Option<&Arc<Account>> {
+    pub fn account(&mut self, server: &ServerCore, name: &[u8]) -> Option<&Arc<Account>> {
         let at = match self.find(name) {
             Some(at) => at,
             None => {
@@ -130,7 +130,7 @@ impl RemoteInterest {
     }
 
     /// Has an account fetched that the peer has subscribed in, where accounts come from a resolver.
-    pub fn fetch_account(&mut self, server: &Server, name: &[u8]) {
+    pub fn fetch_account(&mut self, server: &ServerCore, name: &[u8]) {
         let known = self.find(name).and_then(|at| self.accounts.get_mut(at as usize));
         if let Some(known) = known.filter(|k| k.fetched.is_none_or(|at| at.elapsed() > FETCH_AGAIN))
         {
@@ -168,7 +168,7 @@ impl RemoteInterest {
     /// does not. Returns whether the account is known here.
     pub fn subscribe(
         &mut self,
-        server: &Server,
+        server: &ServerCore,
         link: &Arc<Link>,
         account: &[u8],
         what: &Interest<'_>,
@@ -250,7 +250,7 @@ impl RemoteInterest {
     }
 
     /// Accounts have come or gone: what was told of them counts now.
-    pub fn accounts_changed(&mut self, server: &Server) {
+    pub fn accounts_changed(&mut self, server: &ServerCore) {
         self.flush();
         let mut changed = HashMap::new();
         for (at, known) in self.accounts.iter_mut().enumerate() {

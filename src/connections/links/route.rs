@@ -11,9 +11,7 @@ use super::common::TIMER_TLS;
 use super::common::{
     AccountTraffic, Common, TIMER_HANDSHAKE, TIMER_PING, TIMER_TELL, closed_state,
 };
-use super::filter::{self, Filter};
 use super::gateways::Leads;
-use super::link::{Link, Shown};
 use super::remote::RemoteInterest;
 use super::telling::Telling;
 use super::telling::subscribed;
@@ -23,10 +21,12 @@ use crate::base::closed::ClosedState;
 use crate::base::config::options::Options;
 use crate::base::identity::name_hash;
 use crate::base::logging::Level;
+use crate::connections::server::ServerConnections;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::auth::password::{self, Check};
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
-use crate::server::Server;
+use crate::core::peers::filter::{self, Filter};
+use crate::core::peers::link::{Link, Shown};
 use cluster::links::compression::Mode;
 use cluster::links::gateways::replies::HASH_LENGTH;
 use cluster::links::interest::RouteTeller;
@@ -75,7 +75,7 @@ pub struct Route {
 impl Route {
     /// A connection that was accepted, or dialed.
     pub fn new(
-        server: Arc<Server>,
+        server: Arc<ServerConnections>,
         cluster: Arc<Cluster>,
         reactor: usize,
         peer: SocketAddr,
@@ -489,7 +489,8 @@ impl Route {
             // Consumers of streams deliver under another subject than the one that is shown.
             Some((reply, subject)) => (subject, Some(message.subject), reply),
         };
-        let (reply, far_reply) = account.take_far_reply(&self.common.server, reply, None);
+        let (reply, far_reply) =
+            account.take_far_reply(|hash| self.common.server.gateway_to(hash), reply, None);
         let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
         let tail = if plain { tail_of(input.bytes(), message) } else { None };
         let mut message = Message {
@@ -556,10 +557,11 @@ impl Route {
         io.hand_over_now();
         self.common.ended(cause);
         self.cluster.closed(&self.common.server, self.id());
-if let Some(dialed) = &self.dialed {
-// The TLS handshake has failed, so the engine has not heard of this connection.
-self.cluster.with(&self.common.server, |routes, now| routes.dial_failed(&dialed.dial, now));
-}
+        if let Some(dialed) = &self.dialed {
+            // The TLS handshake has failed, so the engine has not heard of this connection.
+            self.cluster
+                .with(&self.common.server, |routes, now| routes.dial_failed(&dialed.dial, now));
+        }
     }
 }
 
@@ -589,16 +591,18 @@ pub fn tail_of<'a>(input: &'a [u8], message: &link::Message<'_>) -> Option<&'a [
 
 #[cfg(test)]
 mod tests {
-use super::*;
+    use super::*;
 
-#[test]
-fn only_the_reply_of_a_consumer_carries_a_subject_to_show() {
-let ack = "$JS.ACK.S.C.1.2.3.4.5";
-let shown = |reply: &str| shown_subject(reply.as_bytes()).map(|(reply, subject)| (reply.len(), subject.to_vec()));
-assert_eq!(shown(&format!("{ack}@a@b")), Some((ack.len(), b"a@b".to_vec())));
-assert_eq!(shown("$JS.ACK.S@x.C.1.2.3.4.5@foo"), Some((ack.len() + 2, b"foo".to_vec())));
-for plain in [ack, "$JS.ACK.S@x.C.1.2.3.4.5", "inbox.a.b.c.d.e.f.g.h@foo", ""] {
-assert_eq!(shown(plain), None, "{plain}");
-}
-}
+    #[test]
+    fn only_the_reply_of_a_consumer_carries_a_subject_to_show() {
+        let ack = "$JS.ACK.S.C.1.2.3.4.5";
+        let shown = |reply: &str| {
+            shown_subject(reply.as_bytes()).map(|(reply, subject)| (reply.len(), subject.to_vec()))
+        };
+        assert_eq!(shown(&format!("{ack}@a@b")), Some((ack.len(), b"a@b".to_vec())));
+        assert_eq!(shown("$JS.ACK.S@x.C.1.2.3.4.5@foo"), Some((ack.len() + 2, b"foo".to_vec())));
+        for plain in [ack, "$JS.ACK.S@x.C.1.2.3.4.5", "inbox.a.b.c.d.e.f.g.h@foo", ""] {
+            assert_eq!(shown(plain), None, "{plain}");
+        }
+    }
 }

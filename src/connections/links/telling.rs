@@ -10,11 +10,11 @@
 //! behind a backlog of thousands of subscriptions do messages pass between two parts.
 
 use super::common::TIMER_TELL;
+use crate::connections::server::ServerConnections;
 use crate::connections::worker::Message;
 use crate::core::account::Account;
 use crate::core::account::interest::Follower;
 use crate::core::subscription::Subscription;
-use crate::server::Server;
 use ::sublist::Subscription as _;
 use ::sublist::tally::Change;
 use cluster::links::interest::Subscribed;
@@ -40,7 +40,7 @@ pub fn subscribed(subscription: &Subscription) -> Subscribed<'_> {
 /// Accounts with news for one connection.
 struct News {
     accounts: Mutex<Vec<u32>>,
-    server: Arc<Server>,
+    server: Arc<ServerConnections>,
     reactor: usize,
     egress: Arc<Egress>,
 }
@@ -59,7 +59,7 @@ impl News {
     }
 
     fn tell_again(&self) {
-        if let Some(reactor) = self.server.reactor(self.reactor) {
+        if let Some(reactor) = self.server.reactors.get(self.reactor) {
             reactor.send(Message::TellInterest(self.egress.token()));
         }
     }
@@ -77,7 +77,7 @@ pub struct Telling {
 
 impl Telling {
     /// A connection that follows no account yet.
-    pub fn new(server: &Arc<Server>, reactor: usize, egress: Arc<Egress>) -> Telling {
+    pub fn new(server: &Arc<ServerConnections>, reactor: usize, egress: Arc<Egress>) -> Telling {
         let news = News { accounts: Mutex::default(), server: server.clone(), reactor, egress };
         Telling {
             news: Arc::new(news),
@@ -106,7 +106,7 @@ impl Telling {
     /// new.
     pub fn follow_all(
         &mut self,
-        server: &Server,
+        server: &ServerConnections,
         wanted: impl Fn(&Account) -> bool,
         mut begins: impl FnMut(&Account),
     ) {

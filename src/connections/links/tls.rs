@@ -7,7 +7,7 @@ use crate::base::tls::dn::DistinguishedName;
 use crate::base::tls::peer::Candidate;
 use crate::base::tls::server_verifier::ServerVerifier;
 use crate::base::tls::{ServerTls, TlsState, client};
-use crate::server::Server;
+use crate::connections::server::ServerConnections;
 use eventloop::Io;
 use eventloop::rustls::{ClientConfig, CommonState};
 use std::collections::BTreeSet;
@@ -85,7 +85,7 @@ impl LinkTls {
     /// # Errors
     /// The text for the operator.
     pub fn new(
-        server: &Server,
+        server: &ServerConnections,
         kind: &'static str,
         tls: &TlsOptions,
         all: &Options,
@@ -125,7 +125,11 @@ impl LinkTls {
     ///
     /// # Errors
     /// The text for the operator.
-    pub fn accepting(server: &Server, tls: &TlsOptions, all: &Options) -> Result<LinkTls, String> {
+    pub fn accepting(
+        server: &ServerConnections,
+        tls: &TlsOptions,
+        all: &Options,
+    ) -> Result<LinkTls, String> {
         let made = ServerTls::new(tls, all, &server.ocsp)?;
         if let Some(error) = &made.staple_error {
             return Err(error.clone());
@@ -151,7 +155,7 @@ impl LinkTls {
     /// # Errors
     /// The text for the operator.
     pub fn connecting(
-        server: &Server,
+        server: &ServerConnections,
         tls: Option<&TlsOptions>,
         urls: &[Url],
         needs_staple: Option<&'static str>,

@@ -4,6 +4,7 @@ use crate::base::config::options::account::Mapping;
 use crate::base::config::text::quote;
 use ::sublist::transform::{MapDestination, SubjectMapping, SubjectMappings};
 use parking_lot::RwLock;
+use std::collections::BTreeMap;
 
 pub use ::sublist::transform::Mapped;
 
@@ -85,9 +86,29 @@ struct Added {
 #[derive(Debug, Default)]
 pub struct DomainMappings {
     added: RwLock<Option<Added>>,
+    /// `default_js_domain`: accounts whose requests go to another domain.
+    defaults: BTreeMap<String, String>,
 }
 
+/// What follows `$JS.<domain>.API.`, and what that is called inside the domain.
+pub const DOMAIN_SUBJECTS: [(&str, &str); 9] = [
+    ("INFO", "$JS.API.INFO"),
+    ("STREAM.>", "$JS.API.STREAM.>"),
+    ("CONSUMER.>", "$JS.API.CONSUMER.>"),
+    ("DIRECT.>", "$JS.API.DIRECT.>"),
+    ("META.>", "$JS.API.META.>"),
+    ("SERVER.>", "$JS.API.SERVER.>"),
+    ("ACCOUNT.>", "$JS.API.ACCOUNT.>"),
+    ("$KV.>", "$KV.>"),
+    ("$OBJ.>", "$OBJ.>"),
+];
+
 impl DomainMappings {
+    /// With the default domains of accounts.
+    pub fn new(defaults: BTreeMap<String, String>) -> DomainMappings {
+        DomainMappings { added: RwLock::default(), defaults }
+    }
+
     /// Adds these to the mappings that are set from now on.
     pub fn set(&self, system_account: String, to_system: Pairs, to_others: Pairs) {
         *self.added.write() = Some(Added { system_account, to_system, to_others });
@@ -95,6 +116,12 @@ impl DomainMappings {
 
     /// The mappings of an account with those that are added; configured ones come first.
     pub fn complete(&self, account: &str, mappings: Option<Mappings>) -> Option<Mappings> {
+        if let Some(domain) = self.defaults.get(account).filter(|domain| !domain.is_empty()) {
+            return DOMAIN_SUBJECTS.iter().fold(mappings, |mappings, (suffix, inside)| {
+                Mappings::with(mappings.as_ref(), inside, &format!("$JS.{domain}.API.{suffix}"))
+                    .or(mappings)
+            });
+        }
         let added = self.added.read();
         let Some(added) = &*added else { return mappings };
         let is_system = account == added.system_account;

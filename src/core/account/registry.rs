@@ -53,13 +53,14 @@ impl Accounts {
         let cache = !o.no_sublist_cache;
         let expiry = Arc::new(Expiry::default());
         let results = Arc::new(Results::default());
-        let domain = Arc::new(DomainMappings::default());
+        let domain = Arc::new(DomainMappings::new(o.default_js_domain.clone()));
         let mut by_name = BTreeMap::new();
         let empty = |name: &str| {
             let mut made = Account::new(name, AccountLimits::default(), cache);
             made.expiry = expiry.clone();
             made.results = results.clone();
             made.domain = domain.clone();
+            made.set_mappings(None);
             Arc::new(made)
         };
         // Of several entries of one name the last is meant, but there is only one `$G`.

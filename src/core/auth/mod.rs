@@ -7,12 +7,15 @@
 //! The order in which ways to authenticate are tried is part of the protocol; see
 //! [`Authenticator::decide`].
 
+pub mod callout;
 mod connect;
 pub mod login;
+pub mod operators;
 pub mod password;
 pub mod permissions;
 pub mod pool;
 pub mod screen;
+pub mod token_user;
 pub mod verdicts;
 
 pub use connect::ConnectOptions;
@@ -30,9 +33,9 @@ use crate::base::nkey;
 use crate::base::tls::dn::DistinguishedName;
 use crate::base::tls::peer::{Candidate, Peer};
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
-use crate::services::callout::{Policy, Subjected};
-use crate::services::operator::user::{Fetched, TokenUser};
-use crate::services::operator::{self, Operators};
+use crate::core::auth::callout::{Policy, Subjected};
+use crate::core::auth::operators::Operators;
+use crate::core::auth::token_user::{Fetched, TokenUser};
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use jiff::Timestamp;
 use nkeys::KeyPair;
@@ -112,12 +115,7 @@ struct Door {
 
 impl Door {
     /// The door of a port with a block of its own, which says what counts there if it has any credentials.
-    fn own(
-        standard: &Door,
-        tls: &Option<TlsOptions>,
-        single: Single,
-        user: &str,
-    ) -> Door {
+    fn own(standard: &Door, tls: &Option<TlsOptions>, single: Single, user: &str) -> Door {
         let overrides = !(matches!(single, Single::None) && user.is_empty());
         let base = if overrides {
             Door { single, no_auth_user: user.to_owned(), ..standard.clone() }
@@ -136,20 +134,22 @@ fn maps(tls: &Option<TlsOptions>) -> bool {
 
 /// The kinds of connections for which a certificate can name one of the server's users.
 fn certified_kinds(o: &Options) -> Vec<ConnectionType> {
-let (websocket, leaf) = (&o.websocket, &o.leafnode);
-let websocket_verifies = websocket.port.is_set() && websocket.tls.as_ref().is_some_and(|tls| tls.verify);
-let mqtt = o.mqtt.port.is_set() && maps(&o.mqtt.tls);
-let has_own_users = !(leaf.username.is_empty() && leaf.nkey.is_empty() && leaf.users.is_empty());
-let leafnode = leaf.port.is_set() && maps(&leaf.tls) && !has_own_users;
-let kinds = [
-(ConnectionType::Standard, maps(&o.tls)),
-(ConnectionType::Websocket, websocket.port.is_set() && maps(&websocket.tls)),
-(ConnectionType::Mqtt, mqtt),
-(ConnectionType::MqttWs, mqtt && websocket_verifies),
-(ConnectionType::Leafnode, leafnode),
-(ConnectionType::LeafnodeWs, leafnode && websocket_verifies),
-];
-kinds.into_iter().filter_map(|(kind, maps)| maps.then_some(kind)).collect()
+    let (websocket, leaf) = (&o.websocket, &o.leafnode);
+    let websocket_verifies =
+        websocket.port.is_set() && websocket.tls.as_ref().is_some_and(|tls| tls.verify);
+    let mqtt = o.mqtt.port.is_set() && maps(&o.mqtt.tls);
+    let has_own_users =
+        !(leaf.username.is_empty() && leaf.nkey.is_empty() && leaf.users.is_empty());
+    let leafnode = leaf.port.is_set() && maps(&leaf.tls) && !has_own_users;
+    let kinds = [
+        (ConnectionType::Standard, maps(&o.tls)),
+        (ConnectionType::Websocket, websocket.port.is_set() && maps(&websocket.tls)),
+        (ConnectionType::Mqtt, mqtt),
+        (ConnectionType::MqttWs, mqtt && websocket_verifies),
+        (ConnectionType::Leafnode, leafnode),
+        (ConnectionType::LeafnodeWs, leafnode && websocket_verifies),
+    ];
+    kinds.into_iter().filter_map(|(kind, maps)| maps.then_some(kind)).collect()
 }
 
 /// A connection that wants to authenticate.
@@ -251,10 +251,10 @@ pub struct Authenticator {
     websocket: Door,
     /// The port for clients of MQTT.
     mqtt: Door,
-leafnode: Door,
-leafnode_over_websocket: Door,
-/// The kinds of connections for which a certificate can name a user.
-certified: Vec<ConnectionType>,
+    leafnode: Door,
+    leafnode_over_websocket: Door,
+    /// The kinds of connections for which a certificate can name a user.
+    certified: Vec<ConnectionType>,
     /// The user without credentials was made up by the server and is not announced.
     no_auth_user_is_internal: bool,
     proxy_required: bool,
@@ -334,28 +334,27 @@ impl Authenticator {
                     .map(|name| format!("Authorization callout user {} not valid", quote(name))),
             );
         }
-        let standard = Door {
-            single,
-            no_auth_user,
-            maps_certificates: maps(&o.tls),
-            overrides: false,
-        };
+        let standard =
+            Door { single, no_auth_user, maps_certificates: maps(&o.tls), overrides: false };
         let (w, m) = (&o.websocket, &o.mqtt);
         let single = Single::new(&w.token, &w.username, &w.password);
         let websocket = Door::own(&standard, &w.tls, single, &w.no_auth_user);
         let single = Single::new(&m.token, &m.username, &m.password);
         let mqtt = Door::own(&standard, &m.tls, single, &m.no_auth_user);
         let leafnode = Door { maps_certificates: maps(&o.leafnode.tls), ..standard.clone() };
-let mut leafnode_over_websocket = leafnode.clone();
-if !w.no_auth_user.is_empty() {
-leafnode_over_websocket.no_auth_user.clone_from(&w.no_auth_user);
-}
-Authenticator {
+        let mut leafnode_over_websocket = leafnode.clone();
+        if !w.no_auth_user.is_empty() {
+            leafnode_over_websocket.no_auth_user.clone_from(&w.no_auth_user);
+        }
+        Authenticator {
             users,
             nkeys,
             standard,
             websocket,
-            mqtt, leafnode, leafnode_over_websocket, certified: certified_kinds(o),
+            mqtt,
+            leafnode,
+            leafnode_over_websocket,
+            certified: certified_kinds(o),
             no_auth_user_is_internal: internal_user.is_some(),
             proxy_required: o.proxy_required,
             trusted_proxies: trusted.iter().filter_map(|key| nkey::verifier(key)).collect(),
@@ -393,8 +392,8 @@ Authenticator {
             ConnectionType::Websocket => &self.websocket,
             ConnectionType::Mqtt | ConnectionType::MqttWs => &self.mqtt,
             ConnectionType::Leafnode => &self.leafnode,
-ConnectionType::LeafnodeWs => &self.leafnode_over_websocket,
-_ => &self.standard,
+            ConnectionType::LeafnodeWs => &self.leafnode_over_websocket,
+            _ => &self.standard,
         }
     }
 
@@ -463,7 +462,7 @@ _ => &self.standard,
             return Decision::Granted(None);
         }
         if let Some(operators) = &self.operators {
-            return operator::user::decide(operators, attempt, trusted_proxy);
+            return token_user::decide(operators, attempt, trusted_proxy);
         }
         let anonymous = attempt.options.user.is_empty()
             && attempt.options.pass.is_empty()

@@ -2,9 +2,9 @@
 //! with the queue groups that were chosen for it.
 
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
-use crate::connections::links::Link;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::message_trace::HOP;
+use crate::core::peers::Link;
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
 use cluster::links::forwarding::{Side, Target};

@@ -1,17 +1,6 @@
 //! The subjects of a domain (spec 07a §A1.6, spec 10b §9): mappings to those of the API, in every account.
 
-/// What follows `$JS.<domain>.API.`, and what it becomes.
-const MAPPED: [(&str, &str); 9] = [
-    ("INFO", "$JS.API.INFO"),
-    ("STREAM.>", "$JS.API.STREAM.>"),
-    ("CONSUMER.>", "$JS.API.CONSUMER.>"),
-    ("DIRECT.>", "$JS.API.DIRECT.>"),
-    ("META.>", "$JS.API.META.>"),
-    ("SERVER.>", "$JS.API.SERVER.>"),
-    ("ACCOUNT.>", "$JS.API.ACCOUNT.>"),
-    ("$KV.>", "$KV.>"),
-    ("$OBJ.>", "$OBJ.>"),
-];
+use crate::core::account::DOMAIN_SUBJECTS;
 
 /// The mappings of a domain in the system account: whose users ask any server behind leaf nodes.
 pub(super) fn of_system(domain: &str) -> Vec<(String, String)> {
@@ -21,5 +10,5 @@ pub(super) fn of_system(domain: &str) -> Vec<(String, String)> {
 /// The mappings of a domain in other accounts.
 pub(super) fn mappings(domain: &str) -> Vec<(String, String)> {
     let source = |suffix: &str| format!("$JS.{domain}.API.{suffix}");
-    MAPPED.iter().map(|(suffix, to)| (source(suffix), (*to).to_owned())).collect()
+    DOMAIN_SUBJECTS.iter().map(|(suffix, to)| (source(suffix), (*to).to_owned())).collect()
 }

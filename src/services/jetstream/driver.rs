@@ -6,7 +6,7 @@ use crate::core::delivery::Kind;
 use crate::core::internal::{
     Client, Inbox, Interest, Manner, Outgoing as Message, Publisher, Watch,
 };
-use crate::server::Server;
+use crate::core::server::ServerCore;
 use ahash::RandomState;
 use jetstream::api::subjects::is_direct;
 use jetstream::server::{ClientId, Delivery, Level, Outgoing, Outside, Target};
@@ -63,6 +63,7 @@ fn tag_of(target: Target) -> Option<u64> {
         Target::SnapshotAck(id) => (8, id),
         Target::Restore(id) => (9, id),
         Target::Group(id) => (10, id),
+        Target::DeadLetter(id) => (15, id),
     };
     Some(id << KIND_BITS | kind)
 }
@@ -81,12 +82,13 @@ fn target_of(tag: u64) -> Option<Target> {
         8 => Target::SnapshotAck(id),
         9 => Target::Restore(id),
         10 => Target::Group(id),
+        15 => Target::DeadLetter(id),
         _ => return None,
     })
 }
 
 impl Subscriptions {
-    pub fn new(server: &Server, inbox: &Arc<Inbox>, clustered: bool) -> Subscriptions {
+    pub fn new(server: &ServerCore, inbox: &Arc<Inbox>, clustered: bool) -> Subscriptions {
         let system = server.system_account();
         Subscriptions {
             inbox: inbox.clone(),
@@ -123,7 +125,7 @@ impl Subscriptions {
         self.last_tag
     }
 
-    fn client(&mut self, server: &Server, account: &str, id: ClientId) -> Option<Arc<Client>> {
+    fn client(&mut self, server: &ServerCore, account: &str, id: ClientId) -> Option<Arc<Client>> {
         if let Some((name, last, client)) = &self.last_sender
             && *last == id
             && name == account
@@ -349,6 +351,7 @@ mod tests {
             Target::SnapshotAck,
             Target::Restore,
             Target::Group,
+            Target::DeadLetter,
         ];
         for target in targets.into_iter().flat_map(|target| [target(1), target(1 << 40)]) {
             assert_eq!(tag_of(target).and_then(target_of), Some(target));

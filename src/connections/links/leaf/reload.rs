@@ -4,7 +4,7 @@
 use super::Leaf;
 use crate::base::closed::ClosedState;
 use crate::connections::links::cluster::thresholds;
-use crate::connections::links::filter;
+use crate::core::peers::filter;
 use cluster::links::compression::{AfterReload, Mode, after_reload};
 use eventloop::Io;
 use parser::link::Info;

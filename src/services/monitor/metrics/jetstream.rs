@@ -4,9 +4,9 @@
 
 use super::families::{Families, Labels, labelled};
 use super::{Figures, MAX_ACCOUNTS, NANOS_PER_SECOND, fields};
-use crate::server::Server;
 use crate::services::monitor::jetstream::running;
 use crate::services::monitor::jsz::{Asked, JszOptions, account_details, jsz};
+use crate::services::server::ServerServices;
 use serde_json::Value;
 use std::time::SystemTime;
 
@@ -49,6 +49,14 @@ const CONSUMER: [(&str, &str); 8] = [
     ("ack_floor_consumer_seq", "/ack_floor/consumer_seq"),
 ];
 
+/// Figures that only consumers with order per key or dead letters have.
+const CONSUMER_EXTENSIONS: [(&str, &str); 4] = [
+    ("num_held", "/num_held"),
+    ("dead_letters_stored", "/dead_letters/stored"),
+    ("dead_letters_waiting", "/dead_letters/waiting"),
+    ("dead_letters_failed_attempts", "/dead_letters/failed_attempts"),
+];
+
 /// When something last happened to a consumer, and where that stands.
 const CONSUMER_TIMES: [(&str, &str); 2] = [
     ("last_delivery_seconds", "/delivered/last_active"),
@@ -75,7 +83,11 @@ fn sorted<'a>(labels: &Labels<'a>, more: &Labels<'a>) -> Vec<(&'a str, &'a str)>
 }
 
 /// Adds them all.
-pub(super) fn all(figures: &mut Figures, server: &Server, consumers: bool) -> Result<(), String> {
+pub(super) fn all(
+    figures: &mut Figures,
+    server: &ServerServices,
+    consumers: bool,
+) -> Result<(), String> {
     let document = Value::Object(fields(&jsz(server, &JszOptions::default())?));
     let info = server.info();
     let options = server.options();
@@ -177,6 +189,11 @@ fn stream(
         for (figure, pointer) in CONSUMER {
             let value = number(consumer, pointer);
             families.gauge(PREFIX, &format!("consumer_{figure}"), &labels, value);
+        }
+        for (figure, pointer) in CONSUMER_EXTENSIONS {
+            if let Some(value) = consumer.pointer(pointer) {
+                families.gauge(PREFIX, &format!("consumer_{figure}"), &labels, value.clone());
+            }
         }
         for (figure, pointer) in CONSUMER_TIMES {
             if let Some(age) = seconds_since(text(consumer, pointer)) {

@@ -1,13 +1,13 @@
 //! A connection to another server as messages are delivered to it, by any thread.
 
+use super::compression::Level;
 use super::filter::Filter;
-use super::s2::Level;
 use crate::base::tls::TlsState;
-use crate::connections::client::ClientShared;
 use crate::core::account::Account;
 use crate::core::auth::screen;
 use crate::core::delivery::OwnedMessage;
 use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
+use crate::core::peers::ClientShared;
 use cluster::links::forwarding::Side;
 use eventloop::{Egress, Stager};
 use parking_lot::Mutex;
