@@ -74,13 +74,15 @@ impl Drop for Server {
     }
 }
 
-/// Two servers that are connected in that way.
+/// Two servers that are connected in that way. Behind a `+` stands the mode of compression.
 fn pair(way: &str) -> Fallible<[Server; 2]> {
     let (first, second) = (free()?, free()?);
+    let (way, mode) = way.split_once('+').unwrap_or((way, "off"));
+    let cluster = |at| format!("name: C, listen: \"{at}\", compression: {mode}");
     let configs = match way {
         "route" => [
-            format!("cluster {{ name: C, listen: \"{first}\" }}"),
-            format!("cluster {{ name: C, listen: \"{second}\", routes: [\"nats://{first}\"] }}"),
+            format!("cluster {{ {} }}", cluster(first)),
+            format!("cluster {{ {}, routes: [\"nats://{first}\"] }}", cluster(second)),
         ],
         "gateway" => {
             let remotes = format!(
@@ -91,8 +93,10 @@ fn pair(way: &str) -> Fallible<[Server; 2]> {
             })
         }
         _ => [
-            format!("leafnodes {{ listen: \"{first}\", compression: off }}"),
-            format!("leafnodes {{ remotes: [{{ url: \"nats://{first}\", compression: off }}] }}"),
+            format!("leafnodes {{ listen: \"{first}\", compression: {mode} }}"),
+            format!(
+                "leafnodes {{ remotes: [{{ url: \"nats://{first}\", compression: {mode} }}] }}"
+            ),
         ],
     };
     Ok([Server::start(&configs[0])?, Server::start(&configs[1])?])
@@ -188,6 +192,33 @@ fn messages(way: &str, size: usize, count: usize) -> Fallible<String> {
     let count = (rounds * in_batch) as f64;
     Ok(format!(
         "{:>10.0}/s  {:.2} µs CPU of both servers a message",
+        count / took,
+        used * 1e6 / count
+    ))
+}
+
+/// One publisher here, and many subscriptions there, of which all get each message or, in a queue group, one.
+fn fan_out(subscriptions: usize, queue: &str, count: usize) -> Fallible<String> {
+    let servers = pair("route")?;
+    let mut subscriber = Client::open(&servers[1])?;
+    for sid in 0..subscriptions {
+        subscriber.0.write_all(format!("SUB foo {queue} {sid:04}\r\n").as_bytes())?;
+    }
+    subscriber.0.write_all(b"SUB ready ready\r\n")?;
+    reach(&servers[0], "ready")?;
+    subscriber.sync()?;
+    let mut publisher = Client::open(&servers[0])?;
+    let copies = if queue.is_empty() { subscriptions } else { 1 };
+    let (before, begun) = (cpu(&servers), Instant::now());
+    let (batch, rounds) = ("PUB foo 2\r\nok\r\n".repeat(1000), count.div_ceil(1000 * copies));
+    for _ in 0..rounds {
+        publisher.0.write_all(batch.as_bytes())?;
+        subscriber.skip(1000 * copies * "MSG foo 0000 2\r\nok\r\n".len())?;
+    }
+    let (took, used) = (begun.elapsed().as_secs_f64(), cpu(&servers) - before);
+    let count = (rounds * 1000 * copies) as f64;
+    Ok(format!(
+        "{:>10.0}/s  {:.2} µs CPU of both servers a delivery",
         count / took,
         used * 1e6 / count
     ))
@@ -301,6 +332,11 @@ fn main() -> Fallible<()> {
         run(&format!("{way}/size=1024"), &|| messages(way, 1024, share(1_000_000)))?;
         run(&format!("{way}/requests"), &|| requests(way, share(40_000)))?;
     }
+    for way in ["route+s2_fast", "route+s2_better", "route+s2_best", "leafnode+s2_fast"] {
+        run(&format!("{way}/size=1024"), &|| messages(way, 1024, share(400_000)))?;
+    }
+    run("fan-out/subs=100", &|| fan_out(100, "", share(10_000_000)))?;
+    run("queue/members=16", &|| fan_out(16, "q", share(2_000_000)))?;
     run("interest/subs=1000000", &|| interest(share(1_000_000)))?;
     run("leafnodes/count=1000", &|| leafnodes(share(1_000).max(20)))?;
     Ok(())

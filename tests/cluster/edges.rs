@@ -136,6 +136,7 @@ fn a_chain_of_leafnodes_passes_interest_and_messages_to_both_ends() {
 
 /// A cluster whose servers are all leafnodes of the same hubs gets each message once per subscriber, and members of
 /// queue groups share (SCENARIOS 49, 52).
+/// Scenarios 49 and 52.
 #[test]
 fn a_cluster_of_leafnodes_gets_messages_once_and_shares_work() {
     let hubs = cluster(2, "", "leafnodes { listen: \"127.0.0.1:-1\" }");

@@ -39,6 +39,7 @@ fn a_line_cut_in_the_middle_of_a_message_loses_that_one_and_comes_back() {
     subscriber.expect_nothing();
 }
 
+/// Scenario 46.
 #[test]
 fn a_line_that_is_dead_in_one_direction_is_noticed_and_made_anew() {
     for way in [0, 1] {
@@ -55,6 +56,7 @@ fn a_line_that_is_dead_in_one_direction_is_noticed_and_made_anew() {
     }
 }
 
+/// Scenario 32.
 #[test]
 fn interest_is_the_same_after_a_line_was_cut_while_it_changed() {
     let (first, second, line) = over_a_line("");
@@ -85,6 +87,7 @@ fn interest_is_the_same_after_a_line_was_cut_while_it_changed() {
     });
 }
 
+/// Scenario 38.
 #[test]
 fn a_peer_that_floods_with_interest_holds_up_nobody() {
     let server = Server::start("cluster { name: C, listen: \"127.0.0.1:-1\" }");
@@ -137,6 +140,7 @@ fn who_announces_itself_as_this_server_is_not_let_in() {
 }
 
 /// Nobody answers the first INFO, or the CONNECT, for ever.
+/// Scenario 44.
 #[test]
 fn every_phase_of_a_handshake_has_an_end() {
     let server = Server::start(

@@ -2,7 +2,6 @@
 
 use crate::topology::{for_each, run};
 
-// go: GatewayCreateImplicitOnNewRoute GatewayURLsFromClusterSentInINFO GatewayUpdateURLsFromRemoteCluster GatewayURLsNotRemovedOnDuplicateRoute GatewaySolicitDelay GatewaySolicitDelayWithImplicitOutbounds MonitorGatewayURLsUpdated MonitorGatewayz
 #[test]
 fn all_servers_of_a_cluster_connect_and_their_addresses_stay_current() {
     run("start B1 cluster=B:B1,B2 gateway=B
@@ -24,7 +23,6 @@ fn all_servers_of_a_cluster_connect_and_their_addresses_stay_current() {
         see A /gatewayz?gw_name=B outbound_gateways.*#1 inbound_gateways.*#1");
 }
 
-// go: GatewayAdvertise GatewayAdvertiseInCluster GatewayUseUpdatedURLs GatewayRandomIP GatewayHeaderInfo GatewayAdvertiseErr GatewayListenError ClusterAdvertiseErrorOnStartup
 /// SCENARIOS 42: only the advertised address goes out.
 #[test]
 fn gateways_are_dialed_where_they_say_that_they_are() {
@@ -50,7 +48,6 @@ fn gateways_are_dialed_where_they_say_that_they_are() {
         fail F {gateway { name: F, listen: "<E.gateway>" }} => listening on"#);
 }
 
-// go: GatewayImplicitReconnect GatewayImplicitReconnectRace GatewaySendQSubsOnGatewayConnect GatewaySendQSubsBufSize GatewayDontSendSubInterest
 #[test]
 fn a_restarted_cluster_is_found_again_and_learns_all_queue_groups() {
     run("start B gateway=B{connect_retries: 5}
@@ -69,7 +66,6 @@ fn a_restarted_cluster_is_found_again_and_learns_all_queue_groups() {
         gateways A2,B=1/1");
 }
 
-// go: GatewayDuplicateServerName GatewayRoutedServerWithoutGatewayConfigured GatewayUnknownGatewayCommand
 #[test]
 fn duplicate_names_and_misplaced_gateway_commands_are_logged() {
     run(r#"start B1 cluster=C gateway=C
@@ -88,7 +84,6 @@ fn duplicate_names_and_misplaced_gateway_commands_are_logged() {
         log B1 Unknown command 255"#);
 }
 
-// go: GatewayComplexSetup GatewaySendsToNonLocalSubs GatewaySendRemoteQSubs GatewayTotalQSubs GatewayHeaderSupport GatewayHeaderDeliverStrippedMsg GatewayNoCrashOnInvalidSubject GatewayNoAccInterestThenQSubThenRegularSub GatewayAccountUnsub GatewayMemUsage
 #[test]
 fn messages_reach_every_server_of_the_other_cluster_and_groups_stay_local() {
     let mut topology = crate::topology::Topology::default();
@@ -133,7 +128,6 @@ fn messages_reach_every_server_of_the_other_cluster_and_groups_stay_local() {
     assert!(topology.server("A1").resident_bytes() < 50 << 20);
 }
 
-// go: GatewayMapReplyOnlyForRecentSub GatewayReplyMapTracking GatewayClientsDontReceiveMsgsOnGWPrefix GatewayPingPongReplyAcrossGateways GatewaySystemConnectionAllowedToPublishOnGWPrefix GatewayConnectEvents SystemAccountWithGateways
 #[test]
 fn answers_find_the_server_that_asked_and_clients_never_see_the_prefix() {
     run(r#"let accounts accounts=SYS,X
@@ -170,7 +164,6 @@ fn answers_find_the_server_that_asked_and_clients_never_see_the_prefix() {
         event e _subject=$SYS.ACCOUNT.X.CONNECT server.cluster=B server.id=<B.id> client.name=newcomer"#);
 }
 
-// go: GatewayServiceImport GatewayServiceImportWithQueue GatewayServiceImportComplexSetup GatewayServiceExportWithWildcards GatewaySendReplyAcrossGatewaysServiceImport GatewayNoAccountUnsubWhenServiceReplyInUse
 #[test]
 fn services_of_other_accounts_answer_across_gateways_once() {
     for_each(
@@ -207,7 +200,6 @@ fn services_of_other_accounts_answer_across_gateways_once() {
     );
 }
 
-// go: GatewaySwitchToInterestOnlyModeImmediately GatewayAccountInterestModeSwitchOnlyOncePerAccount GatewayLogAccountInterestModeSwitch MonitorGatewayzAccounts MonitorGatewayzWithSubs GatewayQueue GatewayErrorOnRSentFromOutbound
 #[test]
 fn an_account_gets_messages_once_it_exists_and_has_interest() {
     run(r#"start B gateway=B accounts=X {debug: true}
@@ -244,7 +236,6 @@ fn an_account_gets_messages_once_it_exists_and_has_interest() {
         g."#);
 }
 
-// go: GatewayAccountInterest@server GatewaySubjectInterest@server GatewayHandleUnexpectedASubUnsub GatewaySendAllSubs@server GatewaySendAllSubsBadProtocol
 /// Servers before 2.9 do not tell their interest until they have refused many subjects.
 #[test]
 fn an_old_cluster_gets_everything_that_it_has_not_refused() {
@@ -297,7 +288,6 @@ fn an_old_cluster_gets_everything_that_it_has_not_refused() {
         g~ -ERR 'Account absent from receive-all-subscriptions-complete command'"#);
 }
 
-// go: GatewayQueueSubNotSuppressedByDeniedLeafQueue LeafNodeQueueScopedImportDenyFiltersBroadQueueInterest
 #[test]
 fn a_queue_group_that_a_leafnode_is_denied_is_served_elsewhere() {
     run(

@@ -156,6 +156,7 @@ fn both_sides_agree_on_compression() {
     }
 }
 
+/// Scenario 42.
 #[test]
 fn an_address_to_advertise_is_what_others_are_told() {
     let first = Member::start(&config(

@@ -2,7 +2,6 @@
 
 use crate::topology::{for_each, run};
 
-// go: LeafNodeStreamImport LeafNodeStreamAndShadowSubs StreamExportWithMultipleAccounts
 #[test]
 fn imported_streams_cross_a_leafnode_in_both_directions() {
     run(r#"let hub hub account=A{exports: [{ stream: "foo.*.>" }]} \
@@ -28,7 +27,6 @@ fn imported_streams_cross_a_leafnode_in_both_directions() {
         pub H/a foo.bar.baz => c"#);
 }
 
-// go: LeafNodeAndGatewaysStreamAndShadowSubs LeafNodeDupeDeliveryQueueSubAndPlainSub
 #[test]
 fn an_imported_stream_leaves_a_leaf_cluster_once() {
     run(
@@ -53,7 +51,6 @@ fn an_imported_stream_leaves_a_leaf_cluster_once() {
     );
 }
 
-// go: LeafNodeDuplicateMsg
 /// SCENARIOS 49: two clusters that are each other's leafnodes deliver once, also with imports.
 #[test]
 fn clusters_that_are_leafnodes_of_each_other_deliver_once() {
@@ -72,7 +69,6 @@ fn clusters_that_are_leafnodes_of_each_other_deliver_once() {
         pub A2/a from.a => one two");
 }
 
-// go: LeafNodeWithWeightedDQRequestsToSuperClusterWithSeparateAccounts LeafNodeWithWeightedDQRequestsToSuperClusterWithStreamImportAccounts LeafNodeWithWeightedDQResponsesWithStreamImportAccountsWithUnsub
 #[test]
 fn queue_groups_behind_several_remotes_share_by_weight_also_through_imports() {
     run(
@@ -102,7 +98,6 @@ fn queue_groups_behind_several_remotes_share_by_weight_also_through_imports() {
     );
 }
 
-// go: LeafNodeServiceImportLikeNGS LeafNodeServiceImportResponderOnLeaf LeafNodeDistributedQueueAcrossGWs LeafNodeDistributedQueueEvenly AccountImportDuplicateResponseDeliveryWithLeafnodes
 #[test]
 fn a_leafnode_asks_and_answers_services_of_a_super_cluster() {
     run(
@@ -129,7 +124,6 @@ fn a_leafnode_asks_and_answers_services_of_a_super_cluster() {
     );
 }
 
-// go: ServiceExportWithLeafnodeRestart ServiceExportWithMultipleAccounts LeafNodeDQMultiAccountExportImport
 #[test]
 fn services_are_imported_on_both_sides_of_a_leafnode() {
     run(
@@ -153,7 +147,6 @@ fn services_are_imported_on_both_sides_of_a_leafnode() {
     );
 }
 
-// go: LeafNodeServiceImportRebuildsRequestInfoHeader
 #[test]
 fn a_service_sees_the_account_of_the_hub_whatever_the_leafnode_claims() {
     run(
@@ -172,7 +165,6 @@ fn a_service_sees_the_account_of_the_hub_whatever_the_leafnode_claims() {
     );
 }
 
-// go: LeafNodeLMSGHonorsPublishPermissions LeafNodeLMSGPermissionsUseWireSubjectNotMapped LeafNodePermsSuppressSubs LeafNodeHubSideLMSGEmptyAllowWithAllowResponses LeafNodeHubSideLMSGHonorsAllowResponses LeafNodeInfoPermissionUpdatesRequireSolicitedLeaf LeafNodeInboundInfoDoesNotOverrideNonce LeafNodePermissionWithLiteralSubjectAndQueueInterest MsgTraceLeafNodeRequiresPublishPermissionForTraceDest
 #[test]
 fn a_hub_checks_what_a_leafnode_publishes_on_the_wire() {
     run(r#"start H hub account=X{mappings { pub.ok: inner }, more: [ \
@@ -212,7 +204,6 @@ fn a_hub_checks_what_a_leafnode_publishes_on_the_wire() {
         a="#);
 }
 
-// go: LeafNodeLMSGHonorsImportPermissions LeafNodeSolicitedHubLMSGHonorsExportPermissions LeafNodeSpokeSideLMSGHonorsLocalPermissions LeafNodeInfoPermissionUpdatesAllowedForSolicitedLeaf
 #[test]
 fn spokes_drop_what_is_denied_and_hubs_close() {
     run(r#"listen P
@@ -251,7 +242,6 @@ fn spokes_drop_what_is_denied_and_hubs_close() {
         b="#);
 }
 
-// go: LeafNodePermissionWithGateways LeafNodeHubSideLMSGHonorsAllowResponsesGatewayRouted LeafNodePermissionsConcurrentAccess
 #[test]
 fn the_prefix_of_routed_replies_does_not_hide_a_subject_from_permissions() {
     run(
@@ -282,7 +272,6 @@ fn the_prefix_of_routed_replies_does_not_hide_a_subject_from_permissions() {
     );
 }
 
-// go: ParseLeafMsgBadSize ParseLeafHeaderMsgBadSize
 #[test]
 fn the_payload_limit_of_the_account_holds_for_its_leafnodes() {
     for_each(

@@ -2,7 +2,6 @@
 
 use crate::topology::{for_each, run};
 
-// go: LeafNodeSubs LeafNodeMsgDelivery LeafNodeNoEcho LeafNodeSendsSubsOngoing LeafNodeQueueSubscriberUnsubscribe LeafNodeSplitBuffer LeafNodeInfo NumLeafNodes LeafNodeTmpClients LeafNodeNoRaceGeneratingNonce LeafNodeResetsMSGProto LeafNodeRouteParseLSUnsub NewRouteLeafNodeOriginSupport
 #[test]
 fn one_message_goes_out_in_the_protocol_of_each_link() {
     run(r#"start A cluster=C gateway=C hub {accounts { SYS {} }, system_account: SYS}
@@ -55,7 +54,6 @@ fn one_message_goes_out_in_the_protocol_of_each_link() {
         l< LS- job q"#);
 }
 
-// go: LeafNodeDaisyChain LeafNodeInterestPropagationDaisychain LeafNodesStaggeredSubPub LeafNodeSendsRemoteSubsOnConnect LeafNodeLocalizedDQ LeafNodeDefaultPort
 /// SCENARIOS 47: after a restart in a chain, every server knows exactly what exists.
 #[test]
 fn a_chain_passes_requests_and_survives_a_restart_at_its_top() {
@@ -79,7 +77,6 @@ fn a_chain_passes_requests_and_survives_a_restart_at_its_top() {
         see E /varz leaf.remotes.0.urls.0=127.0.0.1:7422"#);
 }
 
-// go: LeafNodeOriginCluster LeafNodeOriginClusterSingleHub LeafNodeQueueGroupDistribution LeafNodeQueueGroupDistributionVariant LeafNodeLMsgSplit LeafNodeQueueGroupWithLateLNJoin LeafNodeRouteSubWithOrigin LeafNodeLoopDetectionWithMultipleClusters LeafNodeQueueInterestAndWeightCorrectAfterServerRestartOrConnectionClose
 /// SCENARIOS 49, 50, 52: one delivery per subscriber, no false loop, and an even share whichever hub a message enters.
 #[test]
 fn a_leaf_cluster_gets_each_message_once_and_shares_work_from_every_hub() {
@@ -125,7 +122,6 @@ fn a_leaf_cluster_gets_each_message_once_and_shares_work_from_every_hub() {
     );
 }
 
-// go: LeafNodeQueueWeightCorrectOnRestart LeafNodeQueueGroupWeightCorrectOnConnectionCloseInSuperCluster LeafNodeUnsubOnRouteDisconnect LeafNodeNoMsgLoop LeafNodeRoutedSubKeyDifferentBetweenLeafSubAndRoutedSub
 /// SCENARIOS 45: weights are counted per member, and the rest of a group stays reachable.
 #[test]
 fn queue_weights_follow_members_through_restarts() {
@@ -164,7 +160,6 @@ fn queue_weights_follow_members_through_restarts() {
     );
 }
 
-// go: LeafNodeAndGatewayGlobalRouting LeafNodeAndGatewaysSingleMsgPerQueueGroup LeafNodeGatewayInterestPropagation LeafNodeWithRouteAndGateway LeafNodeWithGatewaysAndStaggeredStart LeafNodeWithGatewaysServerRestart LeafNodeSwitchGatewayToInterestModeOnly LeafNodeGatewaySendsSystemEvent LeafNodeCycleWithSolicited LeafNodeExportPermissionsNotForSpecialSubs
 #[test]
 fn leafnodes_of_two_clusters_reach_each_other_through_gateways() {
     run(r#"let rest hub accounts=SYS,X
@@ -203,7 +198,6 @@ fn leafnodes_of_two_clusters_reach_each_other_through_gateways() {
         interest MUTE _GR_.> 1"#);
 }
 
-// go: LeafNodeQueueGroupDistributionWithDaisyChainAndGateway LeafNodeHubWithGateways
 #[test]
 fn the_middle_of_a_chain_serves_its_own_members_first_then_both_ends() {
     run(r#"let system {accounts { SYS {} }, system_account: SYS}
@@ -229,7 +223,6 @@ fn the_middle_of_a_chain_serves_its_own_members_first_then_both_ends() {
         ask A service => s"#);
 }
 
-// go: LeafNodeLoopFromDAG LeafNodeLoopDetectedOnAcceptSide LeafNodeLoopDetectedDueToReconnect LeafNodeHubRejectDuplicateRemotes
 /// SCENARIOS 50: only a real loop counts.
 #[test]
 fn a_loop_is_refused_and_a_reconnect_is_none() {
@@ -257,7 +250,6 @@ fn a_loop_is_refused_and_a_reconnect_is_none() {
         nolog H Loop detected"#);
 }
 
-// go: LeafNodeFailover LeafNodeAdvertise LeafNodeAdvertiseInCluster LeafNodeInfoURLs LeafNodeRemoteIgnoreGossip LeafNodeWSGossip
 /// SCENARIOS 42: leafnodes learn the advertised addresses, also of hubs that join later.
 #[test]
 fn a_leafnode_fails_over_to_hubs_that_joined_after_it() {
@@ -296,7 +288,6 @@ fn a_hub_on_all_interfaces_advertises_one_that_others_can_reach() {
     }
 }
 
-// go: LeafNodeIsolatedLeafSubjectPropagationLocalIsolation LeafNodeIsolatedLeafSubjectPropagationRequestIsolation
 #[test]
 fn isolated_leafnodes_hear_the_hub_but_not_each_other() {
     for_each(
@@ -337,7 +328,6 @@ fn isolation_holds_across_the_routes_of_the_hubs() {
     );
 }
 
-// go: LeafNodeSameLocalAccountToMultipleHubs LeafNodeTwoRemotesToSameHubAccount LeafNodeTwoRemotesToSameHubAccountWithClusters
 #[test]
 fn several_accounts_of_a_leaf_cluster_may_share_accounts_of_several_hubs() {
     run("start H1 cluster=H hub accounts=X
@@ -359,7 +349,6 @@ fn several_accounts_of_a_leaf_cluster_may_share_accounts_of_several_hubs() {
         nolog H1 Duplicate Remote");
 }
 
-// go: LeafNodeCompressionMatrixModes LeafNodeCompressionWithOlderServer
 #[test]
 fn a_hub_agrees_on_compression_with_each_leafnode() {
     for_each(
@@ -393,7 +382,6 @@ fn a_hub_agrees_on_compression_with_each_leafnode() {
     );
 }
 
-// go: LeafNodeWSBasic LeafNodeCompressionWithWSCompression LeafNodeNoCompressionWithWebsocket LeafNodeWSAcceptInitialInfoSuppressesCompression LeafNodeWSNoBufferCorruption LeafNodeCompressionWithWSGetNeedsData
 #[test]
 fn websocket_leafnodes_compress_once_with_any_masking_and_tls() {
     for (hub, deflated) in [("compression: true", "off"), ("compression: false, %tls", "s2_fast")] {
@@ -422,7 +410,6 @@ fn websocket_leafnodes_compress_once_with_any_masking_and_tls() {
     }
 }
 
-// go: LeafNodeWSFailedConnection LeafNodeWSSubPath LeafNodeWSRemoteNoTLSBlockWithWSSProto LeafNodeWSNoMaskingRejected LeafNodeHttpProxyTLSMismatchDetection
 #[test]
 fn a_websocket_remote_asks_for_its_path_and_reports_what_goes_wrong() {
     run(r#"listen P
@@ -440,7 +427,6 @@ fn a_websocket_remote_asks_for_its_path_and_reports_what_goes_wrong() {
         leafs H=0"#);
 }
 
-// go: LeafNodeSpokeConnectAdvisory LeafNodeServerKickClient MonitorAccountStatzLeafNodes LeafNodeBannerNoClusterNameIfNoCluster MonitorLeafz MonitorConnzIncludesLeafnodes
 #[test]
 fn leafnodes_are_announced_counted_and_can_be_kicked() {
     run(r#"start H hub accounts=SYS,X,Y
@@ -466,7 +452,6 @@ fn leafnodes_are_announced_counted_and_can_be_kicked() {
         event events _subject~.CONNECT client.kind=Leafnode"#);
 }
 
-// go: LeafNodeOperatorBadCfg LeafNodeDetectDuplicateRemotesInOptions LeafNodeWSMixURLs LeafNodeDialTimeoutConfigInvalid LeafNodeHttpProxyValidationProgrammatic LeafNodeGatewayRequiresSystemAccount
 #[test]
 fn leafnode_options_that_cannot_work_stop_the_start() {
     let realm = crate::realm::Realm::new();

@@ -2,7 +2,6 @@
 
 use crate::topology::run;
 
-// go: JetStreamLeafNodeAndMirrorResyncAfterConnectionDown JetStreamLeafNodeAndMirrorResyncAfterLeafEstablished JetStreamSourceConsumerLeafReconnectStorm
 /// Scenario 48.
 #[test]
 fn copies_of_a_stream_at_the_edge_go_on_when_it_is_back() {
@@ -36,7 +35,6 @@ fn copies_of_a_stream_at_the_edge_go_on_when_it_is_back() {
         request H $JS.API.STREAM.INFO.S => state.messages=3 state.last_seq=3"#);
 }
 
-// go: JetStreamLeafNodeDefaultDomainCfg LeafNodeHubSideLMSGAllowsJSAPI
 /// Scenario 51.
 #[test]
 fn a_server_without_streams_passes_requests_to_its_default_domain() {
@@ -56,7 +54,6 @@ fn a_server_without_streams_passes_requests_to_its_default_domain() {
         fail F jetstream=own %with {default_js_domain { X: hub }} => default_js_domain contains account name "X" with enabled JetStream"#);
 }
 
-// go: JetStreamLeafNodeSvcImportExportCycle LeafNodeDaisyChainWithAccountImportExport
 #[test]
 fn the_api_of_a_domain_can_be_imported_along_a_chain() {
     run(r#"let accounts accounts=SYS \
@@ -73,7 +70,6 @@ fn the_api_of_a_domain_can_be_imported_along_a_chain() {
         request N foo two => stream=S"#);
 }
 
-// go: ConfigReloadGlobalAccountWithMappingAndJetStream
 #[test]
 fn a_reload_changes_mappings_into_a_stream_for_leafnodes_too() {
     run(r#"start H hub jetstream=hub {mappings { in: "s.one" }}

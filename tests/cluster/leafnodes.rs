@@ -224,6 +224,7 @@ fn a_leafnode_comes_back_with_its_interest() {
     assert!(id > 0);
 }
 
+/// Scenario 51.
 #[test]
 fn streams_of_both_sides_stay_apart_and_are_asked_by_domain() {
     let jetstream = |domain: &str| {

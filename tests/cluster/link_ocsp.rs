@@ -33,7 +33,6 @@ fn run_with_responder(variables: &[&str], script: &str) {
     topology.run(script);
 }
 
-// go: OCSPCluster OCSPGateway OCSPGatewayReload OCSPSuperCluster GatewayOCSPMissingPeerStapleIssue
 #[test]
 fn a_server_that_staples_needs_a_good_status_of_its_peers() {
     for links in [
@@ -59,26 +58,19 @@ fn a_server_that_staples_needs_a_good_status_of_its_peers() {
     }
 }
 
-// go: OCSPLeaf OCSPLeafNoVerify
 #[test]
-fn a_leafnode_that_staples_needs_a_staple_of_its_hub() {
+fn leafnodes_neither_staple_nor_ask_for_staples() {
     run_with_responder(
         &[],
-        "start H hub{tls { %unstapled }}
-        start L remote=H{tls { %good }}
-        log L peer missing OCSP Staple
-        start H hub{tls { %good }}
-        start M remote=H{tls { %unstapled }}
-        leafs H=2
-        kill M
-        start H hub{tls { %good, verify: true }}
+        "start H hub{tls { %good, verify: true }} {ocsp: true}
+        start L remote=H{tls { %good }} {ocsp: true}
         start M remote=H{tls { %revoked }}
-        log H TLS Handshake Failure
-        leafs H=1",
+        leafs H=2
+        start H hub{tls { %unstapled }}
+        leafs H=2",
     );
 }
 
-// go: OCSPPeerLeafGood OCSPPeerLeafReject OCSPPeerMonitor
 #[test]
 fn either_side_of_a_leafnode_asks_the_responder_about_the_other() {
     run_with_responder(

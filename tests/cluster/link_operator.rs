@@ -83,7 +83,6 @@ impl Signed {
     }
 }
 
-// go: LeafNodeOperatorModel LeafNodeSignerUser LeafNodeCredFormatting LeafNodeOperatorAndPermissions LeafNodeNoAccPanicOnLeafSubBeforeConnectOperatorMode
 #[test]
 fn a_leafnode_logs_in_with_a_token_that_says_what_it_may_do() {
     let (mut signed, signer) = (Signed::new(), KeyPair::new_account());
@@ -112,7 +111,6 @@ fn a_leafnode_logs_in_with_a_token_that_says_what_it_may_do() {
     );
 }
 
-// go: LeafNodeExportsImports LeafNodeExportImportComplexSetup RoutePoolAndPerAccountOperatorMode ReloadDoesNotWipeAccountsWithOperatorMode JWTClusterUserInfoContainsPermissions
 #[test]
 fn signed_imports_reach_a_leafnode_of_another_server_also_after_a_reload() {
     let mut signed = Signed::new();
@@ -146,7 +144,6 @@ fn signed_imports_reach_a_leafnode_of_another_server_also_after_a_reload() {
     );
 }
 
-// go: LeafNodeConnectionLimitsSingleServer LeafNodeConnectionLimitsCluster AccountUpdateRemoteServerDisconnectsNewestFirst
 #[test]
 fn limits_of_leafnodes_and_clients_hold_for_the_whole_cluster() {
     let mut signed = Signed::new();
@@ -172,7 +169,6 @@ fn limits_of_leafnodes_and_clients_hold_for_the_whole_cluster() {
     );
 }
 
-// go: JWTAccountWeightedMappingInSuperCluster
 #[test]
 fn signed_mappings_hold_for_the_cluster_that_they_name() {
     let mut signed = Signed::new();
@@ -187,7 +183,6 @@ fn signed_mappings_hold_for_the_cluster_that_they_name() {
     );
 }
 
-// go: JWTAccountNATSResolverFetch JWTAccountNATSResolverCrossClusterFetch JWTAccountNATSResolverWrongCreds GatewayProcessRSubNoBlockingAccountFetch ConnsRequestDoesNotLoadAccountCheckingConnLimits
 #[test]
 fn an_account_that_one_server_has_is_fetched_by_the_others() {
     for (first, second) in [("cluster=C", "cluster=C:A"), ("gateway=A", "gateway=B:A")] {
@@ -213,7 +208,6 @@ fn an_account_that_one_server_has_is_fetched_by_the_others() {
     }
 }
 
-// go: JetStreamLeafNodeJwtPermsAndJSDomains JetStreamLeafNodeCredsDenies JetStreamLeafNodeDefaultDomainJwtExplicit
 #[test]
 fn denials_of_a_token_and_of_domains_hold_together() {
     let mut signed = Signed::new();

@@ -2,7 +2,6 @@
 
 use crate::topology::{for_each, run};
 
-// go: RouteCompressionOptions LeafNodeCompressionOptions
 #[test]
 fn compression_has_many_spellings() {
     for_each(
@@ -29,7 +28,6 @@ fn compression_has_many_spellings() {
     );
 }
 
-// go: RouteConfig ParsingLeafNodeRemotes ConfigReloadLeafNodeUnsupportedChangesFail
 #[test]
 fn options_are_shown_and_some_cannot_be_reloaded() {
     run(
@@ -45,7 +43,6 @@ fn options_are_shown_and_some_cannot_be_reloaded() {
     );
 }
 
-// go: LeafNodeHttpProxyConfigParsing LeafNodeHttpProxyConfigWarnings LeafNodeHttpProxyConnectionToTCP LeafNodeHttpProxyTunnelFailsWithoutAuth LeafNodeHttpProxyTunnelWithAuth LeafNodeHttpProxyTunnelBasic LeafNodeWSRemoteCompressAndMaskingOptions
 #[test]
 fn a_proxy_is_asked_for_websocket_remotes_only() {
     run(r#"listen P

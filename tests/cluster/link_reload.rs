@@ -3,7 +3,6 @@
 
 use crate::topology::{for_each, run};
 
-// go: ConfigReloadClusterAdvertise ConfigReloadClusterNoAdvertise ConfigReloadClusterWorks ConfigReloadAuthDoesNotBreakRouteInterest
 #[test]
 fn advertised_addresses_timeouts_and_pings_change_without_closing_routes() {
     run(r#"let user authorization { user: r, password: p, timeout:
@@ -27,7 +26,6 @@ fn advertised_addresses_timeouts_and_pings_change_without_closing_routes() {
         pub B foo => s"#);
 }
 
-// go: ConfigReloadClusterName AccountRouteMappingsWithOriginClusterFilter LeafNodeOriginClusterInfo ConfigReloadLeafNodeWithRemotesNoChanges
 #[test]
 fn a_new_cluster_name_holds_for_clients_mappings_and_hubs() {
     run(r#"start H hub cluster=C
@@ -45,7 +43,6 @@ fn a_new_cluster_name_holds_for_clients_mappings_and_hubs() {
         pub A foo => s"#);
 }
 
-// go: ConfigReloadClusterPerms ConfigReloadClusterPermsImport ConfigReloadClusterPermsExport ConfigReloadRouteImportPermissionsWithAccounts
 #[test]
 fn route_permissions_change_without_closing_routes() {
     for_each(
@@ -82,7 +79,6 @@ fn route_permissions_change_without_closing_routes() {
     );
 }
 
-// go: ConfigReloadClusterPermsOldServer
 #[test]
 fn a_peer_without_asynchronous_info_reconnects_when_permissions_change() {
     run(r#"start A cluster=C{permissions { export: [foo, bar] }}
@@ -92,7 +88,6 @@ fn a_peer_without_asynchronous_info_reconnects_when_permissions_change() {
         log A Route Removed"#);
 }
 
-// go: ConfigReloadEnableClusterAuthorization ConfigReloadDisableClusterAuthorization
 #[test]
 fn routes_without_the_new_password_are_closed() {
     run("start A cluster=C
@@ -110,7 +105,6 @@ fn routes_without_the_new_password_are_closed() {
         same A");
 }
 
-// go: ConfigReloadRouteCompression ConfigReloadRouteCompressionS2Auto ConfigReloadLeafNodeCompression ConfigReloadLeafNodeCompressionS2Auto
 #[test]
 fn a_compression_level_changes_in_place_and_switching_it_reconnects() {
     for_each(
@@ -143,7 +137,6 @@ fn a_compression_level_changes_in_place_and_switching_it_reconnects() {
     );
 }
 
-// go: ConfigReloadRoutePoolAndPerAccount ConfigReloadRoutePoolAndPerAccountNoDuplicateSub ConfigReloadRoutePoolAndPerAccountNoPanicIfFirstAdded ConfigReloadRoutePoolAndPerAccountWithOlderServer ConfigReloadRoutePoolCannotBeDisabledIfAccountsPresent
 #[test]
 fn accounts_are_pinned_and_pools_resized_server_by_server() {
     run("let rest accounts=X,Y {no_sys_acc: true}
@@ -183,7 +176,6 @@ fn accounts_are_pinned_and_pools_resized_server_by_server() {
         pub A/x foo => a b o");
 }
 
-// go: ConfigReloadAddRemoveRemoteLeafNodes ConfigReloadAddRemoveRemoteLeafNodesVarz ConfigReloadLeafNodeRemotesReorderOk ConfigReloadGetRemoteLeafOpts ConfigReloadGetLeafNodeOptionsChanges LeafNodesDisableRemote
 #[test]
 fn remotes_are_added_reordered_disabled_and_removed() {
     run("start H hub accounts=X,Y
@@ -210,7 +202,6 @@ fn remotes_are_added_reordered_disabled_and_removed() {
         leafs H,L=0");
 }
 
-// go: ConfigReloadRemoteLeafNodeNkeyChange LeafNodeNkeyAuth LeafNodeAccountNkeysAuth
 #[test]
 fn a_remote_logs_in_with_the_nkey_that_it_has_now() {
     let [right, wrong] = [(); 2].map(|()| nkeys::KeyPair::new_user());
@@ -229,7 +220,6 @@ fn a_remote_logs_in_with_the_nkey_that_it_has_now() {
     );
 }
 
-// go: ConfigReloadLeafNodeWithTLS LeafNodeAuthConfigReload ConfigReloadNotPreventedByGateways ConfigReloadLeafNodeRandomPort GatewayWithListenToAny
 #[test]
 fn a_reload_that_changes_no_link_keeps_them_all() {
     run(
@@ -251,7 +241,6 @@ fn a_reload_that_changes_no_link_keeps_them_all() {
     );
 }
 
-// go: LeafNodeServerReloadSubjectMappings LeafNodeServerReloadSubjectMappingsWithSameSubject
 #[test]
 fn a_leafnode_is_told_of_the_sources_of_mappings_as_they_change() {
     run("start H hub {mappings { source1: target1 }}

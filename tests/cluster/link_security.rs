@@ -2,7 +2,6 @@
 
 use crate::topology::{for_each, run};
 
-// go: RouteSaveTLSName ClusterTLSInsecure RouteLockReleasedOnTLSFailure TLSTimeoutNotReportSlowConsumer
 #[test]
 fn a_route_needs_a_certificate_for_the_name_that_was_dialed() {
     run("start A cluster=C{tls { %cert_name, %ca }}
@@ -20,7 +19,6 @@ fn a_route_needs_a_certificate_for_the_name_that_was_dialed() {
         nolog A Slow Consumer");
 }
 
-// go: TLSRoutesCertificateImplicitAllowPass TLSRoutesCertificateImplicitAllowFail GatewayTLSCertificateImplicitAllowPass GatewayTLSCertificateImplicitAllowFail TLSRoutesCertificateCNBasedAuth TLSGatewaysCertificateCNBasedAuth
 #[test]
 fn certificates_authorize_routes_and_gateways_by_known_url_or_user() {
     let known = "tls { %cert, %ca, verify_cert_and_check_known_urls: true }";
@@ -42,7 +40,6 @@ fn certificates_authorize_routes_and_gateways_by_known_url_or_user() {
     }
 }
 
-// go: TLSPinnedCertsRoute GatewayTLSPinnedCertsReloadDisconnectsPeers
 #[test]
 fn a_reload_closes_links_whose_certificate_is_not_pinned_any_more() {
     for_each(
@@ -61,7 +58,6 @@ fn a_reload_closes_links_whose_certificate_is_not_pinned_any_more() {
     );
 }
 
-// go: GatewayTLS GatewayTLSErrors GatewayTLSConfigReload GatewayTLSConfigReloadForRemote GatewayTLSConfigReloadForImplicitRemote GatewayServerNameInTLSConfig
 #[test]
 fn gateways_use_the_certificates_of_the_last_reload() {
     run(r#"start A gateway=X{tls { %cert }, connect_retries: 100}
@@ -82,7 +78,6 @@ fn gateways_use_the_certificates_of_the_last_reload() {
         log D TLS gateway handshake error"#);
 }
 
-// go: GatewayTLSMixedIPAndDNS ClusterTLSMixedIPAndDNS LeafNodeTLSMixIP LeafNodeTLSSaveName LeafNodeMultipleRemoteURLs
 #[test]
 fn a_discovered_server_may_have_a_certificate_for_its_address_only() {
     for_each(
@@ -105,7 +100,6 @@ fn a_discovered_server_may_have_a_certificate_for_its_address_only() {
         nolog L TLS Handshake Failure");
 }
 
-// go: GatewayAuth GatewayAuthDiscovered GatewayAuthTimeout GatewayRejectsInfoBeforeConnect GatewayNoPanicOnBadProtocol GatewayFirstPingGoesAfterConnect ParsePingNoAuthUserExceptionsAndRestrictions ClientPingNoAuthUserExceptionsAndRestrictions LeafNodeNoPingBeforeConnect LeafNodeRequiresConnect LeafNodeAuthSystemEventNoCrash LeafNodeNoAccPanicOnProcessLeafNodeConnect
 #[test]
 fn nothing_but_connect_is_taken_from_a_server_that_has_not_logged_in() {
     let mut topology = crate::topology::Topology::default();
@@ -132,7 +126,6 @@ fn nothing_but_connect_is_taken_from_a_server_that_has_not_logged_in() {
     topology.run("open a A.client\na: PING~\na~ PONG\nroutes A=0\nleafs A=0");
 }
 
-// go: LeafNodeTLSWithCerts LeafNodeTLSRemoteWithNoCerts LeafNodeTLSConfigReload LeafNodeTLSConfigReloadForRemote LeafNodeTLSHandshakeEvenForRemoteWithNoTLSBlock LeafNodeTLSConnCloseEarly OCSPLeafVerifyLeafRemote
 #[test]
 fn leafnodes_connect_once_both_sides_trust_each_other() {
     run("start H hub{tls { %cert, verify: true }}
@@ -156,7 +149,6 @@ fn leafnodes_connect_once_both_sides_trust_each_other() {
         leafs H=2");
 }
 
-// go: LeafNodeTLSHandshakeFirst LeafNodeTLSHandshakeFirstVerifyNoInfoSent LeafNodeTLSHandshakeFirstFallbackDelayConfigValues
 #[test]
 fn handshake_first_can_be_changed_on_either_side_by_a_reload() {
     run(r#"start H hub{tls { %cert, first: on }}
@@ -174,7 +166,6 @@ fn handshake_first_can_be_changed_on_either_side_by_a_reload() {
         leafs H=2"#);
 }
 
-// go: LeafNodeTLSVerifyAndMap LeafNodeTLSVerifyAndMapCfgPass LeafNodeTLSVerifyAndMapCfgFail OCSPLeafVerifyAndMapLeafRemote
 #[test]
 fn a_certificate_names_the_user_of_a_leafnode_whatever_its_url_says() {
     for_each(
@@ -191,7 +182,6 @@ fn a_certificate_names_the_user_of_a_leafnode_whatever_its_url_says() {
     );
 }
 
-// go: AuthCertMappedUserNotPasswordAuthenticatable AuthCertMappedLeafNodeUsersScope AuthCertMappedUserOnOtherListeners AuthCertMappedUserOverWebsocketTransport
 #[test]
 fn a_user_that_a_certificate_names_cannot_log_in_without_it_elsewhere() {
     let refused = "-ERR 'Authorization Violation'";
@@ -221,7 +211,6 @@ fn a_user_that_a_certificate_names_cannot_log_in_without_it_elsewhere() {
     );
 }
 
-// go: LeafNodeBasicAuthMultiple LeafNodesBasicTokenAuth LeafNodeValidateAuthOptions LeafNodeConnectInfo LeafNodeBasicAuthFailover LeafNodeAccountNotFound
 #[test]
 fn the_login_of_a_leafnode_decides_its_account_on_every_hub() {
     run(
@@ -252,7 +241,6 @@ fn the_login_of_a_leafnode_decides_its_account_on_every_hub() {
     );
 }
 
-// go: LeafNodeWSAuth LeafNodeWSNoAuthUser
 #[test]
 fn a_leafnode_over_websocket_needs_that_connection_type_or_the_default_user() {
     run("let user more: [{ user: l, password: p, allowed_connection_types:
@@ -267,7 +255,6 @@ fn a_leafnode_over_websocket_needs_that_connection_type_or_the_default_user() {
         pub M foo => y");
 }
 
-// go: InsecureSkipVerifyWarning
 #[test]
 fn every_block_that_skips_verification_is_warned_of() {
     for_each(

@@ -8,7 +8,6 @@ const MEASURED: &str = r#"let accounts accounts=SYS \
     account=Y{imports: [{ service: { account: X, subject: svc }, share: true }]} \
     account=Z{imports: [{ service: { account: X, subject: svc } }]}"#;
 
-// go: ServiceLatencyRemoteConnect ServiceLatencyWithNameMultiServer ServiceLatencyRequestorSharesDetailedInfo ServiceLatencyClientRTTSlowerVsServiceRTT ServiceLatencyRemoteConnectAdjustNegativeValues ServiceLatencyMissingResults RoutePoolAndPerAccountWithServiceLatencyNoDataRace ServiceLatencyDoubleResponse ServiceLatencyFailureReportingMultipleServers
 #[test]
 fn a_request_is_measured_once_by_the_servers_of_both_ends() {
     for_each(
@@ -46,7 +45,6 @@ fn a_request_is_measured_once_by_the_servers_of_both_ends() {
     );
 }
 
-// go: ServiceLatencyNoSubsLeak AccountTrackLatencyRemoteLeaks
 #[test]
 fn measured_requests_leave_nothing_behind() {
     run(&format!(
@@ -69,7 +67,6 @@ fn measured_requests_leave_nothing_behind() {
     ));
 }
 
-// go: ServerEventsStatsZ ServerEventsAndDQSubscribers MonitorAccountStatzDataStatsOperatorMode SystemAccountingWithLeafNodes LeafNodeSendsAccountingEvents SystemAccountConnectionUpdatesStopAfterNoLocal
 #[test]
 fn links_are_counted_in_statistics_and_leafnodes_are_announced() {
     run("start A cluster=C gateway=C hub accounts=X,SYS
@@ -98,7 +95,6 @@ fn links_are_counted_in_statistics_and_leafnodes_are_announced() {
         event counts server.name=A total_conns=0");
 }
 
-// go: SystemServiceSubscribers SystemServiceSubscribersLeafNodesWithSystem SystemServiceSubscribersLeafNodesWithoutSystem
 #[test]
 fn subscribers_of_leafnodes_are_counted_if_these_share_the_system_account() {
     for_each(
@@ -117,7 +113,6 @@ fn subscribers_of_leafnodes_are_counted_if_these_share_the_system_account() {
     );
 }
 
-// go: SystemAccountConnectionLimits SystemAccountConnectionLimitsServersStaggered SystemAccountConnectionLimitsServerShutdownGraceful
 #[test]
 fn the_connections_of_a_server_that_leaves_do_not_count_any_more() {
     run(r#"let accounts accounts=SYS account=X{limits: { max_connections: 2 }}

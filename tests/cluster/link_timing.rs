@@ -10,7 +10,6 @@ const KINDS: [(&str, &str, &str); 3] = [
     ("hub", "leaf", "CONNECT {}\r\n"),
 ];
 
-// go: RoutePings RouteCustomPing GatewayPings ParsePingAllowedAfterConnectForNonClients
 #[test]
 fn every_link_is_pinged_and_closed_when_it_stops_answering() {
     for (block, port, hello) in KINDS {
@@ -27,7 +26,6 @@ fn every_link_is_pinged_and_closed_when_it_stops_answering() {
     }
 }
 
-// go: RouteCompressionStaleConnectionUsesClusterPingMax GatewayOutboundDetectsStaleConnectionIfNoInfo LeafNodeDetectsStaleConnectionIfNoInfo GatewaySingleOutbound TLSHandshakeTimerTimeoutLogLevel
 /// SCENARIOS 44: every phase of a link has a deadline, and the server tries again.
 #[test]
 fn a_peer_that_never_speaks_is_left_and_dialed_again() {
@@ -51,7 +49,6 @@ fn a_peer_that_never_speaks_is_left_and_dialed_again() {
     );
 }
 
-// go: LeafNodeConnectionSucceedsEvenWithDelayedFirstINFO LeafNodeCompressionAuthTimeout LeafNodeRTT LeafNodeCompressionAuto
 /// SCENARIOS 40, 46: a slow line is given the time that is configured, and only its delay raises the level of `s2_auto`.
 #[test]
 fn a_slow_line_gets_its_time_and_more_compression() {
@@ -74,7 +71,6 @@ fn a_slow_line_gets_its_time_and_more_compression() {
     );
 }
 
-// go: RouteConfigureWriteDeadline RouteConfigureWriteTimeoutPolicy RouteNoLeakOnSlowConsumer RouteCloseTLSConnection GatewayConfigureWriteDeadline GatewayConfigureWriteTimeoutPolicy GatewaySlowConsumer GatewayCloseTLSConnection LeafNodeConfigureWriteDeadline LeafNodeConfigureWriteTimeoutPolicy LeafNodeSlowConsumer LeafNodeCloseTLSConnection
 #[test]
 fn a_link_that_takes_nothing_is_closed_at_the_write_deadline_of_its_block() {
     let rules = "write_deadline: \"100ms\", write_timeout";
@@ -114,7 +110,6 @@ fn large_message() -> String {
     format!("PUB load 500000\r\n{}\r\n", "x".repeat(500_000))
 }
 
-// go: RouteSlowConsumerRecover
 /// SCENARIOS 38: a route that falls behind but makes progress is kept.
 #[test]
 fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
@@ -141,7 +136,6 @@ fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
     );
 }
 
-// go: RouteNoAppSubLeakOnSlowConsumer
 /// SCENARIOS 34: interest ends on every server with its connection, however that ends.
 #[test]
 fn the_interest_of_a_slow_consumer_ends_on_the_other_server() {
@@ -161,7 +155,6 @@ fn the_interest_of_a_slow_consumer_ends_on_the_other_server() {
     );
 }
 
-// go: ConnectErrorReports ReconnectErrorReports
 #[test]
 fn failed_attempts_are_errors_as_often_as_configured_before_and_after_a_connection() {
     run(r#"let reports {debug: true, connect_error_reports: 3, reconnect_error_reports: 2}
@@ -188,7 +181,6 @@ fn failed_attempts_are_errors_as_often_as_configured_before_and_after_a_connecti
         log A [ERR] Error connecting to explicit gateway "Y" (<G.gateway>) at <G.gateway> (attempt 2)"#);
 }
 
-// go: BlockedShutdownOnRouteAcceptLoopFailure GatewaySolicitShutdown GatewayNoReconnectOnClose GatewayRaceOnClose ServerShutdownDuringStart GatewayNoPanicOnStartupWithMonitoring
 #[test]
 fn a_server_ends_at_once_while_it_dials_and_takes_its_links_along() {
     run(r#"listen P

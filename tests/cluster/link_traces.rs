@@ -2,7 +2,6 @@
 
 use crate::topology::{for_each, run};
 
-// go: MsgTraceWithRoutes MsgTraceWithGateways MsgTraceWithLeafNode MsgTraceConnName
 #[test]
 fn each_server_on_the_way_tells_where_a_message_came_from_and_went() {
     for_each(
@@ -25,7 +24,6 @@ fn each_server_on_the_way_tells_where_a_message_came_from_and_went() {
     );
 }
 
-// go: MsgTraceHops MsgTraceWithLeafNodeDaisyChain
 #[test]
 fn hops_are_counted_over_all_kinds_of_links() {
     run("start A1 cluster=A gateway=A accounts=X,SYS
@@ -41,7 +39,6 @@ fn hops_are_counted_over_all_kinds_of_links() {
             L2#3 <leaf:L1 >l; B#1 <gateway:A1 >leaf:M; M#2 <leaf:B >m");
 }
 
-// go: MsgTraceWithRouteToOldServer MsgTraceWithLeafNodeToOldServer MsgTraceWithGatewayToOldServer
 #[test]
 fn a_server_that_knows_no_traces_gets_only_what_is_to_be_delivered() {
     let old = r#""server_id":"OLD","server_name":"OLD","headers":true"#;
@@ -75,7 +72,6 @@ const SHARING: &str = r#"let accounts accounts=SYS \
         { stream: { account: X, subject: "news.>" }, prefix: y, allow_trace: true }]} \
     account=Z{imports: [{ stream: { account: X, subject: "news.>" }, prefix: z }]}"#;
 
-// go: MsgTraceServiceImportWithSuperCluster MsgTraceServiceImportWithLeafNodeHub MsgTraceServiceImportWithLeafNodeLeaf MsgTraceStreamExportWithSuperCluster MsgTraceStreamExportWithLeafNode_Hub MsgTraceStreamExportWithLeafNode_Leaf
 #[test]
 fn a_trace_goes_into_another_account_where_that_is_allowed() {
     for_each(
@@ -103,7 +99,6 @@ fn a_trace_goes_into_another_account_where_that_is_allowed() {
     );
 }
 
-// go: MsgTraceAccountDestWithSampling
 #[test]
 fn a_trace_that_an_account_has_sampled_goes_on_at_the_next_server() {
     run(r#"let traced account=X{msg_trace: { dest: traces, sampling: 100 }}

@@ -143,6 +143,7 @@ fn requests_are_answered_and_nobody_there_is_said_at_once() {
 }
 
 /// Servers have their configuration reloaded one by one (nats-server#8560).
+/// Scenario 39.
 #[test]
 fn an_account_that_is_added_later_hears_what_was_told_before() {
     const USERS: &str = "accounts { A { users: [{ user: a, password: a }] }";

@@ -2,7 +2,6 @@
 
 use crate::topology::{for_each, run};
 
-// go: ClientAdvertise ClientAdvertiseInCluster ClusterNameOption EphemeralClusterName ClientConnectToRoutePort RouterListeningSocket
 #[test]
 fn clients_learn_the_cluster_name_and_the_advertised_addresses() {
     run(r#"start A cluster=C {client_advertise: "a:4222"}
@@ -27,7 +26,6 @@ fn clients_learn_the_cluster_name_and_the_advertised_addresses() {
         n? cluster"#);
 }
 
-// go: ClusterAdvertise ImplicitRouteRetry
 #[test]
 fn a_gossiped_server_is_dialed_at_its_advertised_address_with_retries() {
     run(r#"start A cluster=C
@@ -39,7 +37,6 @@ fn a_gossiped_server_is_dialed_at_its_advertised_address_with_retries() {
         see E /routez routes.[remote_name:B]"#);
 }
 
-// go: RouteClusterNameConflictBetweenStaticAndDynamic RouteNoRaceOnClusterNameNegotiation ClusterNameDynamicNegotiation
 #[test]
 fn a_generated_cluster_name_gives_way_to_a_configured_one() {
     for_each(
@@ -57,7 +54,6 @@ fn a_generated_cluster_name_gives_way_to_a_configured_one() {
         pub B foo => s");
 }
 
-// go: RouteDuplicateServerName RouteToSelf MultipleRoutesSameId CloseConnectionLogsReason
 #[test]
 fn a_server_with_our_name_our_id_or_a_second_connection_is_refused() {
     run(
@@ -90,7 +86,6 @@ fn a_server_with_our_name_our_id_or_a_second_connection_is_refused() {
     );
 }
 
-// go: NewRouteInfoOnConnect SeedFirstRouteInfo SendRouteInfoOnConnect SendRouteSolicit RouteForwardsMsgFromClients RouteNoLeakOnAuthTimeout
 #[test]
 fn both_ends_of_a_route_introduce_themselves() {
     run(r#"listen P
@@ -109,7 +104,6 @@ fn both_ends_of_a_route_introduce_themselves() {
         r< RMSG $G foo 2|ok"#);
 }
 
-// go: RouteFailedConnRemovedFromTmpMap RoutePoolConnectRace RoutePerAccountConnectRace RoutesToEachOther DoubleRouteConfig
 #[test]
 fn servers_that_all_dial_each_other_settle_on_one_configured_pool() {
     for_each(
@@ -123,7 +117,6 @@ fn servers_that_all_dial_each_other_settle_on_one_configured_pool() {
     );
 }
 
-// go: StressChainedSolicitWorks StressSeedSolicitWorks TLSChainedSolicitWorks TLSClusterConfig RouteNoCrashOnAddingSubToRoute ProperServerWithRoutesShutdown RouteGoServerShutdown RouteConnectOnShutdownRace MonitorRoutezRace
 #[test]
 fn a_chain_or_a_seed_becomes_a_full_mesh_and_ends_cleanly() {
     for_each(
@@ -146,7 +139,6 @@ fn a_chain_or_a_seed_becomes_a_full_mesh_and_ends_cleanly() {
     );
 }
 
-// go: RouteImplicitJoinsSeparateGroups RoutePerAccountGossipWorks ConfigReloadClusterRoutes ConfigReloadClusterRemoveSolicitedRoutes MonitorClusterURLs
 #[test]
 fn a_reloaded_list_of_routes_joins_and_leaves_groups() {
     for_each(
@@ -175,7 +167,6 @@ fn a_reloaded_list_of_routes_joins_and_leaves_groups() {
         see B /varz cluster.urls.*#0");
 }
 
-// go: RoutePerAccountDefaultForSysAccount MonitorRoutezPerAccount MonitorRoutezPoolSize MonitorRoutezRTT RouteRTT MonitorConnzWithRoutes
 #[test]
 fn the_system_account_and_pinned_accounts_have_routes_of_their_own() {
     for_each(
@@ -195,7 +186,6 @@ fn the_system_account_and_pinned_accounts_have_routes_of_their_own() {
     );
 }
 
-// go: RoutePerAccountGossipWorksWithOldServerSeed RoutePerAccountGossipWorksWithOldServerNotSeed RoutePoolAndPerAccountWithOlderServer
 #[test]
 fn a_seed_without_pools_can_be_replaced_by_one_with_pools() {
     run("start A cluster=C{pool_size: -1} accounts=X,Y
@@ -213,7 +203,6 @@ fn a_seed_without_pools_can_be_replaced_by_one_with_pools() {
         pub A/x foo => b");
 }
 
-// go: RoutePerAccountImplicit RouteSolicitedReconnectsEvenIfImplicit RoutePoolRouteStoredSameIndexBothSides RouteReconnectAfterDuplicateRouteUpgrade ServerRestartAndQueueSubs ServerRestartReSliceIssue ServerRoutesWithClients
 #[test]
 fn lost_routes_come_back_whether_configured_or_gossiped() {
     run(r#"start A cluster=C{accounts: [X]} accounts=X,Y
@@ -235,7 +224,6 @@ fn lost_routes_come_back_whether_configured_or_gossiped() {
         pub A/x foo => x"#);
 }
 
-// go: RoutePoolAndPerAccountErrors RoutePoolBadAuthNoRunawayCreateRoute ServerRoutesWithAuthAndBCrypt
 #[test]
 fn wrong_pinned_accounts_and_passwords_are_logged() {
     let hash = bcrypt::hash("p", 4).expect("a hash");
@@ -255,7 +243,6 @@ fn wrong_pinned_accounts_and_passwords_are_logged() {
     );
 }
 
-// go: RoutePoolSizeDifferentOnEachServer RoutePoolPerAccountSubUnsubProtoParsing RoutePoolPerAccountStreamImport NewRouteStreamImport NewRouteSinglePublishOnNewAccount NewRouteSinglePublishToQueueSubscriberOnNewAccount NewRouteSinglePublishToMultipleQueueSubscriberOnNewAccount NewRouteStreamImportLargeFanout NewRouteRSubs NewRouteRUnsubAccountSpecific
 #[test]
 fn accounts_stay_apart_on_pools_of_any_size_and_on_pinned_routes() {
     for_each(
@@ -286,7 +273,6 @@ fn accounts_stay_apart_on_pools_of_any_size_and_on_pinned_routes() {
     );
 }
 
-// go: ClusterQueueGroupWeightTrackingLeak AutoUnsubscribePropagation AutoUnsubscribePropagationOnClientDisconnect ClusterDropsRemoteSids NewRouteDuplicateSubscription NewRouteConnectSubsWithAccount AccountNoDeadlockOnQueueSubRouteMapUpdate
 #[test]
 fn interest_ends_with_its_subscription_its_limit_or_its_client() {
     run("start A cluster=C accounts=X
@@ -316,7 +302,6 @@ fn interest_ends_with_its_subscription_its_limit_or_its_client() {
         interest B limited 0");
 }
 
-// go: RequestsAcrossRoutesToQueues NewRouteNoQueueSubscribersBounce NewRouteHeaderSupportOldAndNew ClientMsgsMetric
 #[test]
 fn requests_reach_one_member_and_queue_groups_share_by_weight() {
     run("start A cluster=C {no_sys_acc: true}
@@ -346,7 +331,6 @@ fn requests_reach_one_member_and_queue_groups_share_by_weight() {
         d< MSG foo 1 reply 2|ok");
 }
 
-// go: NewRouteLargeDistinctQueueSubscribers RouteSendLocalSubsWithLowMaxPending RouteSubUnsubRaceLosesRemoteInterest NoRaceRouteFormTimeWithHighSubscriptions
 #[test]
 fn many_subscriptions_and_groups_reach_a_new_server_whatever_max_pending_is() {
     let mut topology = crate::topology::Topology::default();
@@ -371,7 +355,6 @@ fn many_subscriptions_and_groups_reach_a_new_server_whatever_max_pending_is() {
     stays.expect_nothing();
 }
 
-// go: NewRouteServiceImport NewRouteServiceImportQueueGroups NewRouteServiceExportWithWildcards NewRouteServiceImportDanglingRemoteSubs AccountServiceImportReplyDroppedAcrossClusterRoutes NewRouteReservedReply SubjectRenameViaJetStreamAck
 #[test]
 fn a_service_of_another_account_answers_wherever_the_reply_is_awaited() {
     run(r#"let accounts account=X{exports: [{ service: "svc.*", accounts: [Y] }]} \
@@ -401,7 +384,6 @@ fn a_service_of_another_account_answers_wherever_the_reply_is_awaited() {
         y< -ERR 'Permissions Violation for Publish with Reply of "$JS.ACK.x@admin"'"#);
 }
 
-// go: RouteMsgWithManyHeadersDoesNotCorruptJSON
 #[test]
 fn a_request_with_headers_reaches_both_accounts_unchanged_over_compressed_routes() {
     run(r#"let accounts account=X{exports: [{ service: "svc.>" }]} \
@@ -420,7 +402,6 @@ fn a_request_with_headers_reaches_both_accounts_unchanged_over_compressed_routes
         event x a=1 _header~Z:9 _header~"acc":"Y""#);
 }
 
-// go: RouteBasicPermissions RoutePermsAppliedOnInboundAndOutboundRoute RoutesOnlyImportOrExport MonitorRoutezPermissions
 #[test]
 fn route_permissions_hold_on_the_side_that_dials_and_on_the_other() {
     for_each(
@@ -454,7 +435,6 @@ fn route_permissions_hold_on_the_side_that_dials_and_on_the_other() {
     );
 }
 
-// go: RouteCompressionMatrixModes RouteCompressionWithOlderServer RouteCompressionImplicitRoute S2WriterOptionsForFastCompression
 #[test]
 fn each_pair_of_servers_agrees_on_its_own_compression() {
     run(r#"start A cluster=C{pool_size: -1, compression: accept}
@@ -481,7 +461,6 @@ fn each_pair_of_servers_agrees_on_its_own_compression() {
         pub G +foo => a b d e f g"#);
 }
 
-// go: RoutePoolFirstPongBlocksChain
 #[test]
 fn a_ping_before_the_first_info_does_not_stop_the_pool_from_filling() {
     run(r#"listen P
@@ -498,7 +477,6 @@ fn a_ping_before_the_first_info_does_not_stop_the_pool_from_filling() {
         s~ CONNECT"#);
 }
 
-// go: RouteUseIPv6
 #[test]
 fn routes_listen_on_ipv6() {
     if std::net::TcpListener::bind("[::1]:0").is_ok() {
@@ -509,7 +487,6 @@ fn routes_listen_on_ipv6() {
     }
 }
 
-// go: LameDuckMode LameDuckModeInfo WSAdvertise
 #[test]
 fn a_lame_duck_leaves_the_urls_of_clients_of_both_kinds() {
     run(r#"start A cluster=C websocket{advertise: "a:1"}
@@ -537,7 +514,6 @@ fn a_lame_duck_leaves_the_urls_of_clients_of_both_kinds() {
         b? connect_urls.*=<B.client>"#);
 }
 
-// go: MonitorCluster MonitorGateway MonitorLeafNode MonitorGatewayReportItsOwnURLs MonitorConnzTLSCfg MonitorVarzTLSCertEndDate PortsFile
 #[test]
 fn varz_shows_how_links_are_configured() {
     let mut topology = crate::topology::Topology::default();

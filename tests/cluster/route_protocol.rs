@@ -76,6 +76,7 @@ fn interest_is_told_as_it_changes() {
     );
 }
 
+/// Scenario 34.
 #[test]
 fn subscriptions_from_before_are_told_and_all_end_with_their_client() {
     let server = Server::start("cluster { name: C, listen: \"127.0.0.1:-1\" }");

@@ -16,12 +16,13 @@
 //! | 45 one of several leafnodes restarted | [`a_group_behind_one_of_several_leafnodes_stays_reachable`] |
 //! | 46 slow links | `faults::a_line_that_is_dead_in_one_direction_is_noticed_and_made_anew`, `cluster::links::heartbeat` |
 //! | 47 a restart further along a chain | [`a_restart_in_a_chain_leaves_no_interest_and_loses_none`] |
+//! | 48 an edge that was offline | `leaf_streams::copies_of_a_stream_at_the_edge_go_on_when_it_is_back` |
 //! | 49 two links from one cluster | `edges::a_cluster_of_leafnodes_gets_messages_once_and_shares_work` |
 //! | 50 only a real loop counts | [`several_remotes_of_a_cluster_are_no_loop`], `leafnodes::a_circle_of_leafnodes_is_noticed_and_opened` |
 //! | 51 JetStream on both sides | `leafnodes::streams_of_both_sides_stay_apart_and_are_asked_by_domain` |
 //! | 52 a queue group spread over a leaf cluster | `edges::a_cluster_of_leafnodes_gets_messages_once_and_shares_work` |
 //!
-//! 33, 35, 43 and 48 need replicated streams.
+//! 33, 35 and 43 need replicated streams.
 
 use crate::certificates::Authority;
 use crate::leafnodes::{hub, spoke, wait_for_interest, wait_for_leafs};
@@ -31,6 +32,7 @@ use crate::support::{Server, Wire, wait_until};
 use rcgen::{DnType, ExtendedKeyUsagePurpose, SanType};
 use std::net::TcpListener;
 
+/// Scenario 37.
 #[test]
 fn one_name_is_enough_to_find_everybody() {
     let at = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a port");
@@ -51,6 +53,7 @@ fn one_name_is_enough_to_find_everybody() {
     others.iter().for_each(|member| member.wait_for_peers(2));
 }
 
+/// Scenario 36.
 #[test]
 fn a_busy_server_does_not_take_late_logins_for_wrong_ones() {
     let hash = "$2a$11$3kIDaCxw.Glsl1.u5nKa6eUnNDLV5HV9tIuUp7EHhMt6Nm9myW1aS";
@@ -66,6 +69,7 @@ fn a_busy_server_does_not_take_late_logins_for_wrong_ones() {
     }
 }
 
+/// Scenario 38.
 #[test]
 fn a_route_outlives_a_slow_client() {
     let members = cluster(2, "pool_size: 1", "write_deadline: \"300ms\", max_pending: 2000000");
@@ -89,6 +93,7 @@ fn a_route_outlives_a_slow_client() {
     drop(slow);
 }
 
+/// Scenario 41.
 #[test]
 fn renewed_certificates_reach_links_without_closing_them() {
     let authority = Authority::new();
@@ -117,6 +122,7 @@ fn renewed_certificates_reach_links_without_closing_them() {
     third.wait_for_peers(2);
 }
 
+/// Scenario 45.
 #[test]
 fn a_group_behind_one_of_several_leafnodes_stays_reachable() {
     let (hub, at) = hub("", "server_name: hub");
@@ -139,6 +145,7 @@ fn a_group_behind_one_of_several_leafnodes_stays_reachable() {
     wait_for_leafs(&hub, 0);
 }
 
+/// Scenario 47.
 #[test]
 fn a_restart_in_a_chain_leaves_no_interest_and_loses_none() {
     let (top, at) = hub("", "server_name: top");
@@ -167,6 +174,7 @@ fn a_restart_in_a_chain_leaves_no_interest_and_loses_none() {
     assert_eq!(client.message().0, "MSG stays 1 1");
 }
 
+/// Scenario 50.
 #[test]
 fn several_remotes_of_a_cluster_are_no_loop() {
     let hubs = cluster(2, "", "leafnodes { listen: \"127.0.0.1:-1\" }");

@@ -210,6 +210,7 @@ mod tests {
         }
     }
 
+    /// Scenario 40.
     #[test]
     fn a_busy_server_does_not_compress_more() {
         let ms = Duration::from_millis;

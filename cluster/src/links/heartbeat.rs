@@ -108,6 +108,7 @@ mod tests {
         }
     }
 
+    /// Scenario 46.
     #[test]
     fn whatever_is_received_proves_life() {
         let mut heart = Heartbeat::new(SECOND, 1, 0.0, Time::ZERO);
