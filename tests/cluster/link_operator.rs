@@ -235,3 +235,29 @@ fn denials_of_a_token_and_of_domains_hold_together() {
         request H/%Y_user $JS.API.INFO => domain=edge"#,
     );
 }
+
+#[test]
+fn a_signed_service_is_measured_across_gateways_until_its_claims_say_otherwise() {
+    let mut signed = Signed::new();
+    let export = |latency: Value| json!({ "exports": [{ "subject": "svc", "type": "service", "service_latency": latency }] });
+    let from = signed.account("X", &export(json!({ "sampling": 100, "results": "first" })));
+    let changed = signed.token(&from, &export(json!({ "sampling": 100, "results": "second" })));
+    signed.account(
+        "Y",
+        &json!({ "imports": [{ "account": from.id(), "subject": "svc", "type": "service" }] }),
+    );
+    signed.topology.set("changed", changed).run(
+        "start A gateway=A {%trust %memory}
+        start B gateway=B:A {%trust %memory}
+        request A/%sys $SYS.REQ.SERVER.PING => *#2
+        request B/%sys $SYS.REQ.SERVER.PING => *#2
+        sub service B/%X_user svc
+        sub results A/%X_user first
+        sub results - second
+        ask A/%Y_user svc => service
+        event results _subject=first status=200 requestor.acc=%Y responder.server=B
+        request A/%sys $SYS.REQ.ACCOUNT.%X.CLAIMS.UPDATE %changed => *#2
+        ask A/%Y_user svc => service
+        event results _subject=second status=200",
+    );
+}

@@ -1,6 +1,7 @@
 //! What servers measure, count and report together.
 
-use crate::topology::{for_each, run};
+use crate::support::wait_until;
+use crate::topology::{Topology, for_each, run};
 
 /// `X` has a measured service. `Y` tells it who asks, `Z` does not.
 const MEASURED: &str = r#"let accounts accounts=SYS \
@@ -134,4 +135,32 @@ fn the_connections_of_a_server_that_leaves_do_not_count_any_more() {
         event leaving name=A
         peers B=0
         client c B/x"#);
+}
+
+#[test]
+fn only_the_sampled_share_of_requests_is_measured() {
+    let mut topology = Topology::default();
+    topology.run(&format!(
+        "{}
+        start A cluster=C %accounts
+        start B cluster=C:A %accounts
+        sub service B/x svc
+        ask A/y svc => service
+        close service
+        interest A svc 0",
+        MEASURED.replace("sampling: 100", "sampling: 50")
+    ));
+    let server = topology.server("A");
+    let mut results = server.client(r#""user":"x","pass":"p""#);
+    results.send("SUB results 1\r\n");
+    results.sync();
+    let mut asks = server.client(r#""user":"y","pass":"p""#);
+    asks.send("SUB inbox 1\r\n".to_owned() + &"PUB svc inbox 0\r\n\r\n".repeat(400));
+    asks.sync();
+    let mut count = 0;
+    wait_until("the results", || {
+        count += results.sync().iter().filter(|line| line.contains("MSG results")).count();
+        (count > 120).then_some(())
+    });
+    assert!(count < 280, "{count}");
 }

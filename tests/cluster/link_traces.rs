@@ -112,3 +112,21 @@ fn a_trace_that_an_account_has_sampled_goes_on_at_the_next_server() {
         a> HPUB foo 82 82|NATS/1.0~traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01~~
         event traces server.name=B events.[type:eg].name=s"#);
 }
+
+#[test]
+fn every_server_behind_a_chain_of_imports_reports_to_the_account_that_asks() {
+    run(r#"let accounts accounts=SYS account=X{exports: [{ service: "x.>", allow_trace: true }]} \
+            account=Y{imports: [{ service: { account: X, subject: "x.>" }, to: "y.>" }], exports: [{ service: "y.>", allow_trace: true }]} \
+            account=Z{imports: [{ service: { account: Y, subject: "y.>" }, to: "z.>" }]}
+        start A cluster=C gateway=C hub %accounts
+        start B cluster=C:A gateway=C %accounts
+        start G gateway=G:A %accounts
+        start L1 hub remote=x@A
+        start L2 remote=L1
+        sub b B/x x.>
+        sub g G/x x.>
+        sub l L2 x.>
+        pub A/z z.1 => b g l
+        trace A/z z.1 => A <A >gateway:G >leaf:L1 >route:B service:X:x.1 service:Y:y.1; B#1 <route:A >b; \
+            G#1 <gateway:A >g; L1#1 <leaf:A >leaf:L2; L2#2 <leaf:L1 >l"#);
+}
