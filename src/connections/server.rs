@@ -224,7 +224,7 @@ impl ServerConnections {
             // Those are for clients of the other port.
             info.connect_urls = self.websocket_urls();
         }
-        if self.is_lame_duck() {
+        if self.lifetime.is_lame_duck() {
             // Clients are to go to the other servers.
             info.connect_urls =
                 self.cluster().map(|c| c.peer_urls(client.is_websocket())).unwrap_or_default();

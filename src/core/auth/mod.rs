@@ -25,7 +25,6 @@ use crate::base::config::options::Options;
 use crate::base::config::options::auth::{
     AuthCallout, ConnectionType, ConnectionTypes, Permissions as Configured,
 };
-use crate::base::config::options::listen::Port;
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::secret::Secret;
 use crate::base::config::text::quote;
