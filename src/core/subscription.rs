@@ -3,8 +3,8 @@
 use crate::core::account::{Account, Responses, ServiceImport, StreamImport};
 use crate::core::internal::Endpoint;
 use crate::core::peers::ClientShared;
-use crate::core::peers::{Link, Remote};
 use crate::core::peers::mqtt::MqttReceiver;
+use crate::core::peers::{Link, Remote};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 

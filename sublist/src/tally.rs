@@ -117,7 +117,8 @@ struct Entry<S> {
 /// The subscriptions that other servers are told of.
 pub struct Tally<S> {
     hasher: RandomState,
-    index: HashTable<usize>,
+    /// Places in `entries` with their hashes, so that the table grows without looking at a subscription.
+    index: HashTable<(usize, u64)>,
     entries: Slab<Entry<S>>,
     /// The entries by their last change.
     order: BTreeMap<u64, usize>,
@@ -148,12 +149,12 @@ impl<S: Subscriber> Tally<S> {
     pub fn change(&mut self, subscription: &S, part: Part, from: u32, to: u32) -> bool {
         let hash = self.hash(subscription);
         let entries = &self.entries;
-        let known = self.index.find(hash, |&at| {
-            let like = entries.get(at).map(|entry| &entry.like);
-            like.is_some_and(|like| is_alike(like, subscription))
+        let known = self.index.find(hash, |&(at, other)| {
+            other == hash
+                && entries.get(at).is_some_and(|entry| is_alike(&entry.like, subscription))
         });
         let at = match known {
-            Some(&at) => at,
+            Some(&(at, _)) => at,
             None if to == 0 => return false,
             None => {
                 let entry = Entry {
@@ -163,11 +164,7 @@ impl<S: Subscriber> Tally<S> {
                     changed: 0,
                 };
                 let at = self.entries.insert(entry);
-                let (entries, hasher) = (&self.entries, &self.hasher);
-                self.index.insert_unique(hash, at, |&at| {
-                    let like = entries.get(at).map(|entry| &entry.like);
-                    like.map_or(0, |s| hasher.hash_one((s.subject(), s.queue(), s.origin())))
-                });
+                self.index.insert_unique(hash, (at, hash), |&(_, hash)| hash);
                 at
             }
         };
@@ -185,7 +182,9 @@ impl<S: Subscriber> Tally<S> {
             None => before.told_of_plain() != counts.told_of_plain(),
         };
         if told {
-            self.order.remove(&entry.changed);
+            if entry.changed != 0 {
+                self.order.remove(&entry.changed);
+            }
             self.last += 1;
             entry.changed = self.last;
             self.order.insert(self.last, at);
@@ -196,7 +195,8 @@ impl<S: Subscriber> Tally<S> {
     fn forget(&mut self, at: usize) {
         let Some(entry) = self.entries.try_remove(at) else { return };
         self.order.remove(&entry.changed);
-        if let Ok(found) = self.index.find_entry(self.hash(&entry.like), |&other| other == at) {
+        if let Ok(found) = self.index.find_entry(self.hash(&entry.like), |&(other, _)| other == at)
+        {
             found.remove();
         }
     }

@@ -35,7 +35,7 @@ pub struct RemoteInterest {
     hasher: RandomState,
     accounts: Vec<Known>,
     by_name: HashMap<Box<str>, AccountAt>,
-    table: HashTable<(AccountAt, Arc<Subscription>)>,
+    table: HashTable<Entry>,
     /// The peer does not name leaf clusters when it ends a subscription: they do not tell subscriptions apart.
     ignores_origins: bool,
     /// To be added to one account, in one go.
@@ -60,9 +60,17 @@ impl Default for RemoteInterest {
     }
 }
 
+/// A subscription with its account and its hash, by which the table grows without looking at it.
+type Entry = (AccountAt, Arc<Subscription>, u32);
+
+/// What the table takes for a hash: it looks at both ends.
+fn widened(hash: u32) -> u64 {
+    u64::from(hash) << 32 | u64::from(hash)
+}
+
 type Key<'a> = (AccountAt, &'a [u8], &'a [u8], Option<&'a [u8]>);
 
-fn key(entry: &(AccountAt, Arc<Subscription>), ignores_origins: bool) -> Key<'_> {
+fn key(entry: &Entry, ignores_origins: bool) -> Key<'_> {
     let origin = if ignores_origins { &[] } else { entry.1.sid() };
     (entry.0, origin, entry.1.subject(), entry.1.queue())
 }
@@ -144,7 +152,7 @@ impl RemoteInterest {
         let at = self.find(account);
         self.table
             .iter()
-            .any(|(of, subscription)| Some(*of) == at && subscription.queue().is_some())
+            .any(|(of, subscription, _)| Some(*of) == at && subscription.queue().is_some())
     }
 
     /// How many subscriptions there are.
@@ -156,9 +164,10 @@ impl RemoteInterest {
     pub fn weight(&self, subject: &[u8], queue: Option<&[u8]>, origin: &[u8]) -> u32 {
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (0, self.origin(origin), subject, queue);
-        let found =
-            self.table.find(self.hasher.hash_one(wanted), |entry| key(entry, ignores) == wanted);
-        found.map_or(0, |(_, subscription)| match &subscription.to {
+        let found = self.table.find(widened(self.hasher.hash_one(wanted) as u32), |entry| {
+            key(entry, ignores) == wanted
+        });
+        found.map_or(0, |(_, subscription, _)| match &subscription.to {
             Destination::Link(remote) if queue.is_some() => remote.weight(),
             _ => 1,
         })
@@ -176,8 +185,8 @@ impl RemoteInterest {
         let at = self.at(server, account);
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (at, self.origin(what.origin), what.subject, what.queue);
-        let hash = self.hasher.hash_one(wanted);
-        if let Some((_, known)) = self.table.find(hash, |entry| key(entry, ignores) == wanted) {
+        let hash = widened(self.hasher.hash_one(wanted) as u32);
+        if let Some((_, known, _)) = self.table.find(hash, |entry| key(entry, ignores) == wanted) {
             if what.queue.is_some()
                 && let Destination::Link(remote) = &known.to
                 && remote.weight() != what.weight
@@ -197,10 +206,8 @@ impl RemoteInterest {
         }
         let to = Destination::Link(Remote::new(link.clone(), what.weight));
         let subscription = Arc::new(Subscription::new(what.subject, what.queue, what.origin, to));
-        let hasher = &self.hasher;
-        self.table.insert_unique(hash, (at, subscription.clone()), |entry| {
-            hasher.hash_one(key(entry, ignores))
-        });
+        self.table
+            .insert_unique(hash, (at, subscription.clone(), hash as u32), |entry| widened(entry.2));
         if self.waiting_for != at {
             self.flush();
             self.waiting_for = at;
@@ -214,11 +221,11 @@ impl RemoteInterest {
         let Some(at) = self.find(account) else { return };
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (at, self.origin(what.origin), what.subject, what.queue);
-        let hash = self.hasher.hash_one(wanted);
+        let hash = widened(self.hasher.hash_one(wanted) as u32);
         let Ok(found) = self.table.find_entry(hash, |entry| key(entry, ignores) == wanted) else {
             return;
         };
-        let ((_, subscription), _) = found.remove();
+        let ((_, subscription, _), _) = found.remove();
         self.flush();
         subscription.close();
         if let Some(account) =
@@ -268,7 +275,7 @@ impl RemoteInterest {
         if changed.is_empty() {
             return;
         }
-        for (at, subscription) in &mut self.table {
+        for (at, subscription, _) in &mut self.table {
             let Some((before, _, ended, its)) = changed.get_mut(at) else { continue };
             if before.is_some() {
                 // One that has ended cannot begin again.
@@ -295,7 +302,8 @@ impl RemoteInterest {
     pub fn forget_account(&mut self, name: &str) {
         self.flush();
         let Some(at) = self.by_name.get(name).copied() else { return };
-        let gone: Vec<_> = self.table.extract_if(|entry| entry.0 == at).map(|(_, s)| s).collect();
+        let gone: Vec<_> =
+            self.table.extract_if(|entry| entry.0 == at).map(|(_, s, _)| s).collect();
         self.end(at, &gone);
     }
 
@@ -308,7 +316,7 @@ impl RemoteInterest {
     pub fn forget(&mut self, unwanted: impl Fn(&[u8]) -> bool) {
         self.flush();
         let mut by_account: HashMap<AccountAt, Vec<Arc<Subscription>>> = HashMap::new();
-        for (at, subscription) in self.table.extract_if(|entry| unwanted(entry.1.subject())) {
+        for (at, subscription, _) in self.table.extract_if(|entry| unwanted(entry.1.subject())) {
             by_account.entry(at).or_default().push(subscription);
         }
         for (at, gone) in by_account {

@@ -180,7 +180,9 @@ impl Account {
         if !self.interest.is_followed.swap(true, Ordering::AcqRel) {
             // Whoever subscribes from now on waits for this lock, and counts what is not seen here. Who
             // ends a subscription that is seen here does not miss it either.
-            let all = self.sublist.scan(Vec::new, |all, s| all.push(s.clone()));
+            let mut all = self.sublist.scan(Vec::new, |all, s| all.push(s.clone()));
+            // In the order of memory, both counting and telling them find more in the cache.
+            all.sort_unstable_by_key(Arc::as_ptr);
             for subscription in &all {
                 state.count(subscription, false);
             }
