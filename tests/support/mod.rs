@@ -121,11 +121,6 @@ impl Server {
         Server::launch(Some(&config), args).listening()
     }
 
-    /// Starts `program`, or the server under test, with a whole configuration.
-    pub fn start_program(program: Option<std::ffi::OsString>, config: &str) -> Server {
-        Server::spawn(Command::new(program.unwrap_or_else(binary)), Some(config), &[]).listening()
-    }
-
     fn listening(mut self) -> Server {
         let line = self.wait_for_log("Listening for client connections on ");
         // A line in JSON ends with more than the address.

@@ -336,7 +336,7 @@ impl Gateway {
             (Some(true), _) => {}
             (_, true) => self.interest.unsubscribe(what.account, what),
             (_, false) => {
-                drop(self.interest.subscribe(&self.common.server, link, what.account, what))
+                self.interest.subscribe(&self.common.server, link, what.account, what);
             }
         }
     }

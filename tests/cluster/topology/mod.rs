@@ -226,9 +226,10 @@ impl Topology {
         let known = self.configs.iter().position(|(known, _)| known == name);
         let at = known.unwrap_or(self.configs.len());
         let is_peer = (at % 2 == 0) == std::env::var_os("NATS_PEER_FIRST").is_some();
-        let program = std::env::var_os("NATS_PEER_BIN").filter(|_| is_peer);
+        let program =
+            std::env::var_os("NATS_PEER_BIN").filter(|_| is_peer).map(std::path::PathBuf::from);
         self.kill(name);
-        self.servers.insert(name.to_owned(), Server::start_program(program, &config));
+        self.servers.insert(name.to_owned(), Server::start_program(program.as_deref(), &config));
         self.configs.splice(at..at + usize::from(known.is_some()), [(name.to_owned(), config)]);
     }
 
