@@ -82,7 +82,7 @@ fn interest_is_the_same_after_a_line_was_cut_while_it_changed() {
             .filter(|s| !s.starts_with(['$', '_']))
             .collect();
         subjects.sort();
-        println!("{subjects:?}");
+
         (subjects == ["last.0", "last.1", "last.2", "last.3", "last.4"]).then_some(())
     });
 }

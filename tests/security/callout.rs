@@ -207,7 +207,7 @@ fn the_service_decides_about_leafnodes_and_their_accounts() {
     let asked = service.next();
     assert_eq!(asked.request.client_info.kind, "Leafnode");
     service.refuse(&asked, "no");
-    refused_by(&mut refused);
+    while !refused.line().contains("Authorization Violation") {}
     let _granted = connect();
     let asked = service.next();
     service.grant(&asked, |claims| claims.base.audience = "APP".to_owned());
@@ -554,7 +554,8 @@ mod with_operators {
             let jwt = &world.sentinel.jwt;
             leaf.send(format!("CONNECT {{\"jwt\":\"{jwt}\",\"sig\":\"{signature}\",\"auth_token\":\"t\"}}\r\nPING\r\n"));
             if !is_signed {
-                return refused_by(&mut leaf);
+                while !leaf.line().contains("Authorization Violation") {}
+                return;
             }
             let asked = world.service.next();
             assert_eq!(asked.request.client_info.kind, "Leafnode");

@@ -3,6 +3,7 @@
 
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use crate::core::account::{Account, TrafficBatch};
+use crate::core::latency::Requests;
 use crate::core::message_trace::HOP;
 use crate::core::peers::Link;
 use crate::core::subscription::{Destination, Shadow, Subscription};
@@ -164,6 +165,11 @@ impl Fanout {
         let far = account.far.get(message.routed_by());
         // An answer that comes from there has arrived already.
         let Some(far) = far.filter(|far| far.link.id != origin.id) else { return false };
+        if let Some(client) = origin.client
+            && Requests::is_measured(message.routed_by())
+        {
+            account.results().answers(account, message.routed_by(), client);
+        }
         let message = message.routed_to(&far.subject);
         self.forward_to(stager, account, origin, &message, (&far.link, &[]), share)
     }
