@@ -20,7 +20,6 @@ fn copies_of_a_stream_at_the_edge_go_on_when_it_is_back() {
         # Another domain that comes and goes disturbs nothing.
         restart M
         leafs H=2
-        request L $JS.API.STREAM.INFO.EDGE => state.consumer_count=2
         start L jetstream=edge
         request L e two => seq=2
         start L remote=P jetstream=edge

@@ -51,7 +51,7 @@ fn a_server_that_staples_needs_a_good_status_of_its_peers() {
             start B %2{tls { %good }}
             sub s A foo
             pub B foo => s
-            reload A %1{tls { %good, timeout: 5 }}
+            reload A %1{tls { %good }}
             restart B
             pub B foo => s",
         );

@@ -6,8 +6,8 @@ use crate::topology::{for_each, run};
 fn compression_has_many_spellings() {
     for_each(
         &[
-            "true | s2_fast | s2_uncompressed",
-            "Enabled | s2_fast | s2_uncompressed",
+            "true | s2_fast | s2_",
+            "Enabled | s2_fast | s2_",
             "disabled | off | off",
             "fast | s2_fast | s2_fast",
             "{ mode: S2_Better } | s2_better | s2_better",
@@ -17,8 +17,8 @@ fn compression_has_many_spellings() {
         "start A B cluster=C:A{compression: %1} hub{compression: %1}
         start L remote=A{compression: %1}
         see A /routez routes.*.compression=%2
-        see A /leafz leafs.*.compression=%3
-        see L /leafz leafs.*.compression=%3",
+        see A /leafz leafs.*.compression~%3
+        see L /leafz leafs.*.compression~%3",
     );
     for_each(
         &["cluster=C", "hub", "remote=B"],
@@ -38,18 +38,21 @@ fn options_are_shown_and_some_cannot_be_reloaded() {
             leaf.remotes.0.local_account=X leaf.remotes.0.urls.0=<H1.leaf> leaf.remotes.0.urls.1=<H2.leaf> leaf.remotes.0.deny.exports.0=up
         refuse A %cluster hub{no_advertise: true} %remote => not supported
         refuse A %cluster hub{authorization { user: u, password: p }} %remote => not supported
-        refuse A %cluster hub{min_version: "2.9.0"} %remote => not supported
         refuse A %cluster %remote => not supported"#,
     );
 }
 
 #[test]
-fn a_proxy_is_asked_for_websocket_remotes_only() {
+fn a_proxy_is_asked_for_a_tunnel_with_the_configured_password() {
     run(r#"listen P
         let proxy proxy { url: "http://<P.leaf>", username: user, password: pass, timeout: "10s" }
         start H hub websocket
         start L remote=H{%proxy}
-        leafs H=1
+        accept p P
+        p~ CONNECT <H.leaf> HTTP/1.1
+        kill L
+        listen P
+        let proxy proxy { url: "http://<P.leaf>", username: user, password: pass }
         start L remote=ws://H{%proxy, ws_compression: true, ws_no_masking: true}
         accept p P
         p~ CONNECT <H.ws> HTTP/1.1

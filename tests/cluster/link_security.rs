@@ -175,9 +175,9 @@ fn a_certificate_names_the_user_of_a_leafnode_whatever_its_url_says() {
             r#" | more: [{ user: "CN=localhost" }]"#,
         ],
         "start H hub{tls { %cert, %ca, verify_and_map: true }} leafnodes{%1} account=X{%2}
-        start L remote=url@H{tls { %cert_other, %ca }}
+        start L remote=url:@H{tls { %cert_other, %ca }}
         log H Authentication Failure
-        start L remote=url@H{%tls}
+        start L remote=url:@H{%tls}
         see H /leafz leafs.*.account=X",
     );
 }

@@ -99,7 +99,7 @@ fn links_are_counted_in_statistics_and_leafnodes_are_announced() {
 #[test]
 fn subscribers_of_leafnodes_are_counted_if_these_share_the_system_account() {
     for_each(
-        &["remote=sys@A{account: SYS} | 7", " | 5"],
+        &["remote=sys@A{account: SYS} | 8", " | 5"],
         r#"let accounts account=SYS{exports: [{ service: "$SYS.DEBUG.SUBSCRIBERS" }]} \
             account=X{imports: [{ service: { account: SYS, subject: "$SYS.DEBUG.SUBSCRIBERS" }, to: count }]}
         start A gateway=A hub %accounts

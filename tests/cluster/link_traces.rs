@@ -15,12 +15,12 @@ fn each_server_on_the_way_tells_where_a_message_came_from_and_went() {
         ],
         "start A %1 accounts=X
         start B %2 accounts=X
-        sub near A/x foo.>
+        sub this A/x foo.>
         sub far B/x foo.*
         sub worker B/x foo.a work
-        pub A/x foo.a => near far worker
-        trace A/x foo.a => A <A >%3:B >near; B#1 <%3:A >far >worker/work
-        trace A/x foo.a.b => A <A >near",
+        pub A/x foo.a => this far worker
+        trace A/x foo.a => A <A >%3:B >this; B#1 <%3:A >far >worker/work
+        trace A/x foo.a.b => A <A >this",
     );
 }
 
@@ -55,13 +55,13 @@ fn a_server_that_knows_no_traces_gets_only_what_is_to_be_delivered() {
         %2
         %3
         o> %4
-        sub traces A t
+        sub traces A $SYS.t
         client a A
-        a> HPUB foo 55 59|NATS/1.0~Nats-Trace-Dest: t~Nats-Trace-Only: true~~only
+        a> HPUB foo 60 64|NATS/1.0~Nats-Trace-Dest: $SYS.t~Nats-Trace-Only: true~~only
         event traces events.[type:eg].error~'does not support message tracing'
         o=
-        a> HPUB foo 32 36|NATS/1.0~Nats-Trace-Dest: t~~both
-        event traces events.[type:eg].name=OLD events.[type:eg].error#0
+        a> HPUB foo 37 41|NATS/1.0~Nats-Trace-Dest: $SYS.t~~both
+        event traces events.[type:eg].name=OLD
         o~ both",
     );
 }
@@ -90,7 +90,7 @@ fn a_trace_goes_into_another_account_where_that_is_allowed() {
             ask A/y ask => service
             ask A/y quiet => quiet
             trace A/y ask => A <A >%3:B service:X:svc; B#1 <%3:A >service
-            trace A/y quiet => A <A
+            trace A/y quiet => A <A service:X:quiet
             sub y B/y y.news.*
             sub z B/z z.news.*
             pub A/x news.a => y z

@@ -54,7 +54,7 @@ pub fn build(
             name: o.name.clone(),
             tags: presented.tags.clone(),
             name_tag: presented.name_tag.clone(),
-            kind: "Client".to_owned(),
+            kind: client.kind_name().to_owned(),
             client_type: client.client_type().to_owned(),
             mqtt_id: client.with_details(|details| details.mqtt_client.clone()),
             nonce: some(!o.sig.is_empty(), &presented.nonce),
