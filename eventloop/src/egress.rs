@@ -238,6 +238,17 @@ pub struct Egress {
     queue: Mutex<Queue>,
 }
 
+/// Who hands output over.
+#[derive(Clone, Copy)]
+pub(crate) struct Giver {
+    /// It may write to the socket.
+    pub write: bool,
+    /// It is on the owner's thread.
+    pub owned: bool,
+    /// It is the connection itself, which no fence holds up.
+    pub is_connection: bool,
+}
+
 impl Egress {
     /// The output side of `socket`, owned by the reactor behind `owner`. `slot` is unique among the
     /// open connections of the process and small: threads index their staging tables with it.
@@ -381,6 +392,19 @@ impl Egress {
         now: u64,
         recycle: &mut dyn FnMut(Vec<u8>),
     ) -> HandOver {
+        self.take_over(staged, bytes, Giver { write, owned, is_connection: owned }, now, recycle)
+    }
+
+    /// The same, where the owner's thread may hand over for another connection.
+    pub(crate) fn take_over(
+        &self,
+        staged: &mut Staged,
+        bytes: usize,
+        giver: Giver,
+        now: u64,
+        recycle: &mut dyn FnMut(Vec<u8>),
+    ) -> HandOver {
+        let Giver { write, owned, is_connection } = giver;
         let direct = write && self.mode() == WriteMode::Direct;
         let mut q = self.queue.lock();
         if q.closed {
@@ -389,7 +413,7 @@ impl Egress {
             return HandOver::Closed;
         }
         if let Some(fenced) = &mut q.fenced
-            && !owned
+            && !is_connection
         {
             fenced.extend(staged.drain(..));
             return HandOver::Pending(self.pending_bytes());
@@ -403,6 +427,11 @@ impl Egress {
         let mut q = self.queue.lock();
         q.fences = q.fences.wrapping_add(1);
         q.fenced.get_or_insert_default();
+    }
+
+    /// Whether a fence stands.
+    pub fn is_fenced(&self) -> bool {
+        self.queue.lock().fenced.is_some()
     }
 
     /// The owner takes this before it collects what goes in front of the fenced output.

@@ -768,6 +768,8 @@ impl<S: Service> Core<S> {
         if io.close.is_some()
             || io.stager.staged_bytes() > OWN_HAND_OVER_BYTES
             || !io.hand_over.heavy.is_empty()
+// Handed over with the output of another connection, its own would stay behind the fence.
+|| (io.stager.destinations() > 0 && io.egress.is_fenced())
         {
             io.hand_over_now();
         }

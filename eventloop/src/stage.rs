@@ -4,6 +4,7 @@
 //! slot; its buffer comes from the thread's pool and normally goes back there right after the write.
 
 use crate::Token;
+use crate::egress::Giver;
 use crate::egress::{Chunk, Egress, HandOver, Staged};
 use crate::intake::{Intake, Parcel};
 use crate::mailbox::Mailbox;
@@ -216,7 +217,9 @@ impl Stager {
             let owned = self.mailbox.as_ref().is_some_and(|m| Arc::ptr_eq(m, stage.egress.owner()));
             writes += usize::from(owned);
             let write = if owned { writes <= WRITES_AT_ONCE } else { !wide };
-            let result = self.hand_over_stage(&mut stage, now, write, owned);
+            let is_connection = owned && last.is_none_or(|slot| slot == stage.egress.slot());
+            let result =
+                self.hand_over_stage(&mut stage, now, Giver { write, owned, is_connection });
             outcome(&stage.egress, result);
         }
         self.stages = stages;
@@ -233,13 +236,7 @@ impl Stager {
         }
     }
 
-    fn hand_over_stage(
-        &mut self,
-        stage: &mut Stage,
-        now: u64,
-        write: bool,
-        owned: bool,
-    ) -> HandOver {
+    fn hand_over_stage(&mut self, stage: &mut Stage, now: u64, giver: Giver) -> HandOver {
         let mut bytes = stage.chunk_bytes;
         let buffer = std::mem::take(&mut stage.buffer);
         if buffer.is_empty() {
@@ -253,18 +250,17 @@ impl Stager {
         }
         stage.egress.count_delivered(stage.messages, stage.message_bytes, self.wall_nanos);
         let pool = &mut self.pool;
-        let outcome =
-            stage.egress.hand_over(&mut stage.chunks, bytes, write, owned, now, &mut |v| {
-                pool.put_staging(v);
-            });
-        if !owned && matches!(outcome, HandOver::Pending(_)) {
+        let outcome = stage.egress.take_over(&mut stage.chunks, bytes, giver, now, &mut |v| {
+            pool.put_staging(v);
+        });
+        if !giver.owned && matches!(outcome, HandOver::Pending(_)) {
             // The buffers stay with the owner's thread, which has others to give back.
             if let Some(spare) = stage.egress.owner().take_spare() {
                 self.pool.put_staging(spare);
             }
         }
         match outcome {
-            HandOver::Owner(pending) if owned => {
+            HandOver::Owner(pending) if giver.owned => {
                 let queue = if write { &mut self.to_flush } else { &mut self.to_flush_later };
                 queue.push(stage.egress.token());
                 HandOver::Pending(pending)

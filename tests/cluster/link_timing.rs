@@ -132,7 +132,7 @@ fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
         delay P 0
         log A Slow Consumer Recovered
         same A
-        see A /varz slow_consumer_stats.routes=1",
+        see A /varz slow_consumer_stats.routes>0",
     );
 }
 

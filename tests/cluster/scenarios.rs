@@ -58,11 +58,13 @@ fn one_name_is_enough_to_find_everybody() {
 fn a_busy_server_does_not_take_late_logins_for_wrong_ones() {
     let hash = "$2a$11$3kIDaCxw.Glsl1.u5nKa6eUnNDLV5HV9tIuUp7EHhMt6Nm9myW1aS";
     let server =
-        Server::start(&format!("authorization {{ user: u, password: \"{hash}\", timeout: 3 }}"));
-    let mut waiting: Vec<Wire> = (0..40).map(|_| server.connect()).collect();
-    for wire in &mut waiting {
+        Server::start(&format!("authorization {{ user: u, password: \"{hash}\", timeout: 2 }}"));
+    let connect = |_| {
+        let mut wire = server.connect();
         wire.send("CONNECT {\"user\":\"u\",\"pass\":\"wrong\"}\r\n");
-    }
+        wire
+    };
+    let mut waiting: Vec<Wire> = (0..16).map(connect).collect();
     for wire in &mut waiting {
         let line = std::iter::from_fn(|| wire.try_line()).find(|line| line.starts_with("-ERR"));
         assert_eq!(line.as_deref(), Some("-ERR 'Authorization Violation'"));

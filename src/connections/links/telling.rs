@@ -49,10 +49,11 @@ impl News {
     fn add(&self, account: u32) {
         let first = {
             let mut accounts = self.accounts.lock();
+            // Under the lock: whoever takes this news has the fence to lower.
+            self.egress.raise_fence();
             accounts.push(account);
             accounts.len() == 1
         };
-        self.egress.raise_fence();
         if first {
             self.tell_again();
         }

@@ -53,6 +53,8 @@ struct Statsz {
     stalled_clients: i64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     routes: Vec<RouteStat>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    gateways: Vec<GatewayStat>,
     active_servers: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     jetstream: Option<JetStream>,
@@ -81,6 +83,38 @@ impl RouteStat {
             received: Data { msgs: received[0], bytes: received[1] },
             pending: link.egress.pending_bytes(),
         }
+    }
+}
+
+/// Another cluster: what went out on the connection to it, and what came in on those from it.
+#[derive(Clone, Debug, Serialize)]
+struct GatewayStat {
+    gwid: u64,
+    name: String,
+    sent: Data,
+    received: Data,
+    inbound_connections: usize,
+}
+
+impl GatewayStat {
+    fn all(links: &[Arc<Link>]) -> Vec<GatewayStat> {
+        let of = |outbound: &Arc<Link>| {
+            let name = outbound.shown.cluster.clone();
+            let is_inbound = |link: &&Arc<Link>| link.shown.accepted && link.shown.cluster == name;
+            let inbound: Vec<RouteStat> =
+                links.iter().filter(is_inbound).map(RouteStat::of).collect();
+            GatewayStat {
+                gwid: outbound.id,
+                name,
+                sent: RouteStat::of(outbound).sent,
+                received: Data {
+                    msgs: inbound.iter().map(|stat| stat.received.msgs).sum(),
+                    bytes: inbound.iter().map(|stat| stat.received.bytes).sum(),
+                },
+                inbound_connections: inbound.len(),
+            }
+        };
+        links.iter().filter(|link| !link.shown.accepted).map(of).collect()
     }
 }
 
@@ -124,6 +158,7 @@ impl StatszMessage {
             stale_connection_stats: stale,
             stalled_clients: stats.stalled.load(Ordering::Relaxed),
             routes: server.links.of_kind(Kind::Router).iter().map(RouteStat::of).collect(),
+            gateways: GatewayStat::all(&server.links.of_kind(Kind::Gateway)),
             active_servers: 1 + server.system().map_or(0, |system| system.others()),
             jetstream: jetstream.map(|_| JetStream::of(server).without_directory()),
             gomaxprocs: server.reactors.count(),
