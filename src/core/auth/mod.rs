@@ -9,11 +9,14 @@
 
 pub mod callout;
 mod connect;
+pub mod key_cache;
 pub mod login;
+pub mod oidc;
 pub mod operators;
 pub mod password;
 pub mod permissions;
 pub mod pool;
+pub mod read_permissions;
 pub mod screen;
 pub mod token_user;
 pub mod verdicts;
@@ -36,7 +39,9 @@ use crate::core::auth::callout::{Policy, Subjected};
 use crate::core::auth::operators::Operators;
 use crate::core::auth::token_user::{Fetched, TokenUser};
 use data_encoding::{BASE64, BASE64URL_NOPAD};
+use jetstream::rate_limit::RateLimit;
 use jiff::Timestamp;
+use key_cache::KeyCache;
 use nkeys::KeyPair;
 use password::{Check, Hashed};
 use permissions::Permissions;
@@ -55,6 +60,10 @@ pub struct User {
     pub permissions: Option<Arc<Permissions>>,
     connection_types: ConnectionTypes,
     proxy_required: bool,
+    /// What its connections may publish in a second, unless tags of its token say it.
+    pub rate_limit: RateLimit,
+    /// An OpenID Connect provider vouches for it.
+    pub is_oidc: bool,
     /// What the token says, if it came with one.
     pub token: Option<Box<TokenUser>>,
 }
@@ -76,6 +85,8 @@ impl User {
             permissions,
             connection_types,
             proxy_required,
+            rate_limit: RateLimit::default(),
+            is_oidc: false,
             token: Some(Box::new(token)),
         }
     }
@@ -145,6 +156,7 @@ fn certified_kinds(o: &Options) -> Vec<ConnectionType> {
         (ConnectionType::Websocket, websocket.port.is_set() && maps(&websocket.tls)),
         (ConnectionType::Mqtt, mqtt),
         (ConnectionType::MqttWs, mqtt && websocket_verifies),
+        (ConnectionType::Http, o.http_gateway.port.is_set() && maps(&o.http_gateway.tls)),
         (ConnectionType::Leafnode, leafnode),
         (ConnectionType::LeafnodeWs, leafnode && websocket_verifies),
     ];
@@ -175,7 +187,7 @@ pub struct Attempt<'a> {
     pub find: &'a dyn Fn(&str) -> Option<Arc<Account>>,
     /// Set to who else has a say about it.
     pub subjected: Option<Subjected>,
-    /// What came of the [`Decision::Fetch`] for the same attempt before.
+    /// What came of the [`Decision::Fetch`] or [`Decision::FetchKeys`] for the same attempt before.
     pub fetched: Option<Fetched>,
 }
 
@@ -198,6 +210,8 @@ pub enum Decision {
     Pending(Option<Arc<User>>, Hashed),
     /// That depends on an account that has to be fetched first.
     Fetch(String),
+    /// That depends on keys of an OpenID Connect provider that have to be fetched first.
+    FetchKeys(Arc<KeyCache>),
 }
 
 /// Why an attempt was refused. The peer always gets the same text.
@@ -254,6 +268,9 @@ pub struct Authenticator {
     leafnode_over_websocket: Door,
     /// The kinds of connections for which a certificate can name a user.
     certified: Vec<ConnectionType>,
+    /// The port of the HTTP gateway.
+    http: Door,
+    oidc: oidc::Providers,
     /// The user without credentials was made up by the server and is not announced.
     no_auth_user_is_internal: bool,
     proxy_required: bool,
@@ -285,6 +302,8 @@ impl Authenticator {
                 permissions,
                 connection_types: user.allowed_connection_types,
                 proxy_required: user.proxy_required,
+                rate_limit: user.rate_limit,
+                is_oidc: false,
                 token: None,
             });
             users.insert(user.username.clone(), entry);
@@ -299,6 +318,8 @@ impl Authenticator {
                 permissions,
                 connection_types: user.allowed_connection_types,
                 proxy_required: user.proxy_required,
+                rate_limit: user.rate_limit,
+                is_oidc: false,
                 token: None,
             });
             nkeys.insert(user.nkey.clone(), entry);
@@ -315,6 +336,8 @@ impl Authenticator {
                 permissions: None,
                 connection_types: ConnectionTypes::default(),
                 proxy_required: false,
+                rate_limit: RateLimit::default(),
+                is_oidc: false,
                 token: None,
             };
             users.insert(name.to_owned(), Arc::new(entry));
@@ -345,6 +368,7 @@ impl Authenticator {
         if !w.no_auth_user.is_empty() {
             leafnode_over_websocket.no_auth_user.clone_from(&w.no_auth_user);
         }
+        let http = Door::own(&standard, &o.http_gateway.tls, Single::None, "");
         Authenticator {
             users,
             nkeys,
@@ -354,6 +378,8 @@ impl Authenticator {
             leafnode,
             leafnode_over_websocket,
             certified: certified_kinds(o),
+            http,
+            oidc: oidc::Providers::new(o),
             no_auth_user_is_internal: internal_user.is_some(),
             proxy_required: o.proxy_required,
             trusted_proxies: trusted.iter().filter_map(|key| nkey::verifier(key)).collect(),
@@ -361,6 +387,18 @@ impl Authenticator {
             callout: o.auth_callout.clone().map(Arc::new),
             errors,
         }
+    }
+
+    /// Keeps what outlasts a reload of the one before: cached keys and counters.
+    #[must_use]
+    pub fn following(mut self, before: &Authenticator) -> Authenticator {
+        self.oidc.inherit(&before.oidc);
+        self
+    }
+
+    /// The OpenID Connect providers.
+    pub fn oidc(&self) -> &oidc::Providers {
+        &self.oidc
     }
 
     /// The account in which a configured service decides about connections.
@@ -376,6 +414,7 @@ impl Authenticator {
     /// Whether a connection must authenticate.
     pub fn required(&self) -> bool {
         self.operators.is_some()
+            || !self.oidc.is_empty()
             || !self.users.is_empty()
             || !self.nkeys.is_empty()
             || !matches!(self.standard.single, Single::None)
@@ -392,6 +431,7 @@ impl Authenticator {
             ConnectionType::Mqtt | ConnectionType::MqttWs => &self.mqtt,
             ConnectionType::Leafnode => &self.leafnode,
             ConnectionType::LeafnodeWs => &self.leafnode_over_websocket,
+            ConnectionType::Http => &self.http,
             _ => &self.standard,
         }
     }
@@ -442,7 +482,7 @@ impl Authenticator {
     }
 
     /// Decides about an attempt. The first rule that applies is the only one: a signature of a
-    /// proxy, nkeys, users, then the single token or user.
+    /// proxy, OIDC tokens, nkeys, users, then the single token or user.
     pub fn decide(&self, attempt: &mut Attempt<'_>) -> Decision {
         let trusted_proxy = match self.proxy(attempt) {
             Ok(trusted) => trusted,
@@ -462,6 +502,9 @@ impl Authenticator {
         }
         if let Some(operators) = &self.operators {
             return token_user::decide(operators, attempt, trusted_proxy);
+        }
+        if let Some(decision) = self.oidc.decide(attempt, self.proxy_required && !trusted_proxy) {
+            return decision;
         }
         let anonymous = attempt.options.user.is_empty()
             && attempt.options.pass.is_empty()
