@@ -261,7 +261,7 @@ impl Stager {
         }
         match outcome {
             HandOver::Owner(pending) if giver.owned => {
-                let queue = if write { &mut self.to_flush } else { &mut self.to_flush_later };
+                let queue = if giver.write { &mut self.to_flush } else { &mut self.to_flush_later };
                 queue.push(stage.egress.token());
                 HandOver::Pending(pending)
             }
