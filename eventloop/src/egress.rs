@@ -227,6 +227,8 @@ pub struct Egress {
     gated: AtomicBool,
     /// Did not drain while a producer was held back: not waited for until its queue has drained.
     lagging: AtomicBool,
+    /// Whether the queue has a fence; changed under its lock.
+    has_fence: AtomicBool,
     closed: AtomicBool,
     /// Times a producer was held back because this queue was nearly full (spec 01 §8.3).
     stalls: AtomicI64,
@@ -269,6 +271,7 @@ impl Egress {
             pending: AtomicUsize::new(0),
             gated: AtomicBool::new(false),
             lagging: AtomicBool::new(false),
+            has_fence: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             stalls: AtomicI64::new(0),
             out_messages: AtomicI64::new(0),
@@ -427,11 +430,13 @@ impl Egress {
         let mut q = self.queue.lock();
         q.fences = q.fences.wrapping_add(1);
         q.fenced.get_or_insert_default();
+        self.has_fence.store(true, Ordering::Release);
     }
 
     /// Whether a fence stands.
+    #[inline]
     pub fn is_fenced(&self) -> bool {
-        self.queue.lock().fenced.is_some()
+        self.has_fence.load(Ordering::Acquire)
     }
 
     /// The owner takes this before it collects what goes in front of the fenced output.
@@ -451,6 +456,7 @@ impl Egress {
             return false;
         }
         let stands = q.fences != mark.fences;
+        self.has_fence.store(stands && q.fenced.is_some(), Ordering::Release);
         match &mut q.fenced {
             Some(fenced) if stands => staged.extend(fenced.drain(..mark.chunks.min(fenced.len()))),
             fenced => staged.extend(fenced.take().into_iter().flatten()),

@@ -770,8 +770,7 @@ impl<S: Service> Core<S> {
         };
         let session = entry.tls.as_ref().map(|t| t.session());
         let result = f(service, conn, &mut io, session);
-        if io.close.is_some()
-            || io.stager.staged_bytes() > OWN_HAND_OVER_BYTES
+        if io.stager.take_meets_fence() || io.close.is_some() || io.stager.staged_bytes() > OWN_HAND_OVER_BYTES
             || !io.hand_over.heavy.is_empty()
 // Handed over with the output of another connection, its own would stay behind the fence.
 || (io.stager.destinations() > 0 && io.egress.is_fenced())

@@ -75,6 +75,8 @@ pub struct Stager {
     parcels: Vec<(Arc<dyn Intake>, Parcel)>,
     /// Something was staged for a queue since it was last asked.
     touched_intake: bool,
+    /// See [`Stager::keep_behind_fence`].
+    meets_fence: bool,
     /// Queues that were full after a hand-over, until somebody deals with it.
     full_intakes: SmallVec<[Arc<dyn Intake>; 2]>,
     mailbox: Option<Arc<Mailbox>>,
@@ -98,6 +100,7 @@ impl Stager {
             staged_bytes: 0,
             parcels: Vec::new(),
             touched_intake: false,
+            meets_fence: false,
             full_intakes: SmallVec::new(),
             mailbox,
             to_flush: Vec::new(),
@@ -179,6 +182,17 @@ impl Stager {
     /// Whether anything is staged for another destination than this one.
     pub fn has_others(&self, own: &Arc<Egress>) -> bool {
         !self.parcels.is_empty() || self.stages.iter().any(|s| !Arc::ptr_eq(&s.egress, own))
+    }
+
+    /// To be called with what is staged for another connection that may have a fence. It is then handed over at
+    /// the end of this turn: later it could not be told from that connection's own output, which passes.
+    #[inline]
+    pub fn keep_behind_fence(&mut self, egress: &Egress) {
+        self.meets_fence |= egress.is_fenced();
+    }
+
+    pub(crate) fn take_meets_fence(&mut self) -> bool {
+        std::mem::take(&mut self.meets_fence)
     }
 
     /// Destinations staged for.

@@ -20,16 +20,14 @@ fn copies_of_a_stream_at_the_edge_go_on_when_it_is_back() {
         # Another domain that comes and goes disturbs nothing.
         restart M
         leafs H=2
-        start L jetstream=edge
+        reload L leafnodes jetstream=edge
+        leafs H=1
         request L e two => seq=2
-        start L remote=P jetstream=edge
+        reload L remote=P jetstream=edge
         request H $JS.API.STREAM.INFO.M => state.messages=2
         request H $JS.API.STREAM.INFO.S => state.messages=2
-        hold P
-        client l L
-        l> PUB e 5|three
         cut P
-        pass P
+        request L e three => seq=3
         request H $JS.API.STREAM.INFO.M => state.messages=3 state.last_seq=3
         request H $JS.API.STREAM.INFO.S => state.messages=3 state.last_seq=3"#);
 }

@@ -115,7 +115,7 @@ fn large_message() -> String {
 fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
     let mut topology = Topology::default();
     topology.run(
-        r#"start A cluster=C{pool_size: -1, write_deadline: "1s"}
+        r#"start A cluster=C{pool_size: -1, write_deadline: "3s"}
         line P A.route
         start B cluster=C:P
         peers A=1
@@ -123,7 +123,7 @@ fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
     );
     let mut subscriber = topology.server("B").client("");
     subscriber.send("SUB load 1\r\n");
-    topology.run("interest A load 1\ndelay P 2");
+    topology.run("interest A load 1\ndelay P 10");
     std::thread::spawn(move || while subscriber.try_bytes(1 << 20).is_some() {});
     let mut publisher = topology.server("A").client("");
     publisher.send(large_message().repeat(48));

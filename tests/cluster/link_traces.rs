@@ -94,7 +94,7 @@ fn a_trace_goes_into_another_account_where_that_is_allowed() {
             sub y B/y y.news.*
             sub z B/z z.news.*
             pub A/x news.a => y z
-            trace A/x news.a => A <A >%3:B; B#1 <%3:A >y stream:Y:y.news.a"
+            trace A/x news.a => A <A >%3:B; B#1 <%3:A >y stream:Y:y.news.a stream:Z:z.news.a"
         ),
     );
 }

@@ -241,6 +241,7 @@ impl Link {
             }
             _ => message.reply,
         };
+        stager.keep_behind_fence(&self.egress);
         let (stage, pool) = stager.stage(&self.egress);
         stage.count(size);
         let out = stage.buffer();
