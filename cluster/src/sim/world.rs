@@ -1,5 +1,6 @@
 //! One run: members, clients and faults, one event after the other.
 
+mod administration;
 mod succession;
 mod trouble;
 
@@ -229,22 +230,6 @@ impl World {
         let here = |(at, server): &(usize, &Server)| server.was_member || self.wanted.contains(at);
         let all = self.servers.iter().enumerate().filter(here).map(|(_, server)| server.id);
         all.filter(|_| self.managed).collect()
-    }
-
-    /// Whether a server can go without anyone waiting for it: no log names it as a member, and no
-    /// damaged member wants to hear from it. Without a meta layer, an operator would have to say
-    /// that it is gone.
-    fn is_free(&self, at: usize) -> bool {
-        let members = &self.members.1.peers;
-        let waits = |server: &Server| match &server.running {
-            Some(it) => {
-                let damaged = !self.managed && it.raft.damaged();
-                damaged || it.raft.members().peers.contains(&self.servers[at].id)
-            }
-            None => true,
-        };
-        let mut others = self.servers.iter().filter(|server| members.contains(&server.id));
-        !members.contains(&self.servers[at].id) && !others.any(waits)
     }
 
     fn members_are_wanted(&self) -> bool {
@@ -729,49 +714,5 @@ impl World {
         let term = raft.hard_state().term;
         let _refused = raft.propose(term, operations, now, &mut effects);
         self.carry_out(at, effects)
-    }
-
-    /// Makes the members those that are wanted, one at a time, as the meta layer would.
-    fn administrate(&mut self) -> Result<(), String> {
-        self.after(Duration::from_millis(40), Happening::Administration);
-        for at in 0..SERVERS {
-            if self.wanted.contains(&at) {
-                let server = &self.servers[at];
-                if server.running.is_none() && !server.was_member {
-                    self.start(at)?;
-                }
-            } else if self.servers[at].was_member && self.is_free(at) {
-                // Removed for good: a later member of this name starts with nothing.
-                self.stop(at, false);
-                let disk = disk(&self.options, self.random.next());
-                let server = &mut self.servers[at];
-                (server.disk, server.was_member) = (disk, false);
-            }
-        }
-        let assigned = self.assigned();
-        for at in 0..SERVERS {
-            if self.servers[at].running.is_some() {
-                let (now, mut effects) = (self.local(at), Effects::default());
-                self.running(at).raft.assign(assigned.clone(), now, &mut effects);
-                self.carry_out(at, effects)?;
-            }
-        }
-        let leads = |at: &usize| self.servers[*at].running.as_ref().is_some_and(|it| it.leading);
-        let Some(leader) = (0..SERVERS).find(leads) else { return Ok(()) };
-        let members = self.running(leader).raft.members();
-        let now = self.local(leader);
-        let mut effects = Effects::default();
-        let id = |at: &usize| self.servers[*at].id;
-        let missing = self.wanted.iter().map(id).find(|id| !members.peers.contains(id));
-        let wanted: Vec<PeerId> = self.wanted.iter().map(id).collect();
-        let superfluous = members.peers.iter().find(|id| !wanted.contains(id));
-        let managed = self.managed;
-        let raft = &mut self.running(leader).raft;
-        match (missing, superfluous) {
-            (Some(id), _) if managed => raft.change(id, true, now, &mut effects),
-            (_, Some(id)) => raft.change(*id, false, now, &mut effects),
-            _ => {}
-        }
-        self.carry_out(leader, effects)
     }
 }
