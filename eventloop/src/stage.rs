@@ -4,6 +4,7 @@
 //! slot; its buffer comes from the thread's pool and normally goes back there right after the write.
 
 use crate::Token;
+use crate::egress::Giver;
 use crate::egress::{Chunk, Egress, HandOver, Staged};
 use crate::intake::{Intake, Parcel};
 use crate::mailbox::Mailbox;
@@ -74,6 +75,8 @@ pub struct Stager {
     parcels: Vec<(Arc<dyn Intake>, Parcel)>,
     /// Something was staged for a queue since it was last asked.
     touched_intake: bool,
+    /// See [`Stager::keep_behind_fence`].
+    meets_fence: bool,
     /// Queues that were full after a hand-over, until somebody deals with it.
     full_intakes: SmallVec<[Arc<dyn Intake>; 2]>,
     mailbox: Option<Arc<Mailbox>>,
@@ -97,6 +100,7 @@ impl Stager {
             staged_bytes: 0,
             parcels: Vec::new(),
             touched_intake: false,
+            meets_fence: false,
             full_intakes: SmallVec::new(),
             mailbox,
             to_flush: Vec::new(),
@@ -180,6 +184,17 @@ impl Stager {
         !self.parcels.is_empty() || self.stages.iter().any(|s| !Arc::ptr_eq(&s.egress, own))
     }
 
+    /// To be called with what is staged for another connection that may have a fence. It is then handed over at
+    /// the end of this turn: later it could not be told from that connection's own output, which passes.
+    #[inline]
+    pub fn keep_behind_fence(&mut self, egress: &Egress) {
+        self.meets_fence |= egress.is_fenced();
+    }
+
+    pub(crate) fn take_meets_fence(&mut self) -> bool {
+        std::mem::take(&mut self.meets_fence)
+    }
+
     /// Destinations staged for.
     pub fn destinations(&self) -> usize {
         self.stages.len()
@@ -216,7 +231,9 @@ impl Stager {
             let owned = self.mailbox.as_ref().is_some_and(|m| Arc::ptr_eq(m, stage.egress.owner()));
             writes += usize::from(owned);
             let write = if owned { writes <= WRITES_AT_ONCE } else { !wide };
-            let result = self.hand_over_stage(&mut stage, now, write, owned);
+            let is_connection = owned && last.is_none_or(|slot| slot == stage.egress.slot());
+            let result =
+                self.hand_over_stage(&mut stage, now, Giver { write, owned, is_connection });
             outcome(&stage.egress, result);
         }
         self.stages = stages;
@@ -233,13 +250,7 @@ impl Stager {
         }
     }
 
-    fn hand_over_stage(
-        &mut self,
-        stage: &mut Stage,
-        now: u64,
-        write: bool,
-        owned: bool,
-    ) -> HandOver {
+    fn hand_over_stage(&mut self, stage: &mut Stage, now: u64, giver: Giver) -> HandOver {
         let mut bytes = stage.chunk_bytes;
         let buffer = std::mem::take(&mut stage.buffer);
         if buffer.is_empty() {
@@ -253,19 +264,18 @@ impl Stager {
         }
         stage.egress.count_delivered(stage.messages, stage.message_bytes, self.wall_nanos);
         let pool = &mut self.pool;
-        let outcome =
-            stage.egress.hand_over(&mut stage.chunks, bytes, write, owned, now, &mut |v| {
-                pool.put_staging(v);
-            });
-        if !owned && matches!(outcome, HandOver::Pending(_)) {
+        let outcome = stage.egress.take_over(&mut stage.chunks, bytes, giver, now, &mut |v| {
+            pool.put_staging(v);
+        });
+        if !giver.owned && matches!(outcome, HandOver::Pending(_)) {
             // The buffers stay with the owner's thread, which has others to give back.
             if let Some(spare) = stage.egress.owner().take_spare() {
                 self.pool.put_staging(spare);
             }
         }
         match outcome {
-            HandOver::Owner(pending) if owned => {
-                let queue = if write { &mut self.to_flush } else { &mut self.to_flush_later };
+            HandOver::Owner(pending) if giver.owned => {
+                let queue = if giver.write { &mut self.to_flush } else { &mut self.to_flush_later };
                 queue.push(stage.egress.token());
                 HandOver::Pending(pending)
             }

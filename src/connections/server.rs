@@ -204,10 +204,17 @@ impl ServerConnections {
     pub fn all_tls(&self) -> Vec<Arc<ServerTls>> {
         let websocket = self.websocket.as_ref().and_then(|port| port.tls());
         let mqtt = self.mqtt.as_ref().and_then(|hub| hub.tls());
+        let links = [
+            self.cluster().and_then(|cluster| cluster.tls()),
+            self.gateways().and_then(|gateways| gateways.tls().own.clone()),
+            self.leafnodes().and_then(|leafnodes| leafnodes.tls().accepted.clone()),
+        ];
+        let links = links.into_iter().flatten().filter_map(|tls| tls.accepts());
         self.tls()
             .into_iter()
             .chain(websocket)
             .chain(mqtt)
+            .chain(links)
             .chain(self.tls_for(ConnectionType::Http))
             .collect()
     }
@@ -231,7 +238,8 @@ impl ServerConnections {
 
     /// Begins anew with what is known of clients' certificates.
     pub fn restart_ocsp_cache(&self) {
-        let verifies = self.all_tls().iter().any(|tls| tls.verifies_status);
+        let verifies = self.all_tls().iter().any(|tls| tls.verifies_status)
+            || self.leafnodes().is_some_and(|leafnodes| leafnodes.tls().verifies_status());
         self.ocsp.restart_cache(&self.options(), verifies);
     }
 
@@ -252,6 +260,11 @@ impl ServerConnections {
             info.port = port.address().map_or(0, |address| address.port().into());
             // Those are for clients of the other port.
             info.connect_urls = self.websocket_urls();
+        }
+        if self.lifetime.is_lame_duck() {
+            // Clients are to go to the other servers.
+            info.connect_urls =
+                self.cluster().map(|c| c.peer_urls(client.is_websocket())).unwrap_or_default();
         }
         edit(&mut info);
         // Serialising a plain structure into memory cannot fail.

@@ -84,7 +84,10 @@ impl Server {
             let name = self.random_text(22);
             self.change_info(|info| info.cluster = name);
         }
-        let tls = cluster.tls.as_ref().map(|tls| LinkTls::new(self, tls, options, &options.routes));
+        let tls = cluster
+            .tls
+            .as_ref()
+            .map(|tls| LinkTls::new(self, "Router", tls, options, &options.routes));
         let tls = tls.transpose().map_err(StartError::Tls)?.map(Arc::new);
         let text = &cluster.advertise;
         if !text.is_empty()
@@ -180,7 +183,8 @@ impl Server {
             self.log.at_level(level, format_args!("{line}"));
         }
         let options = self.options();
-        let mut remotes = options.leafnode.remotes.iter().filter_map(|remote| remote.tls.as_ref());
+        let remotes = options.leafnode.remotes.iter().filter_map(|remote| remote.tls.as_ref());
+        let mut remotes = remotes.chain(&options.leafnode.tls);
         self.warn_of_insecure_links("leafnodes", remotes.any(|tls| tls.insecure));
         let server = self.clone();
         self.lifetime.spawn("leafnodes", move || leafnodes.keep_time(&server))
@@ -199,7 +203,7 @@ impl Server {
     }
 
     /// An operator who has switched off all checks hears of it at every start.
-    fn warn_of_insecure_links(&self, what: &str, insecure: bool) {
+    pub(super) fn warn_of_insecure_links(&self, what: &str, insecure: bool) {
         if insecure {
             self.log.warnf(format_args!(
                 "TLS certificate chain and hostname of solicited {what} will not be verified. DO NOT USE IN \

@@ -18,6 +18,8 @@ pub struct Actor {
     wire: Wire,
     /// Lines that have come and were not expected yet.
     heard: Vec<String>,
+    /// Lines that scripts pass over unless they ask for them, see [`is_noise`].
+    noise: Vec<String>,
     is_server: bool,
 }
 
@@ -31,15 +33,19 @@ fn is_noise(line: &str) -> bool {
 impl Actor {
     /// A client.
     pub fn client(server: &Server, options: &str) -> Actor {
-        let headers = "\"headers\":true,\"no_responders\":true";
+        let mut wire = server.connect();
+        let headers = wire.info["headers"] == true;
         let comma = if options.is_empty() { "" } else { "," };
-        let wire = server.client(&format!("{headers}{comma}{options}"));
-        Actor { wire, heard: Vec::new(), is_server: false }
+        wire.answer_pings();
+        wire.send(format!("CONNECT {{\"verbose\":false,\"headers\":true,\"no_responders\":{headers}{comma}{options}}}\r\nPING\r\n"));
+        wire.until_pong();
+        Actor { wire, heard: Vec::new(), noise: Vec::new(), is_server: false }
     }
 
-    fn server(mut wire: Wire) -> Actor {
+    /// A server that the test plays on this connection.
+    pub fn server(mut wire: Wire) -> Actor {
         wire.answer_pings();
-        Actor { wire, heard: Vec::new(), is_server: true }
+        Actor { wire, heard: Vec::new(), noise: Vec::new(), is_server: true }
     }
 
     /// A server of the cluster `C` that connects to the port for routes. `info` are more members of its INFO.
@@ -94,25 +100,47 @@ impl Actor {
         self.wire.line()
     }
 
+    /// Reads until a line is `wanted`, and forgets the lines before it.
+    pub fn skip_to(&mut self, wanted: impl Fn(&str) -> bool) -> String {
+        for lines in [&mut self.noise, &mut self.heard] {
+            if let Some(at) = lines.iter().position(|line| wanted(line)) {
+                return lines.drain(..=at).next_back().expect("the line");
+            }
+        }
+        loop {
+            let line = self.line_with_payload().expect("the line");
+            println!("    {line}");
+            if wanted(&line) {
+                return line;
+            }
+        }
+    }
+
+    /// Reads until the connection ends.
+    pub fn skip_to_end(&mut self) {
+        while self.wire.try_line().is_some() {}
+    }
+
     /// The next line and its payload; nothing at the end.
+    fn line_with_payload(&mut self) -> Option<String> {
+        let line = self.wire.try_line()?;
+        if !["MSG ", "HMSG ", "RMSG ", "LMSG "].iter().any(|verb| line.starts_with(verb)) {
+            return Some(line);
+        }
+        let size: usize = line.rsplit(' ').next()?.parse().expect("a size");
+        let payload = self.wire.try_bytes(size + 2)?;
+        let payload = String::from_utf8_lossy(&payload[..size]).replace("\r\n", "~");
+        Some(if size > 200 { format!("{line}|…") } else { format!("{line}|{payload}") })
+    }
+
+    /// The same, but for noise.
     fn next(&mut self) -> Option<String> {
         loop {
-            let line = self.wire.try_line()?;
-            let has_payload =
-                ["MSG ", "HMSG ", "RMSG ", "LMSG "].iter().any(|v| line.starts_with(v));
-            if !has_payload {
-                if (self.is_server && is_noise(&line)) || line.is_empty() {
-                    continue;
-                }
+            let line = self.line_with_payload()?;
+            if !(line.is_empty() || (self.is_server && is_noise(&line))) {
                 return Some(line);
             }
-            let size: usize = line.rsplit(' ').next()?.parse().expect("a size");
-            let payload = self.wire.try_bytes(size + 2)?;
-            let payload = String::from_utf8_lossy(&payload[..size]).replace("\r\n", "~");
-            let text = if size > 200 { format!("{line}|…") } else { format!("{line}|{payload}") };
-            if !(self.is_server && is_noise(&text)) {
-                return Some(text);
-            }
+            self.noise.push(line);
         }
     }
 

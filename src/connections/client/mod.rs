@@ -215,7 +215,6 @@ impl Client {
             let server = self.server.clone();
             server.write_info(io.reply(), &self.shared, &mut |info| {
                 info.ldm = true;
-                info.connect_urls.clear();
             });
         }
     }

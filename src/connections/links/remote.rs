@@ -3,6 +3,7 @@
 //! Subscriptions are added to an account many at a time: what one read brought is one change of its sublist.
 
 use crate::core::account::Account;
+use crate::core::delivery::Kind;
 use crate::core::peers::link::{Link, Remote};
 use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
@@ -12,12 +13,18 @@ use hashbrown::HashTable;
 use parser::link::Interest;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// An account that could not be fetched is not asked for again that soon.
+const FETCH_AGAIN: Duration = Duration::from_secs(1);
 
 /// An account that a peer has spoken of.
 struct Known {
     name: Box<str>,
     /// `None` while there is no such account here: what the peer has told of it counts as soon as there is.
     account: Option<Arc<Account>>,
+    /// When it was last asked for in vain.
+    fetched: Option<Instant>,
 }
 
 /// Names one of them.
@@ -28,12 +35,14 @@ pub struct RemoteInterest {
     hasher: RandomState,
     accounts: Vec<Known>,
     by_name: HashMap<Box<str>, AccountAt>,
-    table: HashTable<(AccountAt, Arc<Subscription>)>,
+    table: HashTable<Entry>,
     /// The peer does not name leaf clusters when it ends a subscription: they do not tell subscriptions apart.
     ignores_origins: bool,
     /// To be added to one account, in one go.
     waiting: Vec<Arc<Subscription>>,
     waiting_for: AccountAt,
+    /// The account that was named last; the next line is likely to name it too.
+    last: AccountAt,
 }
 
 impl Default for RemoteInterest {
@@ -46,15 +55,29 @@ impl Default for RemoteInterest {
             ignores_origins: false,
             waiting: Vec::new(),
             waiting_for: 0,
+            last: 0,
         }
     }
 }
 
+/// A subscription with its account and its hash, by which the table grows without looking at it.
+type Entry = (AccountAt, Arc<Subscription>, u32);
+
+/// What the table takes for a hash: it looks at both ends.
+fn widened(hash: u32) -> u64 {
+    u64::from(hash) << 32 | u64::from(hash)
+}
+
 type Key<'a> = (AccountAt, &'a [u8], &'a [u8], Option<&'a [u8]>);
 
-fn key(entry: &(AccountAt, Arc<Subscription>), ignores_origins: bool) -> Key<'_> {
+fn key(entry: &Entry, ignores_origins: bool) -> Key<'_> {
     let origin = if ignores_origins { &[] } else { entry.1.sid() };
     (entry.0, origin, entry.1.subject(), entry.1.queue())
+}
+
+/// Imports are applied where a message enters the cluster, so only leafnodes get imported streams.
+fn is_leafnode(subscription: &Arc<Subscription>) -> bool {
+    subscription.link().is_some_and(|link| link.kind == Kind::Leaf)
 }
 
 /// Another subscription to the same.
@@ -76,22 +99,60 @@ impl RemoteInterest {
         if self.ignores_origins { &[] } else { origin }
     }
 
-    fn at(&mut self, server: &ServerCore, name: &[u8]) -> AccountAt {
-        let name = std::str::from_utf8(name).unwrap_or_default();
-        if let Some(at) = self.by_name.get(name) {
-            return *at;
+    #[inline]
+    fn find(&mut self, name: &[u8]) -> Option<AccountAt> {
+        if self.accounts.get(self.last as usize).is_none_or(|last| last.name.as_bytes() != name) {
+            self.last = *self.by_name.get(std::str::from_utf8(name).ok()?)?;
         }
-        // Peers speak of accounts that exist somewhere; there are as many as the cluster has.
-        let at = self.accounts.len() as AccountAt;
-        self.accounts.push(Known { name: name.into(), account: server.account(name) });
-        self.by_name.insert(name.into(), at);
-        at
+        Some(self.last)
     }
 
-    /// The account of that name, if there is one.
+    fn at(&mut self, server: &ServerCore, name: &[u8]) -> AccountAt {
+        if let Some(at) = self.find(name) {
+            return at;
+        }
+        let name = std::str::from_utf8(name).unwrap_or_default();
+        // Peers subscribe in accounts that exist somewhere; there are as many as the cluster has.
+        let next = self.accounts.len() as AccountAt;
+        *self.by_name.entry(name.into()).or_insert_with(|| {
+            self.accounts.push(Known {
+                name: name.into(),
+                account: server.account(name),
+                fetched: None,
+            });
+            next
+        })
+    }
+
+    /// The account of that name, if there is one. A name that is none leaves nothing behind.
+    #[inline]
     pub fn account(&mut self, server: &ServerCore, name: &[u8]) -> Option<&Arc<Account>> {
-        let at = self.at(server, name);
+        let at = match self.find(name) {
+            Some(at) => at,
+            None => {
+                server.account(std::str::from_utf8(name).ok()?)?;
+                self.at(server, name)
+            }
+        };
         self.accounts.get(at as usize)?.account.as_ref()
+    }
+
+    /// Has an account fetched that the peer has subscribed in, where accounts come from a resolver.
+    pub fn fetch_account(&mut self, server: &ServerCore, name: &[u8]) {
+        let known = self.find(name).and_then(|at| self.accounts.get_mut(at as usize));
+        if let Some(known) = known.filter(|k| k.fetched.is_none_or(|at| at.elapsed() > FETCH_AGAIN))
+        {
+            known.fetched = Some(Instant::now());
+            server.fetch_account_then(known.name.to_string(), Box::new(|_| {}));
+        }
+    }
+
+    /// Whether the peer has told of a queue group in that account.
+    pub fn has_queue_group(&mut self, account: &[u8]) -> bool {
+        let at = self.find(account);
+        self.table
+            .iter()
+            .any(|(of, subscription, _)| Some(*of) == at && subscription.queue().is_some())
     }
 
     /// How many subscriptions there are.
@@ -103,9 +164,10 @@ impl RemoteInterest {
     pub fn weight(&self, subject: &[u8], queue: Option<&[u8]>, origin: &[u8]) -> u32 {
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (0, self.origin(origin), subject, queue);
-        let found =
-            self.table.find(self.hasher.hash_one(wanted), |entry| key(entry, ignores) == wanted);
-        found.map_or(0, |(_, subscription)| match &subscription.to {
+        let found = self.table.find(widened(self.hasher.hash_one(wanted) as u32), |entry| {
+            key(entry, ignores) == wanted
+        });
+        found.map_or(0, |(_, subscription, _)| match &subscription.to {
             Destination::Link(remote) if queue.is_some() => remote.weight(),
             _ => 1,
         })
@@ -123,8 +185,8 @@ impl RemoteInterest {
         let at = self.at(server, account);
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (at, self.origin(what.origin), what.subject, what.queue);
-        let hash = self.hasher.hash_one(wanted);
-        if let Some((_, known)) = self.table.find(hash, |entry| key(entry, ignores) == wanted) {
+        let hash = widened(self.hasher.hash_one(wanted) as u32);
+        if let Some((_, known, _)) = self.table.find(hash, |entry| key(entry, ignores) == wanted) {
             if what.queue.is_some()
                 && let Destination::Link(remote) = &known.to
                 && remote.weight() != what.weight
@@ -144,10 +206,8 @@ impl RemoteInterest {
         }
         let to = Destination::Link(Remote::new(link.clone(), what.weight));
         let subscription = Arc::new(Subscription::new(what.subject, what.queue, what.origin, to));
-        let hasher = &self.hasher;
-        self.table.insert_unique(hash, (at, subscription.clone()), |entry| {
-            hasher.hash_one(key(entry, ignores))
-        });
+        self.table
+            .insert_unique(hash, (at, subscription.clone(), hash as u32), |entry| widened(entry.2));
         if self.waiting_for != at {
             self.flush();
             self.waiting_for = at;
@@ -157,21 +217,24 @@ impl RemoteInterest {
     }
 
     /// The peer has ended a subscription. One that it never told of is no mistake.
-    pub fn unsubscribe(&mut self, server: &ServerCore, account: &[u8], what: &Interest<'_>) {
-        let at = self.at(server, account);
+    pub fn unsubscribe(&mut self, account: &[u8], what: &Interest<'_>) {
+        let Some(at) = self.find(account) else { return };
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (at, self.origin(what.origin), what.subject, what.queue);
-        let hash = self.hasher.hash_one(wanted);
+        let hash = widened(self.hasher.hash_one(wanted) as u32);
         let Ok(found) = self.table.find_entry(hash, |entry| key(entry, ignores) == wanted) else {
             return;
         };
-        let ((_, subscription), _) = found.remove();
+        let ((_, subscription, _), _) = found.remove();
         self.flush();
         subscription.close();
         if let Some(account) =
             self.accounts.get(at as usize).and_then(|known| known.account.as_ref())
         {
             account.unsubscribe(&subscription);
+            if is_leafnode(&subscription) {
+                account.remove_shadows(&[subscription]);
+            }
         }
     }
 
@@ -185,6 +248,9 @@ impl RemoteInterest {
         if let Some(account) = known.and_then(|known| known.account.as_ref()) {
             // A subject that is none reaches nobody; the peer keeps its connection.
             let _refused = account.subscribe_many(&self.waiting);
+            if self.waiting.first().is_some_and(is_leafnode) {
+                account.add_shadows(&self.waiting);
+            }
         }
         self.waiting.clear();
         self.waiting.shrink_to(64);
@@ -209,7 +275,7 @@ impl RemoteInterest {
         if changed.is_empty() {
             return;
         }
-        for (at, subscription) in &mut self.table {
+        for (at, subscription, _) in &mut self.table {
             let Some((before, _, ended, its)) = changed.get_mut(at) else { continue };
             if before.is_some() {
                 // One that has ended cannot begin again.
@@ -236,15 +302,21 @@ impl RemoteInterest {
     pub fn forget_account(&mut self, name: &str) {
         self.flush();
         let Some(at) = self.by_name.get(name).copied() else { return };
-        let gone: Vec<_> = self.table.extract_if(|entry| entry.0 == at).map(|(_, s)| s).collect();
+        let gone: Vec<_> =
+            self.table.extract_if(|entry| entry.0 == at).map(|(_, s, _)| s).collect();
         self.end(at, &gone);
     }
 
     /// Removes everything; the connection has ended.
     pub fn forget_all(&mut self) {
+        self.forget(|_| true);
+    }
+
+    /// Removes the subscriptions whose subject is `unwanted`.
+    pub fn forget(&mut self, unwanted: impl Fn(&[u8]) -> bool) {
         self.flush();
         let mut by_account: HashMap<AccountAt, Vec<Arc<Subscription>>> = HashMap::new();
-        for (at, subscription) in std::mem::take(&mut self.table) {
+        for (at, subscription, _) in self.table.extract_if(|entry| unwanted(entry.1.subject())) {
             by_account.entry(at).or_default().push(subscription);
         }
         for (at, gone) in by_account {
@@ -260,6 +332,9 @@ impl RemoteInterest {
             self.accounts.get(at as usize).and_then(|known| known.account.as_ref())
         {
             account.unsubscribe_many(gone);
+            if gone.first().is_some_and(is_leafnode) {
+                account.remove_shadows(gone);
+            }
         }
     }
 }

@@ -55,13 +55,14 @@ impl Accounts {
         let cache = !o.no_sublist_cache;
         let expiry = Arc::new(Expiry::default());
         let results = Arc::new(Results::default());
-        let domain = Arc::new(DomainMappings::default());
+        let domain = Arc::new(DomainMappings::new(o.default_js_domain.clone()));
         let mut by_name = BTreeMap::new();
         let empty = |name: &str| {
             let mut made = Account::new(name, AccountLimits::default(), cache);
             made.expiry = expiry.clone();
             made.results = results.clone();
             made.domain = domain.clone();
+            made.set_mappings(None);
             Arc::new(made)
         };
         // Of several entries of one name the last is meant, but there is only one `$G`.
@@ -306,13 +307,6 @@ impl Accounts {
         let _changing = self.changing.lock();
         let system = self.system.as_ref().map_or_else(String::new, |system| system.name.clone());
         self.domain.set(system, to_system, to_others);
-        self.renew_mappings();
-    }
-
-    /// Adds to some accounts the mapping to their default JetStream domain, for good.
-    pub fn map_default_domains(&self, defaults: super::mappings::DefaultDomains) {
-        let _changing = self.changing.lock();
-        self.domain.set_defaults(defaults);
         self.renew_mappings();
     }
 

@@ -28,7 +28,6 @@ use crate::base::config::options::Options;
 use crate::base::config::options::auth::{
     AuthCallout, ConnectionType, ConnectionTypes, Permissions as Configured,
 };
-use crate::base::config::options::listen::Port;
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::secret::Secret;
 use crate::base::config::text::quote;
@@ -122,19 +121,11 @@ struct Door {
     maps_certificates: bool,
     /// Its block has credentials or a user without any of its own.
     overrides: bool,
-    /// There is such a port.
-    exists: bool,
 }
 
 impl Door {
     /// The door of a port with a block of its own, which says what counts there if it has any credentials.
-    fn own(
-        standard: &Door,
-        port: Port,
-        tls: &Option<TlsOptions>,
-        single: Single,
-        user: &str,
-    ) -> Door {
+    fn own(standard: &Door, tls: &Option<TlsOptions>, single: Single, user: &str) -> Door {
         let overrides = !(matches!(single, Single::None) && user.is_empty());
         let base = if overrides {
             Door { single, no_auth_user: user.to_owned(), ..standard.clone() }
@@ -143,12 +134,33 @@ impl Door {
         };
         // This flag is always that of the port's own block.
         let maps_certificates = maps(tls);
-        Door { maps_certificates, overrides, exists: port.is_set(), ..base }
+        Door { maps_certificates, overrides, ..base }
     }
 }
 
 fn maps(tls: &Option<TlsOptions>) -> bool {
     tls.as_ref().is_some_and(|tls| tls.verify_and_map)
+}
+
+/// The kinds of connections for which a certificate can name one of the server's users.
+fn certified_kinds(o: &Options) -> Vec<ConnectionType> {
+    let (websocket, leaf) = (&o.websocket, &o.leafnode);
+    let websocket_verifies =
+        websocket.port.is_set() && websocket.tls.as_ref().is_some_and(|tls| tls.verify);
+    let mqtt = o.mqtt.port.is_set() && maps(&o.mqtt.tls);
+    let has_own_users =
+        !(leaf.username.is_empty() && leaf.nkey.is_empty() && leaf.users.is_empty());
+    let leafnode = leaf.port.is_set() && maps(&leaf.tls) && !has_own_users;
+    let kinds = [
+        (ConnectionType::Standard, maps(&o.tls)),
+        (ConnectionType::Websocket, websocket.port.is_set() && maps(&websocket.tls)),
+        (ConnectionType::Mqtt, mqtt),
+        (ConnectionType::MqttWs, mqtt && websocket_verifies),
+        (ConnectionType::Http, o.http_gateway.port.is_set() && maps(&o.http_gateway.tls)),
+        (ConnectionType::Leafnode, leafnode),
+        (ConnectionType::LeafnodeWs, leafnode && websocket_verifies),
+    ];
+    kinds.into_iter().filter_map(|(kind, maps)| maps.then_some(kind)).collect()
 }
 
 /// A connection that wants to authenticate.
@@ -252,6 +264,10 @@ pub struct Authenticator {
     websocket: Door,
     /// The port for clients of MQTT.
     mqtt: Door,
+    leafnode: Door,
+    leafnode_over_websocket: Door,
+    /// The kinds of connections for which a certificate can name a user.
+    certified: Vec<ConnectionType>,
     /// The port of the HTTP gateway.
     http: Door,
     oidc: oidc::Providers,
@@ -340,25 +356,28 @@ impl Authenticator {
                     .map(|name| format!("Authorization callout user {} not valid", quote(name))),
             );
         }
-        let standard = Door {
-            single,
-            no_auth_user,
-            maps_certificates: maps(&o.tls),
-            overrides: false,
-            exists: true,
-        };
+        let standard =
+            Door { single, no_auth_user, maps_certificates: maps(&o.tls), overrides: false };
         let (w, m) = (&o.websocket, &o.mqtt);
         let single = Single::new(&w.token, &w.username, &w.password);
-        let websocket = Door::own(&standard, w.port, &w.tls, single, &w.no_auth_user);
+        let websocket = Door::own(&standard, &w.tls, single, &w.no_auth_user);
         let single = Single::new(&m.token, &m.username, &m.password);
-        let mqtt = Door::own(&standard, m.port, &m.tls, single, &m.no_auth_user);
-        let http = Door::own(&standard, o.http_gateway.port, &o.http_gateway.tls, Single::None, "");
+        let mqtt = Door::own(&standard, &m.tls, single, &m.no_auth_user);
+        let leafnode = Door { maps_certificates: maps(&o.leafnode.tls), ..standard.clone() };
+        let mut leafnode_over_websocket = leafnode.clone();
+        if !w.no_auth_user.is_empty() {
+            leafnode_over_websocket.no_auth_user.clone_from(&w.no_auth_user);
+        }
+        let http = Door::own(&standard, &o.http_gateway.tls, Single::None, "");
         Authenticator {
             users,
             nkeys,
             standard,
             websocket,
             mqtt,
+            leafnode,
+            leafnode_over_websocket,
+            certified: certified_kinds(o),
             http,
             oidc: oidc::Providers::new(o),
             no_auth_user_is_internal: internal_user.is_some(),
@@ -410,6 +429,8 @@ impl Authenticator {
         match kind {
             ConnectionType::Websocket => &self.websocket,
             ConnectionType::Mqtt | ConnectionType::MqttWs => &self.mqtt,
+            ConnectionType::Leafnode => &self.leafnode,
+            ConnectionType::LeafnodeWs => &self.leafnode_over_websocket,
             ConnectionType::Http => &self.http,
             _ => &self.standard,
         }
@@ -517,17 +538,7 @@ impl Authenticator {
     fn needs_certificate(&self, attempt: &Attempt<'_>) -> Option<Denial> {
         let user = self.users.get(&attempt.options.user)?;
         let types = &user.connection_types;
-        let kinds = [
-            ConnectionType::Standard,
-            ConnectionType::Websocket,
-            ConnectionType::Mqtt,
-            ConnectionType::MqttWs,
-            ConnectionType::Http,
-        ];
-        let mapped = kinds.into_iter().any(|kind| {
-            let door = self.door(kind);
-            door.exists && door.maps_certificates && types.allows(kind)
-        });
+        let mapped = self.certified.iter().any(|kind| types.allows(*kind));
         let certificate_only = user.password.is_empty()
             && user.name != self.door(attempt.kind).no_auth_user
             && types.allows(attempt.kind)

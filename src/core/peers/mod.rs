@@ -5,6 +5,7 @@ mod client;
 mod client_info;
 mod closed;
 pub mod compression;
+pub mod filter;
 pub mod link;
 mod links;
 pub mod mqtt;

@@ -288,7 +288,6 @@ pub fn fetch_stored_accounts(server: &ServerServices) {
 /// What keeps it from starting, as the reference words it.
 pub fn start(server: &Arc<ServerServices>) -> Result<Option<Arc<Handle>>, StartError> {
     let options = server.options();
-    server.map_default_domains(domain::defaults(&options.default_js_domain));
     if !options.jetstream.enabled {
         return Ok(None);
     }
