@@ -211,6 +211,12 @@ impl Cluster {
         if self.awaits_adopted_consumers(account, name, turn) {
             return;
         }
+        if new.restore_state.is_some() && origin == Origin::Log && old.is_none() {
+            if let Some(waiting) = self.follow_restore(new, turn) {
+                self.follow_stream(&waiting, None, origin, turn);
+            }
+            return;
+        }
         let reply = Reply::of_stream(new, old);
         match self.host_stream(new, turn) {
             Ok(id) => {
@@ -247,6 +253,9 @@ impl Cluster {
             }
             None => {
                 let (created, is_replica) = (new.created, group.is_replicated());
+                if is_replica {
+                    self.set_aside_unsynced(account, new.name(), turn);
+                }
                 let (id, is_new) = turn
                     .engine
                     .host_stream(account, config, created, is_replica, turn.now, turn.out)?;
