@@ -6,7 +6,6 @@ mod certificates;
 #[allow(dead_code)] // Shared with the tests of security.
 #[path = "../security/realm.rs"]
 mod realm;
-#[allow(dead_code)] // Shared with the tests of TLS.
 #[path = "../support/responder.rs"]
 mod responder;
 #[path = "../support/mod.rs"]
