@@ -289,8 +289,14 @@ impl Driver {
                     }
                     Task::Review => self.review(now),
                     Task::Consumers(consumers) => {
+                        let server = self.context.server();
                         for entry in self.accounts.values_mut() {
                             entry.sessions.set_consumers(consumers);
+                            let options = server.options();
+                            let is_configured = options.mqtt.stream_replicas > 0;
+                            entry
+                                .sessions
+                                .set_replicas(stream_replicas(&options, server), is_configured);
                         }
                     }
                 }

@@ -352,6 +352,12 @@ impl Sessions {
         self.desk.settings.consumers = consumers;
     }
 
+    /// Streams that are created from now on get this many replicas; see [`Settings::replicas`].
+    pub fn set_replicas(&mut self, replicas: usize, is_configured: bool) {
+        self.desk.settings.replicas = replicas;
+        self.desk.settings.replicas_configured = is_configured;
+    }
+
     /// The settings in force.
     pub fn settings(&self) -> &Settings {
         &self.desk.settings
