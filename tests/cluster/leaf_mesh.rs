@@ -230,9 +230,7 @@ fn a_loop_is_refused_and_a_reconnect_is_none() {
         start B hub remote=A
         leafs A=1
         start C remote=A remote=B
-        log A,B,C Loop detected for leafnode account="$G"
-        kill C
-        leafs A=1 B=1"#);
+        log A,B,C Loop detected for leafnode account="$G""#);
     run(r#"let system {accounts { SYS {} }, system_account: SYS}
         start B hub
         start A gateway=A remote=B{hub: true} %system

@@ -4,6 +4,7 @@
 
 use super::{Measurement, Report, Responder, Tracked, sampling::HeaderMap};
 use crate::core::peers::ClientShared;
+use cluster::links::gateways::replies::way_back;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -124,7 +125,9 @@ impl Halves {
     /// What another server has told.
     pub fn theirs(&mut self, message: &[u8], now: Instant) -> Result<Option<Report>, String> {
         let heard: Heard = serde_json::from_slice(message).map_err(|e| e.to_string())?;
-        let reply = heard.req_id.into_bytes();
+        // Servers of the reference name the request with the way back to this cluster.
+        let named = heard.req_id.as_bytes();
+        let reply = way_back(named).map_or(named, |way| way.subject).to_vec();
         Ok(match self.0.remove(&reply) {
             Some((_, Known::Ours(report))) => Some(merged(*report, heard.m2)),
             _ => {
