@@ -58,7 +58,7 @@ mod tests {
         assert_eq!(judge(&Info::default()), Err(Reason::WrongPort));
         let other = Info { gateway: "C".into(), ..good.clone() };
         assert_eq!(judge(&other), Err(Reason::WrongGateway));
-        assert_eq!(judge(&Info { gateway_iom: false, ..good }), Err(Reason::WrongGateway));
+        assert_eq!(judge(&Info { gateway_iom: false, ..good }), Ok(()), "a server before 2.9");
     }
 
     #[test]
