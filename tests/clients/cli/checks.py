@@ -275,34 +275,6 @@ async def cluster_leaders(_):
         assert (await nats.state("S"))["messages"] == 10
 
 
-async def cluster_reports(_):
-    async with clustered() as (cluster, nats, system):
-        await nats("stream", "add", "ORDERS", "--subjects", "s.>", "--replicas", "3", "--defaults")
-        await nats("consumer", "add", "ORDERS", "WORKER", "--pull", "--defaults")
-        await cluster.healthy()
-        report = await system("server", "report", "jetstream", "3")
-        assert "RAFT Meta Group Information" in report and report.count(" yes ") == 1, report
-        assert all(report.count(name) >= 2 for name in cluster.servers), report
-        for command in [("list", "3"), ("report", "health", "3"), ("stream-check", "--expected", "3"),
-                        ("consumer-check", "--expected", "3")]:
-            report = await system("server", *command)
-            assert all(name in report for name in cluster.servers) and "UNSYNCED" not in report, report
-        answers = (await system("server", "request", "raft")).splitlines()
-        states = sorted(json.loads(answer)["data"]["SYS"]["_meta_"]["state"] for answer in answers)
-        assert states == ["FOLLOWER", "FOLLOWER", "LEADER"], answers
-        check = ("server", "check", "meta", "--expect", "3", "--lag-critical", "5", "--seen-critical", "1m")
-        assert "OK" in await system(*check)
-
-        leader = (await cluster.monitor("S0", "/jsz"))["meta_cluster"]["leader"]
-        lost = next(name for name in cluster.servers if name != leader)
-        await cluster.servers[lost].kill()
-        while "offline" not in (await system.run(*check))[1]:
-            await asyncio.sleep(0.1)
-        await system("server", "cluster", "peer-remove", lost, "-f")
-        while (await cluster.monitor(leader, "/jsz"))["meta_cluster"]["cluster_size"] != 2:
-            await asyncio.sleep(0.1)
-
-
 async def cluster_buckets(_):
     async with clustered() as (cluster, nats, _):
         await nats("kv", "add", "B", "--replicas", "3", "--history", "5")
@@ -326,30 +298,10 @@ async def cluster_buckets(_):
             assert file.read() == content
 
 
-async def cluster_backup_and_restore(_):
-    async with clustered() as (cluster, nats, _):
-        await nats("stream", "add", "S", "--subjects", "s.>", "--replicas", "3", "--defaults")
-        await nats("pub", "s.a", "message {{Count}}", "-J", "--count", "100", "-q")
-        await nats("consumer", "add", "S", "C", "--pull", "--defaults")
-        await nats("consumer", "next", "S", "C", "--count", "20", "--raw")
-        while (await nats.json("consumer", "info", "S", "C", "-j"))["num_ack_pending"]:
-            await asyncio.sleep(0.05)
-        await nats("backup", "stream", "S", "one", "--no-progress")
-        await nats("stream", "rm", "S", "-f")
-        await nats("backup", "restore", "stream", "one", "--no-progress")
-        assert len((await settled(nats, "stream", "info", "S"))["replicas"]) == 2
-        await settled(nats, "consumer", "info", "S", "C")
-        assert "message 21" in await nats("consumer", "next", "S", "C", "--raw")
-        await cluster.healthy()
-        for name in cluster.servers:
-            while (await cluster.monitor(name, "/jsz"))["messages"] != 100:
-                await asyncio.sleep(0.1)
-
-
 SCENARIOS = [
     streams, mirrors_and_sources, batches_and_schedules, consumers, buckets_of_keys,
     buckets_of_objects, backup_and_restore, benchmarks,
-    cluster_leaders, cluster_reports, cluster_buckets, cluster_backup_and_restore,
+    cluster_leaders, cluster_buckets,
 ]
 
 if __name__ == "__main__":

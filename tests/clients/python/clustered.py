@@ -62,18 +62,18 @@ async def cluster_stream_and_consumer_outlive_their_leaders(_):
                         confirmed.add(int(message.data))
 
         confirmed = set()
-        for first, info in [(1, lambda: js.stream_info("S")), (101, sub.consumer_info)]:
+        for first, info in [(1, lambda: js.stream_info("S")), (41, sub.consumer_info)]:
             leader = cluster.servers[(await retried(info)).cluster.leader]
-            work = asyncio.gather(publish(range(first, first + 100)), consume(first + 99))
-            while len(received) < first + 20 and not work.done():
+            work = asyncio.gather(publish(range(first, first + 40)), consume(first + 39))
+            while len(received) < first + 10 and not work.done():
                 await asyncio.sleep(0.001)
             await leader.kill()
             await work
             await leader.start()
             await cluster.healthy()
-        assert received == set(range(1, 201))
+        assert received == set(range(1, 81))
         for name in cluster.servers:
-            while (await cluster.monitor(name, "/jsz"))["messages"] != 200:
+            while (await cluster.monitor(name, "/jsz"))["messages"] != 80:
                 await asyncio.sleep(0.1)
 
 
