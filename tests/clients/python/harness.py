@@ -13,6 +13,8 @@ import traceback
 import urllib.request
 
 SCENARIO_SECONDS = 40
+# Scenarios named `cluster_…` start three servers and wait for several elections.
+CLUSTER_SECONDS = 100
 STEP_SECONDS = 15
 
 
@@ -196,7 +198,7 @@ async def run_with_store(language, scenarios, store):
             name = scenario.__name__
             began = time.monotonic()
             try:
-                await asyncio.wait_for(scenario(server), SCENARIO_SECONDS)
+                await asyncio.wait_for(scenario(server), CLUSTER_SECONDS if name.startswith("cluster_") else SCENARIO_SECONDS)
             except Exception as error:
                 failed += 1
                 print(f"not ok {language} {name}: {type(error).__name__}: {error}")
