@@ -5,5 +5,23 @@ mod support;
 
 mod harness;
 
+#[allow(dead_code)] // Shared with the tests of MQTT.
+#[path = "../mqtt/wire.rs"]
+mod mqtt_wire;
+#[allow(dead_code)] // Shared with the tests of security.
+#[path = "../security/realm.rs"]
+mod realm;
+
+mod accounts;
+mod api;
+mod domains;
+mod durability;
 mod extensions;
 mod forming;
+mod health;
+mod members;
+mod monitoring;
+mod mqtt;
+mod peers;
+
+use support::connect_line;

@@ -1,6 +1,7 @@
 //! What a consumer tells about itself (spec 07b §B1.3).
 
 use super::{Consumer, Mode, Turn};
+use crate::api::responses::ClusterInfo;
 use crate::api_error::ApiError;
 use crate::config::ConsumerConfig;
 use crate::time::{DateTime, Timestamp};
@@ -39,6 +40,9 @@ pub struct ConsumerInfo {
     pub num_waiting: usize,
     /// Messages to be delivered.
     pub num_pending: u64,
+    /// The servers that have it, in a cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<Box<ClusterInfo>>,
     /// Whether anybody listens on its deliver subject.
     #[serde(skip_serializing_if = "is_false")]
     pub push_bound: bool,
@@ -143,22 +147,31 @@ impl Consumer {
             }
             ack_floor = state.ack_floor;
         }
+        // A follower delivers nothing: it shows the state that its group has committed.
+        let agreed = self.agreed_state().filter(|_| self.is_asleep());
+        if let Some(state) = agreed {
+            (delivered, ack_floor) = (state.delivered, state.ack_floor);
+        }
         let remaining = self.pause_remaining(turn.now);
         let is_redelivered = |count: &&i64| **count > 0;
         // Where nothing is delivered again, the count would only tell what was given up.
         let num_redelivered = if config.max_deliver == 1 {
             0
+        } else if let Some(state) = agreed {
+            state.redelivered.len()
         } else {
             self.progress.redelivered.values().filter(is_redelivered).count()
         };
         ConsumerInfo {
+            cluster: None,
             stream_name: self.stream().to_owned(),
             name: self.name().to_owned(),
             created: self.created,
             config: Some(config.clone()),
             delivered: SequenceInfo { sequence: delivered, last_active: self.last_delivery },
             ack_floor: SequenceInfo { sequence: ack_floor, last_active: self.last_ack },
-            num_ack_pending: self.num_ack_pending(),
+            num_ack_pending: agreed
+                .map_or_else(|| self.num_ack_pending(), |state| state.pending.len()),
             num_redelivered,
             num_waiting: match &self.mode {
                 Mode::Pull(pull) => pull.waiting.len(),

@@ -135,6 +135,11 @@ pub trait Outside {
     /// go to [`JetStream::interest_changed`](super::JetStream::interest_changed).
     fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: u64) -> bool;
 
+    /// Asks for the claims of an account that is not loaded. Whether they may come.
+    fn load_account(&mut self, _account: &str) -> bool {
+        false
+    }
+
     /// A stream has this configuration from now on, or is gone: publishers on this server are to keep to
     /// its [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers ignores it.
     fn limit_rate(&mut self, _account: &str, _stream: &str, _config: Option<&StreamConfig>) {}

@@ -350,7 +350,9 @@ impl JetStream {
         account: &str,
         config: &StreamConfig,
     ) -> Result<(), ApiError> {
-        check_replicas(config)?;
+        if self.settings.clustered.is_none() {
+            check_replicas(config)?;
+        }
         check_origin_filters(config)?;
         self.check_overlap(account, config)
     }
@@ -709,7 +711,7 @@ impl JetStream {
     }
 
     /// Stops a stream and forgets it. What it has in files stays there.
-    pub(super) fn unload_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
+    pub fn unload_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         self.abort_snapshots_of(id, now, out);
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let bytes = entry.stream.store().fast_state().bytes;

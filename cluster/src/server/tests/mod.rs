@@ -3,5 +3,11 @@
 mod consuming;
 mod copying;
 mod extensions;
+mod features;
 mod net;
 mod placing;
+mod repairing;
+mod scenarios;
+mod script;
+mod simulation;
+mod transit;
