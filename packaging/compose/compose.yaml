@@ -4,7 +4,7 @@
 x-server: &server
   image: nats-server
   build: { context: ../.., dockerfile: packaging/docker/Dockerfile }
-  command: [--config, /etc/nats/cluster.conf]
+  command: [--config, /etc/nats/cluster.conf, --store_dir, /data]
   configs: [{ source: cluster, target: /etc/nats/cluster.conf }]
   restart: unless-stopped
 

@@ -45,7 +45,7 @@ fn a_server_without_streams_passes_requests_to_its_default_domain() {
         request L/x $JS.API.STREAM.CREATE.T {"name":"T"} => config.name=T
         start H hub jetstream %with
         start L remote=x@H{account: X} jetstream %with
-        log L name that domain in the client
+        log L name that in the client
         request H/x $JS.API.STREAM.CREATE.U {"name":"U"} => *#1
         request L/x $JS.API.INFO => *#1 *.streams=0
         fail F jetstream=own %with {default_js_domain { X: hub }} => default_js_domain contains account name "X" with enabled JetStream"#);

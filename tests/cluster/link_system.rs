@@ -116,6 +116,8 @@ fn subscribers_of_leafnodes_are_counted_if_these_share_the_system_account() {
 
 #[test]
 fn the_connections_of_a_server_that_leaves_do_not_count_any_more() {
+    // A subscriber may get the event before the system thread of B does. The first ping ends behind the
+    // event on the route, the second one behind it in the inbox of that thread.
     run(r#"let accounts accounts=SYS account=X{limits: { max_connections: 2 }}
         start A cluster=C %accounts
         client a A/x
@@ -125,6 +127,8 @@ fn the_connections_of_a_server_that_leaves_do_not_count_any_more() {
         request B/sys $SYS.REQ.SERVER.PING => *#2
         b: nonsense~
         event counts server.name=A conns=1
+        request B/sys $SYS.REQ.SERVER.PING => *#2
+        request B/sys $SYS.REQ.SERVER.PING => *#2
         client b B/x
         open c B.client
         c: CONNECT {"user":"x","pass":"p"}~PING~

@@ -6,6 +6,7 @@ use super::support::Server;
 use super::wire::{Device, Hello};
 use super::{support, support::wait_until};
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 const HUB: &str = "jetstream { domain: hub, store_dir: store }";
 
@@ -39,13 +40,16 @@ fn edge_config(hub: SocketAddr, login: &str, mqtt: &str, others: &str) -> String
 fn wait_for_hub(edge: &Server) {
     edge.wait_for_monitor("/leafz?subs=1", |leafz| {
         let interest = leafz["leafs"][0]["subscriptions_list"].to_string();
-        interest.contains("$JS.hub.API.") || interest.contains("$JS.API.")
+        interest.contains("$JS.hub.API.STREAM.") || interest.contains("$JS.API.")
     });
 }
 
 /// What a new client finds retained, as topic and payload.
 fn retained(server: &Server) -> Vec<(String, String)> {
-    let messages = Device::connect(server, &Hello::clean("reader")).retained("#");
+    // One id on both servers would look like two devices that throw each other out.
+    static READERS: AtomicUsize = AtomicUsize::new(0);
+    let id = format!("reader-{}", READERS.fetch_add(1, Ordering::Relaxed));
+    let messages = Device::connect(server, &Hello::clean(&id)).retained("#");
     messages.into_iter().map(|message| (message.topic, message.payload)).collect()
 }
 
@@ -105,7 +109,7 @@ fn a_leafnode_with_its_own_streams_has_its_own_sessions() {
     let first = edge(&hub, "", "", &own);
     let mut device = Device::connect(&first, &Hello::new("device"));
     device.subscribe(&[("a", 1), ("kept", 0)]);
-    device.publish("kept", 0, true, "at the edge");
+    device.send(device.publish_packet("kept", 1, 0, &[], b"at the edge"));
     assert_eq!(device.receive().payload, "at the edge");
     device.leave();
     // The same id is somebody else at the hub, where nothing is retained.
@@ -145,7 +149,7 @@ fn devices_of_both_servers_reach_each_other_through_one_jetstream() {
             let mut device = Device::connect(to, &Hello::clean(&format!("to-{at}")));
             assert_eq!(device.subscribe(&[("foo", 1)]), [1]);
             for (n, from) in servers.into_iter().enumerate() {
-                let mut publisher = Device::connect(from, &Hello::clean("publisher"));
+                let mut publisher = Device::connect(from, &Hello::clean(&format!("from-{n}")));
                 publisher.publish("foo", 1, false, &format!("from {n}"));
                 assert_eq!(device.receive().brief(), ("foo", &*format!("from {n}"), 1));
                 publisher.leave();

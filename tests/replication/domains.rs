@@ -219,7 +219,11 @@ fn a_default_domain_sends_an_accounts_requests_to_the_hub() {
 fn leaders_leave_a_leafnode_whose_connection_is_down() {
     let (_hub, port) = hub("domain: hub");
     let link = crate::harness::Proxy::to(port.address);
-    let migrating = remotes(&port, &[("a", "A")], "jetstream_cluster_migrate: true");
+    let migrating = remotes(
+        &port,
+        &[("a", "A")],
+        "jetstream_cluster_migrate: true, ignore_discovered_servers: true",
+    );
     let mut leaves = leaves(3, "domain: edge", String::new());
     leaves.nodes.iter_mut().for_each(|node| node.extra.clone_from(&migrating));
     leaves.nodes[0].extra = migrating.replace(&port.address.to_string(), &link.address.to_string());

@@ -28,7 +28,10 @@ pub struct Heartbeat {
     max_outstanding: u32,
     outstanding: u32,
     next: Time,
-    sent: Option<Time>,
+    /// Pings without a pong so far. Unlike `outstanding`, other input does not reset this.
+    unanswered: u32,
+    /// The ping that is being timed: when it was sent, and how many pongs come before its own.
+    timed: Option<(Time, u32)>,
     round_trip: Option<Duration>,
 }
 
@@ -42,7 +45,8 @@ impl Heartbeat {
             max_outstanding,
             outstanding: 0,
             next: now + first + first.mul_f64(share.clamp(0.0, 1.0) / 5.0),
-            sent: None,
+            unanswered: 0,
+            timed: None,
             round_trip: None,
         }
     }
@@ -69,7 +73,8 @@ impl Heartbeat {
     /// A PING was sent, for whatever reason.
     pub fn pinged(&mut self, now: Time) {
         self.outstanding += 1;
-        self.sent = Some(now);
+        self.timed.get_or_insert((now, self.unanswered));
+        self.unanswered = self.unanswered.saturating_add(1);
     }
 
     /// Something was received.
@@ -80,8 +85,13 @@ impl Heartbeat {
     /// A PONG was received.
     pub fn pong(&mut self, now: Time) {
         self.outstanding = 0;
-        if let Some(sent) = self.sent.take() {
-            self.round_trip = Some(now.saturating_sub(sent).max(Duration::from_nanos(1)));
+        self.unanswered = self.unanswered.saturating_sub(1);
+        match self.timed.take() {
+            Some((sent, 0)) => {
+                self.round_trip = Some(now.saturating_sub(sent).max(Duration::from_nanos(1)));
+            }
+            Some((sent, before)) => self.timed = Some((sent, before - 1)),
+            None => {}
         }
     }
 
@@ -116,9 +126,18 @@ mod tests {
             assert_eq!(heart.due(heart.next()), Beat::Ping);
             heart.heard();
         }
-        let sent = heart.next();
-        assert_eq!(heart.due(sent), Beat::Ping);
-        heart.pong(sent + 3 * SECOND);
-        assert_eq!(heart.round_trip(), Some(3 * SECOND));
+    }
+
+    /// Each pong was taken for the answer to the latest ping, so that a slow line looked fast.
+    #[test]
+    fn a_pong_is_timed_from_its_own_ping() {
+        let mut heart = Heartbeat::new(SECOND, 9, 0.0, Time::ZERO);
+        let (round_trip, at) = (Duration::from_millis(1_010), |n: u32| n * SECOND);
+        heart.pinged(at(0));
+        for n in 1..6 {
+            heart.pinged(at(n));
+            heart.pong(at(n - 1) + round_trip);
+            assert_eq!(heart.round_trip(), Some(round_trip));
+        }
     }
 }

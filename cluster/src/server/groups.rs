@@ -770,7 +770,9 @@ fn tell(group: &str, notice: &Notice, out: &mut dyn Outside) {
             );
             (Level::Warn, text)
         }
-        Notice::Sound => (Level::Info, "the damage of the log is mended".to_owned()),
+        Notice::Sound => {
+            (Level::Info, "the log is up to date, and this server votes in full".to_owned())
+        }
         Notice::LostQuorum => (Level::Warn, "lost quorum, stepped down".to_owned()),
         Notice::Overrun => {
             let text = "more is agreed on than can be applied: waits until that has changed";

@@ -593,7 +593,9 @@ impl JetStream {
             check_replicas(&config)?;
         }
         let added = config.max_bytes.max(0).saturating_sub(old.max_bytes.max(0)).max(0);
-        self.check_limits_in(scope, account, &config, added, false)?;
+        // With more replicas, a stream is new in its tier.
+        let is_new = config.num_replicas > old.num_replicas;
+        self.check_limits_in(scope, account, &config, added, is_new)?;
         let limits = |config: &ConsumerConfig| (config.inactive_threshold, config.max_ack_pending);
         let consumers: Vec<_> = match scope {
             Scope::Cluster(catalogue) => {

@@ -455,7 +455,13 @@ impl Leaf {
                 "Extending JetStream domain \"{domain}\" as System Account connected"
             ));
         }
+        let told = rules.told.clone();
         rules.separate_jetstream(is_system, own, domain);
+        if self.dialed.is_none() && !is_system {
+            // As in the reference, the side that dials decides whether it uses this server's API: it does
+            // with an empty `default_js_domain`, which this side need not have.
+            rules.told = told;
+        }
         if is_system && own != domain {
             notice(format_args!("JetStream not extended, domains differ"));
         }

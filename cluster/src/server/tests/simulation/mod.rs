@@ -30,7 +30,7 @@ const RARE_PATHS: [&str; 9] = [
     "new consumer leader",
     "lost quorum",
     "Catchup for stream 'A > LOG' complete",
-    "the damage of the log is mended",
+    "the log is up to date, and this server votes in full",
     "has opened its log again",
     "applies its log again",
     "is damaged on this server",
