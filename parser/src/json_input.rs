@@ -635,6 +635,7 @@ mod tests {
             (2, Value::Integer(-1)),
             (0, text("ann")),
             (1, Value::Bool(true)),
+            (3, Value::Permission(SubjectLists { allow: vec!["a".to_owned()], deny: vec![] })),
             (4, Value::Texts(vec!["a".to_owned(), String::new()])),
         ];
         assert_eq!(decoded(json), (Ok(()), values));
@@ -718,14 +719,16 @@ mod tests {
                 r#"{"import":5}"#,
                 "number into Go struct field ClientOpts.import of type server.SubjectPermission",
             ),
-            (
-                r#"{"import":{"allow":5}}"#,
-                "number into Go struct field SubjectPermission.import.allow of type []string",
-            ),
         ] {
             let error = format!("json: cannot unmarshal {error}");
             assert_eq!(decoded(json), (Err(error), vec![]), "{json}");
         }
+        // An object is taken without the member that is wrong.
+        let (result, values) = decoded(r#"{"import":{"allow":5}}"#);
+        let error = "json: cannot unmarshal number into Go struct field \
+                     SubjectPermission.import.allow of type []string";
+        assert_eq!(result, Err(error.to_owned()));
+        assert_eq!(values, [(3, Value::Permission(SubjectLists::default()))]);
         // The elements that are strings are taken.
         let (result, values) = decoded(r#"{"urls":[1,"a"]}"#);
         let error =
