@@ -25,8 +25,8 @@ fn exchange(from: &Server, to: &Server) {
 fn routez_shows_every_connection() {
     let [here, there] = pair(Way::Route, ACCOUNTS);
     exchange(&here, &there);
-    let routez = here.monitor("/routez?subs=detail");
-    assert_eq!(routez["num_routes"], 4);
+    // Messages cross before the pool is complete.
+    let routez = here.wait_for_monitor("/routez?subs=detail", |routez| routez["num_routes"] == 4);
     let routes = routez["routes"].as_array().expect("a list");
     for route in routes {
         has(

@@ -204,6 +204,14 @@ impl Member {
         Ok(())
     }
 
+    /// Must follow each change of the engine's accounts. An account that went and came back between two ticks
+    /// would keep groups whose streams are closed.
+    pub fn accounts_changed(&mut self, now: Timestamp, out: &mut dyn Outside) {
+        if let Some((cluster, mut turn)) = self.split(now, out) {
+            cluster.tick_accounts(&mut turn);
+        }
+    }
+
     /// Hands over everything that this server leads, for a shutdown or lame duck mode. Its replicas go on.
     pub fn enter_lame_duck(&mut self, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {

@@ -8,6 +8,7 @@ use crate::core::internal::{
     Client, Inbox, Interest, Manner, Outgoing as Message, Publisher, Watch,
 };
 use crate::core::server::ServerCore;
+use ::sublist::Matches;
 use ahash::RandomState;
 use jetstream::api::subjects::is_direct;
 use jetstream::config::StreamConfig;
@@ -186,6 +187,18 @@ pub(super) struct Driver<'a> {
     pub publisher: &'a mut Publisher,
 }
 
+/// Whether anybody would get a message. The API's `$JS.API.>` matches pull requests and direct gets too, but
+/// takes none of them.
+fn has_interest(account: &Account, subject: &[u8]) -> bool {
+    if !jetstream::api::subjects::is_direct(subject) {
+        return account.has_interest(subject);
+    }
+    let mut matches = Matches::new();
+    account.sublist().match_into(subject, &mut matches);
+    matches.plain().iter().any(|found| found.subject() != b"$JS.API.>")
+        || !matches.queues().is_empty()
+}
+
 impl Outside for Driver<'_> {
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
         let server = self.publisher.server().clone();
@@ -213,12 +226,11 @@ impl Outside for Driver<'_> {
 
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool {
         match self.subscriptions.accounts.get(account) {
-            Some(found) => found.has_interest(subject),
-            None => self
-                .publisher
-                .server()
-                .account(account)
-                .is_some_and(|found| found.has_interest(subject)),
+            Some(found) => has_interest(found, subject),
+            None => {
+                let found = self.publisher.server().account(account);
+                found.is_some_and(|found| has_interest(&found, subject))
+            }
         }
     }
 

@@ -173,6 +173,7 @@ impl Handle {
                     out.log(Level::Error, &text);
                 }
             }
+            engine.accounts_changed(now, out);
             done();
         });
         self.questions.send(question).is_ok()
@@ -202,6 +203,7 @@ impl Handle {
         // A worker that has ended has nothing to remove.
         let _ = self.questions.send(Box::new(move |engine, now, out| {
             engine.remove_account(&name, now, out);
+            engine.accounts_changed(now, out);
         }));
     }
 
@@ -258,7 +260,10 @@ pub fn follow_accounts(server: &ServerServices) {
     // What some give up may be promised to others.
     accounts.sort_by_key(|facts| facts.limits.is_some());
     let names: Vec<String> = accounts.iter().map(|facts| facts.name.clone()).collect();
-    handle.ask(move |engine, now, out| engine.keep_accounts(&names, now, out));
+    handle.ask(move |engine, now, out| {
+        engine.keep_accounts(&names, now, out);
+        engine.accounts_changed(now, out);
+    });
     let (done, is_done) = sync_channel(1);
     // Whoever reloads does not wait for a worker that hangs.
     if handle.set_accounts(accounts, move || {

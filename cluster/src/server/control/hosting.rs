@@ -146,7 +146,7 @@ impl Cluster {
     }
 
     /// Starts the streams of accounts that have come, and stops the groups of accounts that have gone.
-    pub(super) fn tick_accounts(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn tick_accounts(&mut self, turn: &mut Turn<'_>) {
         let accounts = self.control.changes.accounts.iter();
         let gone: Vec<String> =
             accounts.filter(|name| !turn.engine.has_streams(name)).cloned().collect();

@@ -163,7 +163,7 @@ async fn server_info(server: &Server) -> Outcome {
     let info = client.server_info();
     check!(info.version == "2.15.0", "version {}", info.version);
     check!(client.is_server_compatible(2, 15, 0));
-    check!(!client.is_server_compatible(2, 15, 0));
+    check!(!client.is_server_compatible(2, 16, 0));
     check!(info.proto == 1 && info.headers && info.client_id > 0);
     check!(info.max_payload == 1_048_576 && client.max_payload() == 1_048_576);
     check!(i32::from(info.port) == server.port && info.client_ip == "127.0.0.1");
