@@ -76,6 +76,9 @@ impl RandomSource for Zeros {
 
 fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> JetStream {
     let settings = Settings {
+        clustered: None,
+        default_max_consumers: 0,
+        tar_backups: false,
         store_dir: "/js".into(),
         max_memory: 1 << 20,
         max_store: 1 << 20,

@@ -16,6 +16,7 @@ const MAX_MESSAGE_BYTES: u64 = 4096;
 fuzz_target!(|data: &[u8]| {
     let [agreed, piece, stream @ ..] = data else { return };
     let framing = Framing {
+        masks: false,
         masked: agreed & 1 != 0,
         deflate: agreed & 2 != 0,
         browser: agreed & 4 != 0,

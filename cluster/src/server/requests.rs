@@ -21,9 +21,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// How long a request waits for the claims of its account.
-const ACCOUNT_WAIT: Time = Time::from_secs(2);
-/// Requests that wait for accounts; further ones are refused at once.
+/// How long a request waits for the claims of its account, or for a leader.
+const REQUEST_WAIT: Time = Time::from_secs(2);
+/// Requests that wait; further ones are served at once, as things stand.
 const MAX_WAITING: usize = 1_024;
 
 /// A request from a client of this server or of another one.
@@ -37,9 +37,17 @@ pub(super) struct Request<'a> {
     pub info: Value,
 }
 
-/// A request whose account this server has not loaded yet.
+/// What a request waits for.
+enum Awaited {
+    /// This server has loaded the account.
+    Account(String),
+    /// This server leads the stream.
+    Lead(Asset),
+}
+
+/// A request that this server cannot serve yet.
 pub(super) struct WaitingRequest {
-    account: String,
+    awaited: Awaited,
     message: Incoming,
     info: Value,
     until: Time,
@@ -199,14 +207,26 @@ impl Cluster {
             && self.control.requests.len() < MAX_WAITING
             && turn.out.load_account(&account)
         {
-            let (message, until) = (message.clone(), turn.time + ACCOUNT_WAIT);
-            return self.control.requests.push(WaitingRequest { account, message, info, until });
+            let (message, until) = (message.clone(), turn.time + REQUEST_WAIT);
+            let awaited = Awaited::Account(account);
+            return self.control.requests.push(WaitingRequest { awaited, message, info, until });
         }
         let request = Request { account, subject, message, client, info };
         if is_for_cluster(subject) {
             return self.administer(&request, turn);
         }
         let Some(call) = Call::parse(subject) else { return self.reset_consumer(&request, turn) };
+        if let Call::Stream { stream, call: StreamCall::Info } = call
+            && let stream = asset(&request.account, stream, None)
+            && may_wait
+            && self.control.requests.len() < MAX_WAITING
+            && self.awaits_first_leader(&stream, turn)
+        {
+            // A restore is confirmed before the first election, and tools ask for the info at once.
+            let (message, until) = (message.clone(), turn.time + REQUEST_WAIT);
+            let (awaited, info) = (Awaited::Lead(stream), request.info);
+            return self.control.requests.push(WaitingRequest { awaited, message, info, until });
+        }
         match call {
             Call::Stream {
                 stream,
@@ -240,13 +260,18 @@ impl Cluster {
         }
     }
 
-    /// Serves the requests whose accounts have been loaded, or have not come in time.
+    /// Serves the requests that need not wait any longer, or have waited in vain.
     pub(super) fn serve_waiting_requests(&mut self, turn: &mut Turn<'_>) {
-        let is_due = |request: &mut WaitingRequest| {
-            request.until <= turn.time || turn.engine.is_enabled(&request.account)
-        };
-        for request in self.control.requests.extract_if(.., is_due).collect::<Vec<_>>() {
-            self.serve(&request.message, request.info, false, turn);
+        for request in std::mem::take(&mut self.control.requests) {
+            let is_there = match &request.awaited {
+                Awaited::Account(account) => turn.engine.is_enabled(account),
+                Awaited::Lead(stream) => self.leads_asset(stream, turn.engine),
+            };
+            if is_there || request.until <= turn.time {
+                self.serve(&request.message, request.info, false, turn);
+            } else {
+                self.control.requests.push(request);
+            }
         }
     }
 

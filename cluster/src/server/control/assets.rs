@@ -142,6 +142,13 @@ impl Cluster {
         })
     }
 
+    /// Whether this server has a replica of an asset whose first election is under way.
+    pub(crate) fn awaits_first_leader(&self, asset: &Asset, turn: &Turn<'_>) -> bool {
+        let group = self.group_of(asset, turn.engine).and_then(|id| self.control.assets.get(id));
+        group.is_some_and(|group| !group.has_had_leader && group.leads.is_none())
+            && !self.is_leaderless_member(asset, turn)
+    }
+
     /// Whether this server has a replica of an asset whose group has no leader.
     pub(crate) fn is_leaderless_member(&self, asset: &Asset, turn: &Turn<'_>) -> bool {
         let assets = &self.control.assets;

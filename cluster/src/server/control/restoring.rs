@@ -7,6 +7,8 @@
 
 use super::asset;
 use super::assets::Reply;
+use super::hosting::Origin;
+use crate::meta::Change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::group::Group;
 use crate::meta::op::Op;
@@ -152,7 +154,12 @@ impl Cluster {
             }
             return Vec::new();
         }
-        self.requeue(account, Some(name));
+        let mut changes = assigned.map(|found| found.as_changes()).unwrap_or_default();
+        if let Some(Change::Stream(first, _)) = changes.first_mut() {
+            // The other peers wait for this one, so it campaigns at once.
+            Arc::make_mut(first).group.preferred = Some(self.own);
+        }
+        self.queue_changes(changes, Origin::Recovery);
         let mut consumers = Vec::new();
         for (consumer, created, config) in turn.engine.running_consumers(id) {
             let mut group = match self.plan(|planner, _| planner.consumer_group(stream, &config)) {
