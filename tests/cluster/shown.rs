@@ -62,7 +62,10 @@ fn routez_shows_every_connection() {
 fn gatewayz_shows_both_directions_and_the_accounts() {
     let [here, there] = pair(Way::Gateway, ACCOUNTS);
     exchange(&here, &there);
-    let gatewayz = here.monitor("/gatewayz?accs=1&subs=1");
+    // The message proves only the outbound connection.
+    let gatewayz = here.wait_for_monitor("/gatewayz?accs=1&subs=1", |gatewayz| {
+        !gatewayz["inbound_gateways"]["Y"][0].is_null()
+    });
     assert_eq!(gatewayz["name"], "X");
     let (outbound, inbound) =
         (&gatewayz["outbound_gateways"]["Y"], &gatewayz["inbound_gateways"]["Y"]);
@@ -106,6 +109,7 @@ fn leafz_and_connz_show_leafnodes() {
     let a = stat["account_statz"].as_array().expect("a list").iter().find(|s| s["acc"] == "A");
     assert_eq!(a.expect("the account")["leafnodes"], 1);
     drop(there);
-    let closed = here.wait_for_monitor("/connz?state=closed&acc=A", |connz| connz["total"] != 0);
-    assert!(closed.to_string().contains("\"kind\":\"Leafnode\""), "{closed}");
+    here.wait_for_monitor("/connz?state=closed&acc=A", |connz| {
+        connz.to_string().contains("\"kind\":\"Leafnode\"")
+    });
 }
