@@ -102,6 +102,10 @@ fn pair(way: &str) -> Fallible<[Server; 2]> {
     Ok([Server::start(&configs[0])?, Server::start(&configs[1])?])
 }
 
+fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|window| window == part)
+}
+
 struct Client(TcpStream);
 
 impl Client {
@@ -121,7 +125,7 @@ impl Client {
     fn sync(&mut self) -> Fallible<Vec<u8>> {
         self.0.write_all(b"PING\r\n")?;
         let (mut seen, mut chunk) = (Vec::new(), [0; 4096]);
-        while !seen.ends_with(b"PONG\r\n") {
+        while !contains(&seen, b"PONG\r\n") {
             match self.0.read(&mut chunk)? {
                 0 => return Err("closed".into()),
                 n => seen.extend_from_slice(&chunk[..n]),
@@ -150,7 +154,7 @@ fn reach(from: &Server, subject: &str) -> Fallible<Duration> {
     client.0.write_all(b"SUB probe 1\r\n")?;
     loop {
         client.0.write_all(format!("PUB {subject} probe 0\r\n\r\n").as_bytes())?;
-        if !client.sync()?.starts_with(b"HMSG probe") {
+        if !contains(&client.sync()?, b"HMSG probe") {
             return Ok(begun.elapsed());
         }
         if begun.elapsed() > Duration::from_secs(120) {
@@ -168,9 +172,9 @@ fn cpu(servers: &[Server; 2]) -> f64 {
 fn messages(way: &str, size: usize, count: usize) -> Fallible<String> {
     let servers = pair(way)?;
     let mut subscriber = Client::open(&servers[1])?;
-    subscriber.0.write_all(b"SUB ready 1\r\nSUB foo 2\r\n")?;
+    subscriber.0.write_all(b"SUB foo 2\r\n")?;
     subscriber.sync()?;
-    reach(&servers[0], "ready")?;
+    reach(&servers[0], "foo")?;
     subscriber.sync()?;
     let line = format!("MSG foo 2 {size}\r\n");
     let mut publisher = Client::open(&servers[0])?;
@@ -204,8 +208,8 @@ fn fan_out(subscriptions: usize, queue: &str, count: usize) -> Fallible<String> 
     for sid in 0..subscriptions {
         subscriber.0.write_all(format!("SUB foo {queue} {sid:04}\r\n").as_bytes())?;
     }
-    subscriber.0.write_all(b"SUB ready ready\r\n")?;
-    reach(&servers[0], "ready")?;
+    subscriber.sync()?;
+    reach(&servers[0], "foo")?;
     subscriber.sync()?;
     let mut publisher = Client::open(&servers[0])?;
     let copies = if queue.is_empty() { subscriptions } else { 1 };
@@ -228,12 +232,12 @@ fn fan_out(subscriptions: usize, queue: &str, count: usize) -> Fallible<String> 
 fn requests(way: &str, count: usize) -> Fallible<String> {
     let servers = pair(way)?;
     let mut responder = Client::open(&servers[1])?;
-    responder.0.write_all(b"SUB ready 1\r\nSUB ask 2\r\n")?;
+    responder.0.write_all(b"SUB ask 2\r\n")?;
     responder.sync()?;
     let mut asks = Client::open(&servers[0])?;
     asks.0.write_all(b"SUB inbox 3\r\n")?;
     asks.sync()?;
-    reach(&servers[0], "ready")?;
+    reach(&servers[0], "ask")?;
     reach(&servers[1], "inbox")?;
     // Interest is old enough for replies to need no way back of their own.
     thread::sleep(Duration::from_millis(2100));
@@ -299,7 +303,7 @@ fn leafnodes(count: usize) -> Fallible<String> {
         let mut socket = TcpStream::connect(at)?;
         socket.write_all(format!("CONNECT {{\"name\":\"edge{n}\"}}\r\nPING\r\n").as_bytes())?;
         let (mut seen, mut chunk) = (Vec::new(), [0; 4096]);
-        while !seen.windows(6).any(|bytes| bytes == b"PONG\r\n") {
+        while !contains(&seen, b"PONG\r\n") {
             match socket.read(&mut chunk)? {
                 0 => return Err("closed".into()),
                 n => seen.extend_from_slice(&chunk[..n]),

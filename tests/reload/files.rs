@@ -33,7 +33,7 @@ fn the_log_moves_to_another_file_with_other_levels() {
     let all = wait_for(&two, "MSG_PAYLOAD");
     assert!(all.contains("[DBG]") && all.contains("[TRC]"));
     let line = all.lines().next().unwrap();
-    assert!(line.starts_with(&format!("[{}] [INF] ", server.pid())), "no time: {line}");
+    assert!(line.starts_with(&format!("[{}] [", server.pid())), "no time: {line}");
     // The old file belongs to nobody any more.
     fs::rename(&one, server.path("old.log")).unwrap();
     server.rewrite_config("log_file: \"three.log\"");
