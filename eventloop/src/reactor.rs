@@ -475,6 +475,7 @@ impl Io<'_> {
 
     /// Hands over if much has been staged. Returns whether this connection may go on: not if a
     /// destination is full, or others have waited long enough.
+    #[inline]
     pub fn within_budget(&mut self) -> bool {
         let staged = self.stager.staged_bytes();
         if self.turn.is_over(staged, Instant::now) {

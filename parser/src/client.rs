@@ -215,7 +215,7 @@ impl Parser {
     ///
     /// # Errors
     /// See [`ParseError`].
-    #[inline]
+    #[inline(always)]
     pub fn next<'a>(
         &mut self,
         buf: &'a [u8],
@@ -252,6 +252,7 @@ impl Parser {
         }
     }
 
+    #[inline(never)]
     fn next_general<'a>(
         &mut self,
         buf: &'a [u8],

@@ -246,6 +246,7 @@ pub fn frame_payload(buf: &[u8], start: usize, size: u32) -> Frame<'_> {
 /// reply, sizes, line end, payload, line end, each separated by one blank. `header_digits` is empty for a
 /// message without headers; `payload` is where payload and line end stand.
 #[must_use]
+#[inline]
 pub fn tail<'a>(
     input: &'a [u8],
     reply: &[u8],
@@ -253,24 +254,19 @@ pub fn tail<'a>(
     size_digits: &[u8],
     payload: std::ops::Range<usize>,
 ) -> Option<&'a [u8]> {
-    let fields = [reply, header_digits, size_digits].into_iter().filter(|field| !field.is_empty());
-    // Behind each field stands a blank, behind the last one a line end.
-    let line = fields.clone().map(|field| field.len() + 1).sum::<usize>() + 1;
-    let start = payload.start.checked_sub(line)?;
-    let tail = input.get(start..payload.end)?;
-    let mut at = 0;
-    for field in fields {
-        // Each field begins where it should, so that nothing else stands in between.
-        if !std::ptr::eq(tail.get(at..)?.as_ptr(), field.as_ptr()) {
-            return None;
-        }
-        at += field.len() + 1;
-        let last = std::ptr::eq(field.as_ptr(), size_digits.as_ptr());
-        if tail.get(at - 1) != Some(if last { &b'\r' } else { &b' ' }) {
-            return None;
+    // Where `field` begins, if it stands in the input right before `separator`, and that ends at `end`.
+    let before = |end: usize, field: &[u8], separator: &[u8]| {
+        let start = end.checked_sub(field.len() + separator.len())?;
+        let (found, rest) = input.get(start..end)?.split_at_checked(field.len())?;
+        (std::ptr::eq(found.as_ptr(), field.as_ptr()) && rest == separator).then_some(start)
+    };
+    let mut start = before(payload.start, size_digits, b"\r\n")?;
+    for field in [header_digits, reply] {
+        if !field.is_empty() {
+            start = before(start, field, b" ")?;
         }
     }
-    (tail.get(at) == Some(&b'\n')).then_some(tail)
+    input.get(start..payload.end)
 }
 
 /// Offset of the first byte at or below a space, from `from` on.

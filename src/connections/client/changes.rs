@@ -37,9 +37,11 @@ impl Client {
         let token = self.login.user().and_then(|user| user.token.as_ref());
         let valid_for = token.and_then(|token| token.valid_for);
         self.shared.update_details(|d| {
-            d.tags = token.map(|token| token.tags.clone()).unwrap_or_default();
-            d.user_name = token.map(|token| token.name.clone()).unwrap_or_default();
-            d.expires = valid_for.and_then(|time| SystemTime::now().checked_add(time));
+            d.update_token(|t| {
+                t.shown.tags = token.map(|token| token.tags.clone()).unwrap_or_default();
+                t.shown.name_tag = token.map(|token| token.name.clone()).unwrap_or_default();
+                t.expires = valid_for.and_then(|time| SystemTime::now().checked_add(time));
+            });
         });
         self.expires_at = valid_for.map(|time| {
             let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 4);

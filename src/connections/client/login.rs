@@ -140,11 +140,7 @@ impl Client {
         {
             // It is known by what it sent, and by the account that has no room for it.
             self.login.forget_user();
-            self.shared.update_details(|d| {
-                d.user_name.clear();
-                d.tags.clear();
-                d.issuer_key.clear();
-            });
+            self.shared.update_details(|d| d.token = None);
             self.update_details();
             let reason = ClosedState::MaxAccountConnectionsExceeded;
             return self.expel(io, reason, TOO_MANY_CONNECTIONS);
@@ -272,7 +268,7 @@ impl Client {
             d.lang.clone_from(&o.lang);
             d.version.clone_from(&o.version);
             d.protocol = o.protocol;
-            d.jwt = o.shown_jwt().to_owned();
+            d.update_token(|token| token.shown.jwt = o.shown_jwt().to_owned());
             d.user = if !o.nkey.is_empty() {
                 o.nkey.clone()
             } else if !o.user.is_empty() {

@@ -770,7 +770,7 @@ impl Client {
     }
 
     /// Counts a publication, and checks whether it may go out.
-    #[inline]
+    #[inline(always)]
     fn admit(
         &mut self,
         own: &mut TrafficBatch,
@@ -809,12 +809,7 @@ impl Client {
             return Err(Refused::Subject);
         }
         if matches!(p.reply.first(), Some(b'_' | b'$')) && is_reserved_reply(p.reply) {
-            let reply = quote(p.reply);
-            self.send_error(
-                io,
-                &format!("Permissions Violation for Publish with Reply of {reply}"),
-            );
-            self.shared.error(format_args!("Publish Violation - Reply {reply}"));
+            self.reply_violation(io, p.reply);
             return Err(Refused::Reply);
         }
         if self.login.options.verbose {
@@ -836,6 +831,17 @@ impl Client {
         if self.admit(own, io, p, trace).is_err() {
             return;
         }
+        let generation = self.account.sublist().generation();
+        let memo =
+            self.memo.take().filter(|m| m.generation == generation && m.subject == p.subject);
+        // Only a reply subject or an answer that goes back over a link can matter without a match.
+        if memo.as_ref().is_some_and(|memo| memo.matched.is_empty())
+            && p.reply.is_empty()
+            && !self.account.far.any()
+        {
+            self.memo = memo;
+            return;
+        }
         let message = Message {
             subject: p.subject,
             route: None,
@@ -853,9 +859,6 @@ impl Client {
         };
         let (start, len) = (p.payload_start, p.payload_crlf.len());
         let mut share = || -> Bytes { input.slice(start, len) };
-        let generation = self.account.sublist().generation();
-        let memo =
-            self.memo.take().filter(|m| m.generation == generation && m.subject == p.subject);
         let memo = match memo {
             Some(memo) => Ok(memo),
             None => fanout
@@ -892,6 +895,13 @@ impl Client {
         if self.login.options.pedantic && !is_valid_literal_subject(p.subject) {
             self.send_error(io, "Invalid Publish Subject");
         }
+    }
+
+    #[cold]
+    fn reply_violation(&self, io: &mut Io<'_>, reply: &[u8]) {
+        let reply = quote(reply);
+        self.send_error(io, &format!("Permissions Violation for Publish with Reply of {reply}"));
+        self.shared.error(format_args!("Publish Violation - Reply {reply}"));
     }
 
     fn is_reserved_subject(&self, subject: &[u8]) -> bool {

@@ -20,27 +20,27 @@ pub struct ConnectOptions {
     /// Sent by clients, not used by the server.
     pub tls_required: bool,
     /// Public nkey of the user.
-    pub nkey: String,
+    pub nkey: Box<str>,
     /// User JWT.
-    pub jwt: String,
+    pub jwt: Box<str>,
     /// Signature of the nonce.
-    pub sig: String,
+    pub sig: Box<str>,
     /// Token.
-    pub auth_token: String,
+    pub auth_token: Box<str>,
     /// User name.
-    pub user: String,
+    pub user: Box<str>,
     /// Password.
-    pub pass: String,
+    pub pass: Box<str>,
     /// Name of the application.
-    pub name: String,
+    pub name: Box<str>,
     /// Language of the client library.
-    pub lang: String,
+    pub lang: Box<str>,
     /// Version of the client library.
-    pub version: String,
+    pub version: Box<str>,
     /// 1 if asynchronous INFO is understood.
     pub protocol: i64,
     /// Refused when not empty.
-    pub account: String,
+    pub account: Box<str>,
     /// Refused when set.
     pub new_account: bool,
     /// Headers are understood.
@@ -48,7 +48,7 @@ pub struct ConnectOptions {
     /// Wants a status message when a request reaches nobody.
     pub no_responders: bool,
     /// A trusted proxy's signature of the nonce.
-    pub proxy_sig: String,
+    pub proxy_sig: Box<str>,
 }
 
 impl Default for ConnectOptions {
@@ -58,21 +58,21 @@ impl Default for ConnectOptions {
             pedantic: true,
             echo: true,
             tls_required: false,
-            nkey: String::new(),
-            jwt: String::new(),
-            sig: String::new(),
-            auth_token: String::new(),
-            user: String::new(),
-            pass: String::new(),
-            name: String::new(),
-            lang: String::new(),
-            version: String::new(),
+            nkey: Box::default(),
+            jwt: Box::default(),
+            sig: Box::default(),
+            auth_token: Box::default(),
+            user: Box::default(),
+            pass: Box::default(),
+            name: Box::default(),
+            lang: Box::default(),
+            version: Box::default(),
             protocol: 0,
-            account: String::new(),
+            account: Box::default(),
             new_account: false,
             headers: false,
             no_responders: false,
-            proxy_sig: String::new(),
+            proxy_sig: Box::default(),
         }
     }
 }
@@ -121,7 +121,7 @@ impl ConnectOptions {
                 }
                 Value::Text(text) => {
                     if let Some(field) = self.text(name) {
-                        *field = text;
+                        *field = text.into();
                     }
                 }
                 // There is one number.
@@ -144,7 +144,7 @@ impl ConnectOptions {
         })
     }
 
-    fn text(&mut self, name: &str) -> Option<&mut String> {
+    fn text(&mut self, name: &str) -> Option<&mut Box<str>> {
         Some(match name {
             "nkey" => &mut self.nkey,
             "jwt" => &mut self.jwt,

@@ -385,7 +385,7 @@ impl Login {
             }
             _ => String::new(),
         };
-        client.update_details(|d| d.issuer_key = issuer);
+        client.update_details(|d| d.update_token(|token| token.shown.issuer_key = issuer));
         self.say_authenticated(client);
         Step::Granted(occasion, user)
     }

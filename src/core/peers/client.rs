@@ -17,6 +17,7 @@ use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::{Egress, Token};
 use hashbrown::HashTable;
+use crate::core::peers::token::UserToken;
 use parking_lot::Mutex;
 use parser::encode;
 use std::collections::{HashMap, HashSet};
@@ -30,31 +31,32 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 #[derive(Clone, Debug, Default)]
 pub struct Details {
     /// Name of the application.
-    pub name: String,
+    pub name: Box<str>,
     /// Language of the client library.
-    pub lang: String,
+    pub lang: Box<str>,
     /// Version of the client library.
-    pub version: String,
+    pub version: Box<str>,
     /// The user it was authenticated as, as monitoring shows it.
     pub user: String,
     /// Name of its account.
     pub account: String,
-    /// The user JWT it sent, unless that is good for anyone who bears it.
-    pub jwt: String,
     /// Whether it understands asynchronous INFO.
     pub protocol: i64,
-    /// The name for people of the user of its token.
-    pub user_name: String,
-    /// Who stands for its user: the key that signed its token, or its account.
-    pub issuer_key: String,
-    /// The tags of its token.
-    pub tags: Vec<String>,
-    /// When the time of its user is over.
-    pub expires: Option<SystemTime>,
+    /// Its user JWT. Boxed, since most connections have none.
+    pub token: Option<Box<UserToken>>,
     /// Its client id in MQTT.
     pub mqtt_client: String,
     /// Its rate limits, if it has any.
     pub rate_limit: Option<Box<RateLimitInfo>>,
+}
+
+impl Details {
+    /// Changes what is known of the user JWT.
+    pub fn update_token(&mut self, change: impl FnOnce(&mut UserToken)) {
+        let mut token = self.token.take().map_or_else(UserToken::default, |token| *token);
+        change(&mut token);
+        self.token = (token != UserToken::default()).then(|| Box::new(token));
+    }
 }
 
 const TAKES_HEADERS: u8 = 1;

@@ -58,8 +58,8 @@ impl ClientInfo {
         info.rtt = nanos(client.rtt());
         client.with_details(|d| {
             info.acc.clone_from(&d.account);
-            if share {
-                info.token.name_tag.clone_from(&d.user_name);
+            if share && let Some(token) = &d.token {
+                info.token.name_tag.clone_from(&token.shown.name_tag);
             }
         });
         if share {
@@ -95,9 +95,9 @@ impl ClientInfo {
             info.lang.clone_from(&d.lang);
             info.ver.clone_from(&d.version);
             info.client_id.clone_from(&d.mqtt_client);
-            info.token.jwt.clone_from(&d.jwt);
-            info.token.issuer_key.clone_from(&d.issuer_key);
-            info.token.tags.clone_from(&d.tags);
+            if let Some(token) = &d.token {
+                info.token = ShownToken { name_tag: String::new(), ..token.shown.clone() };
+            }
         });
         info
     }

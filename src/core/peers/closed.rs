@@ -9,6 +9,7 @@ use crate::base::closed::ClosedState;
 use crate::core::peers::client::{ClientShared, Details};
 use crate::core::subscription::Subscription;
 use ::sublist::Subscription as _;
+use crate::core::peers::token::UserToken;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -102,20 +103,10 @@ impl ClosedClient {
     /// The memory it takes without its subscriptions.
     fn own_bytes(&self) -> usize {
         let d = &self.details;
-        let texts = [
-            &d.name,
-            &d.lang,
-            &d.version,
-            &d.user,
-            &d.account,
-            &d.jwt,
-            &d.user_name,
-            &d.issuer_key,
-            &d.mqtt_client,
-        ];
+        let texts: [&str; 6] = [&d.name, &d.lang, &d.version, &d.user, &d.account, &d.mqtt_client];
         size_of::<ClosedClient>()
-            + texts.map(String::len).iter().sum::<usize>()
-            + d.tags.iter().map(|tag| size_of::<String>() + tag.len()).sum::<usize>()
+            + texts.map(str::len).iter().sum::<usize>()
+            + d.token.as_deref().map_or(0, UserToken::bytes)
     }
 }
 

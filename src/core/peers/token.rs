@@ -2,9 +2,10 @@
 
 use crate::base::format::is_default;
 use serde::Serialize;
+use std::time::SystemTime;
 
 /// A token and what it says of its bearer. What there is none of is left out.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct ShownToken {
     /// The token itself, unless it is good for anyone who bears it.
     #[serde(skip_serializing_if = "is_default")]
@@ -18,4 +19,22 @@ pub struct ShownToken {
     /// Tags.
     #[serde(skip_serializing_if = "is_default")]
     pub tags: Vec<String>,
+}
+
+/// The user JWT of a connection.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct UserToken {
+    /// What monitoring and events show. For an nkey user, `issuer_key` is the account.
+    pub shown: ShownToken,
+    /// When the user expires.
+    pub expires: Option<SystemTime>,
+}
+
+impl UserToken {
+    /// The memory it takes.
+    pub(super) fn bytes(&self) -> usize {
+        let ShownToken { jwt, issuer_key, name_tag, tags } = &self.shown;
+        let tags: usize = tags.iter().map(|tag| size_of::<String>() + tag.len()).sum();
+        size_of::<UserToken>() + jwt.len() + issuer_key.len() + name_tag.len() + tags
+    }
 }

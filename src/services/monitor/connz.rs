@@ -642,13 +642,11 @@ fn describe(
         proxy: c.proxy_key().map(|key| ProxyInfo { key: key.to_owned() }),
     };
     // Closed connections are kept with these.
-    if options.auth || !is_open {
-        info.token.jwt = details.jwt;
-        info.token.issuer_key = details.issuer_key;
-        info.token.tags = details.tags;
-    }
-    if !is_open {
-        info.token.name_tag = details.user_name;
+    if let Some(token) = details.token.filter(|_| options.auth || !is_open) {
+        info.token = token.shown;
+        if is_open {
+            info.token.name_tag.clear();
+        }
     }
     if options.auth {
         info.authorized_user = details.user;

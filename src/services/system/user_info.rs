@@ -80,13 +80,14 @@ impl UserInfo {
     /// About the user of a connection.
     pub fn of(server: &ServerCore, client: &ClientShared) -> UserInfo {
         let details = client.details();
-        let left = details.expires.and_then(|at| at.duration_since(SystemTime::now()).ok());
+        let token = details.token.unwrap_or_default();
+        let left = token.expires.and_then(|at| at.duration_since(SystemTime::now()).ok());
         let account = server.account(&details.account);
         UserInfo {
             user: details.user,
             account_name: account.map(|account| account.name_tag()).unwrap_or_default(),
             account: details.account,
-            user_name: details.user_name,
+            user_name: token.shown.name_tag,
             permissions: client.permissions().map(|p| Shown::of(p.configured())),
             expires: left.map_or(0, |left| nanos(Duration::from_secs(left.as_secs()))),
         }
