@@ -177,7 +177,7 @@ struct Queue {
     writing: bool,
     /// The socket became writable while a thread was writing.
     writable_hint: bool,
-    blocked: Option<Blocked>,
+    blocked: Option<Box<Blocked>>,
     /// A deadline timer is armed in the owning reactor.
     deadline_armed: bool,
     flush_noted: bool,
@@ -189,7 +189,7 @@ struct Queue {
     /// A write failed: the connection is broken.
     broken: Option<io::Error>,
     /// Set from a deadline that passed until the owner has heard of the recovery.
-    kept: Option<Kept>,
+    kept: Option<Box<Kept>>,
     /// Bytes written since the start, wrapping: how far a blocked batch got.
     written: usize,
     /// What other connections have handed over since [`Egress::raise_fence`].
@@ -581,11 +581,11 @@ impl Egress {
                 WriteResult::Full if !q.writable_hint => {
                     q.writing = false;
                     let pending = self.pending.load(Ordering::Relaxed);
-                    q.blocked = Some(Blocked {
+                    q.blocked = Some(Box::new(Blocked {
                         deadline: now + self.write_deadline_ms.load(Ordering::Relaxed),
                         batch_left: pending.min(DEADLINE_BATCH_BYTES),
                         progress: false,
-                    });
+                    }));
                     self.wake_waiters(&mut q, pending);
                     if !q.deadline_armed {
                         q.deadline_armed = true;
@@ -756,11 +756,11 @@ impl Egress {
     pub fn mark_blocked(&self, now: u64) {
         let mut q = self.queue.lock();
         if q.blocked.is_none() && !q.closed {
-            q.blocked = Some(Blocked {
+            q.blocked = Some(Box::new(Blocked {
                 deadline: now + self.write_deadline_ms.load(Ordering::Relaxed),
                 batch_left: self.pending.load(Ordering::Relaxed).min(DEADLINE_BATCH_BYTES),
                 progress: false,
-            });
+            }));
         }
         if !q.deadline_armed {
             q.deadline_armed = true;
@@ -823,12 +823,12 @@ impl Egress {
     pub fn restart_deadline(&self, now: u64) -> u64 {
         let mut q = self.queue.lock();
         let deadline = now + self.write_deadline_ms.load(Ordering::Relaxed);
-        q.kept = Some(Kept {
+        q.kept = Some(Box::new(Kept {
             since: now,
             chunks: q.chunks.len().max(1),
             bytes: self.pending.load(Ordering::Relaxed),
             done: false,
-        });
+        }));
         if let Some(b) = &mut q.blocked {
             b.deadline = deadline;
             b.batch_left = self.pending.load(Ordering::Relaxed).min(DEADLINE_BATCH_BYTES);

@@ -221,9 +221,11 @@ fn leaders_step_down_to_the_preferred_server_and_tell_of_it() {
     let prefer = |placement: Value| json!({ "placement": placement });
     let mut events = [cluster.client(2), cluster.system(2)];
     let elected = "$JS.EVENT.ADVISORY.*.LEADER_ELECTED.>";
-    for (at, account, subject) in
-        [(0, "A", elected), (1, "SYS", elected), (1, "SYS", "$JS.EVENT.ADVISORY.DOMAIN.LEADER_ELECTED")]
-    {
+    for (at, account, subject) in [
+        (0, "A", elected),
+        (1, "SYS", elected),
+        (1, "SYS", "$JS.EVENT.ADVISORY.DOMAIN.LEADER_ELECTED"),
+    ] {
         events[at].subscribe(subject);
         cluster.wait_for_interest(2, account, subject);
     }

@@ -270,7 +270,9 @@ fn a_server_that_returns_drops_deleted_assets_and_keeps_the_others() {
     assert_eq!((messages(&cluster, "KEPT"), messages(&cluster, "RECREATED")), (json!(1), json!(0)));
     wait_for_orphans(&cluster, 2, &["DELETED", "RECREATED"]);
     let consumer = stored(&cluster, 2, "A/streams/KEPT/obs/gone");
-    eventually("the consumer is deleted", || (!consumer.exists()).then_some(()).ok_or(String::new()));
+    eventually("the consumer is deleted", || {
+        (!consumer.exists()).then_some(()).ok_or(String::new())
+    });
 
     cluster.kill(2);
     std::fs::remove_dir_all(stored(&cluster, 2, "SYS/_js_/_meta_")).expect("removed");

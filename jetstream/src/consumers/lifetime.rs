@@ -23,7 +23,7 @@ impl Consumer {
         let millis = MIN_JITTER_MILLIS + self.random.below(JITTER_MILLIS);
         let jitter = Duration::from_millis(millis);
         let given = u64::try_from(self.config().inactive_threshold).unwrap_or(0);
-        self.inactive_threshold = if given > 0 {
+        let threshold = if given > 0 {
             let given = Duration::from_nanos(given);
             if self.config().is_push() { given } else { given.saturating_add(jitter) }
         } else if self.config().is_durable() {
@@ -33,11 +33,16 @@ impl Consumer {
             self.store.amend_config(|config| config.inactive_threshold = DEFAULT_THRESHOLD_NANOS);
             DEFAULT_THRESHOLD.saturating_add(jitter)
         };
+        self.inactive_nanos = u64::try_from(threshold.as_nanos()).unwrap_or(u64::MAX);
+    }
+
+    fn inactive_threshold(&self) -> Duration {
+        Duration::from_nanos(self.inactive_nanos)
     }
 
     /// Starts counting anew, if the consumer does not live for ever.
     pub(super) fn restart_inactivity(&mut self, now: Timestamp) {
-        let threshold = self.inactive_threshold;
+        let threshold = self.inactive_threshold();
         self.delete_deadline = (!threshold.is_zero()).then(|| now.saturating_add(threshold));
     }
 
@@ -54,7 +59,7 @@ impl Consumer {
     /// Asks to be deleted when nobody used the consumer for too long.
     pub(super) fn check_inactivity(&mut self, turn: &mut Turn<'_>) {
         self.delete_deadline = None;
-        if self.inactive_threshold.is_zero() {
+        if self.inactive_threshold().is_zero() {
             return;
         }
         match &self.mode {
@@ -72,7 +77,7 @@ impl Consumer {
 
     /// When to look again at a consumer that is still in use; `None` when it is not.
     fn next_look(&mut self, turn: &mut Turn<'_>, last_used: Timestamp) -> Option<Timestamp> {
-        let threshold = self.inactive_threshold;
+        let threshold = self.inactive_threshold();
         let due = last_used.saturating_add(threshold);
         if due > turn.now {
             return Some(due);

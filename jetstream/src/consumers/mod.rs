@@ -186,7 +186,7 @@ pub struct Consumer {
     /// When pending messages are looked at next.
     pending_deadline: Option<Timestamp>,
     /// How long it survives without use, with jitter; zero for ever.
-    inactive_threshold: Duration,
+    inactive_nanos: u64,
     /// When to look whether it is still in use.
     delete_deadline: Option<Timestamp>,
     /// When it goes on after a rest.
@@ -273,7 +273,7 @@ impl Consumer {
             ready: true,
             caught_up: false,
             pending_deadline: None,
-            inactive_threshold: Duration::ZERO,
+            inactive_nanos: 0,
             delete_deadline: None,
             pause_deadline: None,
             awaits_commit: false,

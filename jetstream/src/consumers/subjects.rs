@@ -67,7 +67,9 @@ impl ConsumerContext {
     pub(super) fn names(&self, stream: &str, consumer: &str) -> Names {
         let ack_prefix = self.ack_prefix(stream, consumer).into_boxed_str();
         let consumer_at = ack_prefix.len() - 1 - consumer.len();
-        Names { stream_at: consumer_at - 1 - stream.len(), consumer_at, ack_prefix }
+        let stream_at = consumer_at - 1 - stream.len();
+        // Names are at most 255 bytes long.
+        Names { stream_at: stream_at as u32, consumer_at: consumer_at as u32, ack_prefix }
     }
 
     /// What flow control subjects of a consumer start with.
@@ -93,8 +95,8 @@ impl ConsumerContext {
 /// The names of a consumer and its stream in one text: there may be very many.
 pub(super) struct Names {
     ack_prefix: Box<str>,
-    stream_at: usize,
-    consumer_at: usize,
+    stream_at: u32,
+    consumer_at: u32,
 }
 
 impl Names {
@@ -105,12 +107,12 @@ impl Names {
 
     /// The name of the stream.
     pub fn stream(&self) -> &str {
-        &self.ack_prefix[self.stream_at..self.consumer_at - 1]
+        &self.ack_prefix[self.stream_at as usize..self.consumer_at as usize - 1]
     }
 
     /// The name of the consumer.
     pub fn consumer(&self) -> &str {
-        &self.ack_prefix[self.consumer_at..self.ack_prefix.len() - 1]
+        &self.ack_prefix[self.consumer_at as usize..self.ack_prefix.len() - 1]
     }
 }
 

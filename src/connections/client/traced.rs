@@ -19,7 +19,7 @@ fn ingress_of<'a>(
     Ingress {
         kind: Kind::Client,
         cid: client.cid,
-        name: client.with_details(|d| d.name.clone()),
+        name: client.with_details(|d| d.name.to_string()),
         system: client.server.system_account_name(),
         error,
     }

@@ -6,7 +6,6 @@
 //! on with an [`Event`]: with its session after CONNECT, and with SUBSCRIBE and UNSUBSCRIBE. Messages are
 //! published without waiting ([`publishing`](super::publishing)).
 
-use super::deliveries::Deliveries;
 use super::hub::{Hub, Names};
 use super::names::IdHash;
 use super::publishing::{Lazy, Staged, Target};
@@ -534,11 +533,9 @@ impl Connection {
         let shared = self.shared().clone();
         let Some(peer) = &self.peer else { return };
         let limit = peer.receive_maximum.min(self.hub.max_ack_pending());
-        let deliveries = Deliveries::new(limit, peer.version == Version::V5);
         let (version, hash) = (peer.version, peer.hash);
         let reactors = self.hub.reactors.clone();
-        let session =
-            Session::new(shared, reactors, version, hash, peer.max_packet_bytes, deliveries);
+        let session = Session::new(shared, reactors, version, hash, peer.max_packet_bytes, limit);
         self.session = Some(session);
         self.stage = Stage::Open;
         if peer.keep_alive_ms > 0 {
@@ -669,7 +666,7 @@ impl Connection {
     pub fn reloaded(&mut self, io: &mut Io<'_>, reloaded: &Reloaded) {
         if let (Some(session), Some(peer)) = (&self.session, &self.peer) {
             let limit = peer.receive_maximum.min(self.hub.max_ack_pending());
-            session.deliveries.lock().set_limit(limit);
+            session.set_limit(limit);
         }
         self.with_client(io, |client, io| client.reloaded(io, reloaded));
     }
@@ -699,7 +696,7 @@ impl Connection {
         self.client.closed(io, cause);
         if let Some(session) = session.filter(|_| !leave.ends) {
             // Its subscriptions are gone: JetStream keeps the messages until the client is back.
-            for ack in session.deliveries.lock().give_back() {
+            for ack in session.deliveries().give_back() {
                 super::publishing::send(tools, io, &account, &ack, b"", b"", b"-NAK");
             }
             io.hand_over_now();

@@ -689,7 +689,7 @@ impl Connection {
     /// Sends what had to wait until the client answers.
     pub(super) fn catch_up(&mut self, io: &mut Io<'_>) {
         let Some(session) = self.session.clone() else { return };
-        while session.deliveries.lock().take_waiting(io.reply()) {
+        while session.has_deliveries() && session.deliveries().take_waiting(io.reply()) {
             io.hand_over_now();
         }
     }
@@ -700,7 +700,7 @@ impl Connection {
             trace::received(self.shared(), "PUBACK", ack.packet_id);
         }
         let Some(session) = &self.session else { return };
-        let to = session.deliveries.lock().acked(ack.packet_id);
+        let to = session.deliveries().acked(ack.packet_id);
         if let Some(to) = to {
             self.acked(tools, io, &to);
         }
@@ -722,7 +722,7 @@ impl Connection {
             trace::received(self.shared(), "PUBREC", id);
         }
         let Some(session) = self.session.clone() else { return };
-        let known = session.deliveries.lock().received(id);
+        let known = session.deliveries().received(id);
         let is_known = known.is_some();
         let to = known.unwrap_or_default();
         if !self.has_releases {
@@ -752,7 +752,7 @@ impl Connection {
             trace::received(self.shared(), "PUBCOMP", ack.packet_id);
         }
         let Some(session) = &self.session else { return };
-        let to = session.deliveries.lock().completed(ack.packet_id);
+        let to = session.deliveries().completed(ack.packet_id);
         if let Some(to) = to {
             self.acked(tools, io, &to);
         }

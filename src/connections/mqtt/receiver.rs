@@ -261,7 +261,7 @@ impl MqttReceiver for Receiver {
                 let Some(id) = PacketId::new(message::released(parts(message).0)) else {
                     return true;
                 };
-                session.deliveries.lock().release(id, message.reply);
+                session.deliveries().release(id, message.reply);
                 let out = stager.stage(&session.client.egress).0.buffer();
                 encode::ack(out, packet_type::PUBREL, id, 0, &[]);
                 stager.account(4);
@@ -371,7 +371,7 @@ pub(super) fn put_retained(
     let mut qos = retained.qos.min(filter.qos());
     let mut id = None;
     if qos > QoS::AtMostOnce {
-        id = session.deliveries.lock().send_own();
+        id = session.deliveries().send_own();
         if id.is_none() {
             qos = QoS::AtMostOnce;
         }
@@ -389,7 +389,7 @@ pub(super) fn put_retained(
     };
     if packet.put(session, out, retained.payload.len()).is_none() {
         if let Some(id) = id {
-            session.deliveries.lock().acked(id);
+            session.deliveries().acked(id);
         }
         return false;
     }
@@ -492,14 +492,14 @@ impl Consumed<'_> {
             identifier: filter.identifier(),
             age,
         };
-        let offer = session.deliveries.lock().offer(source, info.deliveries, message.reply);
+        let offer = session.deliveries().offer(source, info.deliveries, message.reply);
         match offer {
             Offer::Known => true,
             Offer::Wait => {
                 let mut whole = Vec::new();
                 if let Some(id_at) = packet.put(session, &mut whole, payload.len()) {
                     whole.extend_from_slice(payload);
-                    session.deliveries.lock().wait(source, message.reply, whole, id_at);
+                    session.deliveries().wait(source, message.reply, whole, id_at);
                 } else {
                     acknowledge(fanout, stager, account, message.reply);
                 }
@@ -510,7 +510,7 @@ impl Consumed<'_> {
                 let mut share = || share().slice(message.header_len..message.len());
                 if !write(session, fanout, stager, &packet, payload, &mut share) {
                     // The client does not take packets of that length.
-                    session.deliveries.lock().acked(id);
+                    session.deliveries().acked(id);
                     acknowledge(fanout, stager, account, message.reply);
                 }
                 true

@@ -4,11 +4,11 @@ use super::deliveries::Deliveries;
 use super::names::IdHash;
 use crate::connections::reactors::Reactors;
 use crate::core::peers::ClientShared;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
 use parser::mqtt::Version;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
 
 /// Messages that are held back for a new subscription take at most this much; beyond it they overtake its
 /// retained messages.
@@ -34,8 +34,10 @@ pub struct Session {
     pub hash: IdHash,
     /// The longest packet that it takes.
     pub max_packet_bytes: usize,
-    /// What it has not acknowledged.
-    pub deliveries: Mutex<Deliveries>,
+    /// Unanswered packets that it takes.
+    limit: AtomicU16,
+    /// What it has not acknowledged. Made on first use: most sessions are idle or use QoS 0.
+    deliveries: Mutex<Option<Box<Deliveries>>>,
     /// Packets for new subscriptions whose retained messages are not sent yet.
     held: Mutex<Option<Box<Held>>>,
     /// Messages of the client that JetStream has not confirmed; see [`Session::sent`].
@@ -46,14 +48,14 @@ pub struct Session {
 }
 
 impl Session {
-    /// The session of a client that takes packets up to that length.
+    /// The session of a client that takes packets up to that length, and `limit` unanswered ones.
     pub fn new(
         client: Arc<ClientShared>,
         reactors: Arc<Reactors>,
         version: Version,
         hash: IdHash,
         max_packet_bytes: usize,
-        deliveries: Deliveries,
+        limit: u16,
     ) -> Arc<Session> {
         Arc::new(Session {
             client,
@@ -61,12 +63,37 @@ impl Session {
             version,
             hash,
             max_packet_bytes,
-            deliveries: Mutex::new(deliveries),
+            limit: AtomicU16::new(limit),
+            deliveries: Mutex::new(None),
             held: Mutex::new(None),
             sent: AtomicU32::new(0),
             confirmed: AtomicU32::new(0),
             doubly: Mutex::default(),
         })
+    }
+
+    /// What the client has not acknowledged.
+    pub fn deliveries(&self) -> MappedMutexGuard<'_, Deliveries> {
+        let new = || {
+            let limit = self.limit.load(Ordering::Relaxed);
+            Box::new(Deliveries::new(limit, self.version == Version::V5))
+        };
+        MutexGuard::map(self.deliveries.lock(), |deliveries| {
+            &mut **deliveries.get_or_insert_with(new)
+        })
+    }
+
+    /// Whether a packet that the client has to answer was ever sent.
+    pub fn has_deliveries(&self) -> bool {
+        self.deliveries.lock().is_some()
+    }
+
+    /// Changes the number of unanswered packets that the client takes.
+    pub fn set_limit(&self, limit: u16) {
+        self.limit.store(limit, Ordering::Relaxed);
+        if let Some(deliveries) = self.deliveries.lock().as_mut() {
+            deliveries.set_limit(limit);
+        }
     }
 
     /// Packets of new subscriptions are held back from now on.

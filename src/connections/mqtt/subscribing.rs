@@ -413,7 +413,7 @@ impl Connection {
             if let Some(Receiver::Consumer(session, of, consumer)) = Receiver::of(&sub)
                 && Arc::ptr_eq(of, filter)
             {
-                session.deliveries.lock().abandon(*consumer);
+                session.deliveries().abandon(*consumer);
                 self.client.end_subscription(&sub);
             }
         }

@@ -20,17 +20,17 @@ pub struct ConnectOptions {
     /// Sent by clients, not used by the server.
     pub tls_required: bool,
     /// Public nkey of the user.
-    pub nkey: Box<str>,
+    pub nkey: String,
     /// User JWT.
-    pub jwt: Box<str>,
+    pub jwt: String,
     /// Signature of the nonce.
-    pub sig: Box<str>,
+    pub sig: String,
     /// Token.
-    pub auth_token: Box<str>,
+    pub auth_token: String,
     /// User name.
-    pub user: Box<str>,
+    pub user: String,
     /// Password.
-    pub pass: Box<str>,
+    pub pass: String,
     /// Name of the application.
     pub name: Box<str>,
     /// Language of the client library.
@@ -40,7 +40,7 @@ pub struct ConnectOptions {
     /// 1 if asynchronous INFO is understood.
     pub protocol: i64,
     /// Refused when not empty.
-    pub account: Box<str>,
+    pub account: String,
     /// Refused when set.
     pub new_account: bool,
     /// Headers are understood.
@@ -48,7 +48,7 @@ pub struct ConnectOptions {
     /// Wants a status message when a request reaches nobody.
     pub no_responders: bool,
     /// A trusted proxy's signature of the nonce.
-    pub proxy_sig: Box<str>,
+    pub proxy_sig: String,
 }
 
 impl Default for ConnectOptions {
@@ -58,21 +58,21 @@ impl Default for ConnectOptions {
             pedantic: true,
             echo: true,
             tls_required: false,
-            nkey: Box::default(),
-            jwt: Box::default(),
-            sig: Box::default(),
-            auth_token: Box::default(),
-            user: Box::default(),
-            pass: Box::default(),
+            nkey: String::new(),
+            jwt: String::new(),
+            sig: String::new(),
+            auth_token: String::new(),
+            user: String::new(),
+            pass: String::new(),
             name: Box::default(),
             lang: Box::default(),
             version: Box::default(),
             protocol: 0,
-            account: Box::default(),
+            account: String::new(),
             new_account: false,
             headers: false,
             no_responders: false,
-            proxy_sig: Box::default(),
+            proxy_sig: String::new(),
         }
     }
 }
@@ -119,11 +119,7 @@ impl ConnectOptions {
                         *field = on;
                     }
                 }
-                Value::Text(text) => {
-                    if let Some(field) = self.text(name) {
-                        *field = text.into();
-                    }
-                }
+                Value::Text(text) => self.set_text(name, text),
                 // There is one number.
                 Value::Integer(level) => self.protocol = level,
                 Value::Texts(_) | Value::Permission(_) => {}
@@ -144,21 +140,21 @@ impl ConnectOptions {
         })
     }
 
-    fn text(&mut self, name: &str) -> Option<&mut Box<str>> {
-        Some(match name {
-            "nkey" => &mut self.nkey,
-            "jwt" => &mut self.jwt,
-            "sig" => &mut self.sig,
-            "auth_token" => &mut self.auth_token,
-            "user" => &mut self.user,
-            "pass" => &mut self.pass,
-            "name" => &mut self.name,
-            "lang" => &mut self.lang,
-            "version" => &mut self.version,
-            "account" => &mut self.account,
-            "proxy_sig" => &mut self.proxy_sig,
-            _ => return None,
-        })
+    fn set_text(&mut self, name: &str, text: String) {
+        match name {
+            "nkey" => self.nkey = text,
+            "jwt" => self.jwt = text,
+            "sig" => self.sig = text,
+            "auth_token" => self.auth_token = text,
+            "user" => self.user = text,
+            "pass" => self.pass = text,
+            "name" => self.name = text.into(),
+            "lang" => self.lang = text.into(),
+            "version" => self.version = text.into(),
+            "account" => self.account = text,
+            "proxy_sig" => self.proxy_sig = text,
+            _ => {}
+        }
     }
 
     /// The user JWT as monitoring may show it: one that is good for anyone who bears it is a
@@ -207,7 +203,7 @@ mod tests {
     fn names_match_in_any_case_and_the_last_duplicate_wins() {
         let o = decoded(r#"{"VERBOSE":false,"Name":"a","name":"b","what":[1,{"x":2}]}"#).unwrap();
         assert!(!o.verbose);
-        assert_eq!(o.name, "b");
+        assert_eq!(&*o.name, "b");
     }
 
     #[test]

@@ -252,7 +252,7 @@ impl Tracer {
         self.events.push(Event::now(Detail::Egress {
             kind: kind_number(Kind::Client),
             cid: client.cid,
-            name: client.with_details(|d| d.name.clone()),
+            name: client.with_details(|d| d.name.to_string()),
             hop: String::new(),
             acc: if other { account.name.clone() } else { String::new() },
             sub: self.imported.clone().unwrap_or_else(|| text(subscription.subject())),

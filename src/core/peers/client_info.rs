@@ -91,9 +91,9 @@ impl ClientInfo {
         };
         client.with_details(|d| {
             info.user.clone_from(&d.user);
-            info.name.clone_from(&d.name);
-            info.lang.clone_from(&d.lang);
-            info.ver.clone_from(&d.version);
+            info.name = d.name.to_string();
+            info.lang = d.lang.to_string();
+            info.ver = d.version.to_string();
             info.client_id.clone_from(&d.mqtt_client);
             if let Some(token) = &d.token {
                 info.token = ShownToken { name_tag: String::new(), ..token.shown.clone() };

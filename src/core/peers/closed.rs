@@ -7,9 +7,9 @@
 
 use crate::base::closed::ClosedState;
 use crate::core::peers::client::{ClientShared, Details};
+use crate::core::peers::token::UserToken;
 use crate::core::subscription::Subscription;
 use ::sublist::Subscription as _;
-use crate::core::peers::token::UserToken;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -288,7 +288,7 @@ mod tests {
             delivered: (0, 0),
             pending_bytes: 0,
             stalls: 0,
-            details: Details { name: "n".repeat(100), ..Details::default() },
+            details: Details { name: "n".repeat(100).into(), ..Details::default() },
             tls: None,
             proxy_key: None,
             subscription_count: subscriptions,

@@ -621,9 +621,9 @@ fn describe(
             Some(told) => told.shown.subscriptions.load(Ordering::Relaxed),
             None => c.subscription_count(),
         },
-        name: details.name,
-        lang: details.lang,
-        version: details.version,
+        name: details.name.into(),
+        lang: details.lang.into(),
+        version: details.version.into(),
         tls_version,
         tls_cipher_suite,
         tls_peer_certs: if options.auth {

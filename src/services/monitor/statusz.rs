@@ -291,11 +291,11 @@ fn clients(
         let details = client.details();
         Client {
             cid: client.cid,
-            name: details.name,
+            name: details.name.into(),
             account: details.account,
             user: details.user,
             address: client.peer().to_string(),
-            lang: details.lang,
+            lang: details.lang.into(),
             share: (share(&rates) * 1000.0).round() / 1000.0,
             rates,
             pending_bytes: client.egress.pending_bytes(),

@@ -363,9 +363,11 @@ impl Cluster {
         for peer in self.peers_of(n).filter(|peer| peer.has_jetstream) {
             eventually("all members of the meta group", || {
                 let meta = &self[n].monitor("/jsz")["meta_cluster"];
-                let is_online = |member: &Value| member["name"] == peer.name && member["offline"] != true;
+                let is_online =
+                    |member: &Value| member["name"] == peer.name && member["offline"] != true;
                 // A Go server lists the members only while it leads.
-                let is_known = meta["replicas"].as_array().is_none_or(|all| all.iter().any(is_online));
+                let is_known =
+                    meta["replicas"].as_array().is_none_or(|all| all.iter().any(is_online));
                 if is_known { Ok(()) } else { Err(meta.to_string()) }
             });
         }

@@ -37,8 +37,8 @@ impl Leaf {
             return self.common.close(io, ClosedState::ProtocolViolation);
         }
         self.shared.update_details(|details| {
-            details.name.clone_from(&connect.name);
-            details.version.clone_from(&connect.version);
+            details.name = connect.name.as_str().into();
+            details.version = connect.version.as_str().into();
             details.user.clone_from(&connect.user);
         });
         let o = &mut self.login.options;
@@ -47,8 +47,8 @@ impl Leaf {
         o.auth_token.clone_from(&connect.auth_token);
         o.nkey.clone_from(&connect.nkey);
         o.sig.clone_from(&connect.sig);
-        o.name.clone_from(&connect.name);
-        o.version.clone_from(&connect.version);
+        o.name = connect.name.as_str().into();
+        o.version = connect.version.as_str().into();
         o.proxy_sig.clone_from(&connect.proxy_sig);
         let server = self.common.server.clone();
         if server.authenticator().operators().is_some() {

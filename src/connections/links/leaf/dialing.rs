@@ -239,8 +239,8 @@ impl Leaf {
             return self.common.refuse(io, text, ClosedState::MaxAccountConnectionsExceeded);
         }
         self.shared.update_details(|details| {
-            details.name.clone_from(&first.server_name);
-            details.version.clone_from(&first.version);
+            details.name = first.server_name.as_str().into();
+            details.version = first.version.as_str().into();
         });
         if self.bind(io, bound, &domain) {
             self.leafnodes.with(|remotes, _| remotes.connected(place));
