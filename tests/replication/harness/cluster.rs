@@ -379,13 +379,15 @@ impl Cluster {
         let others = self.running().into_iter().filter(|other| *other != n);
         for other in others.filter(|other| self.nodes[*other].cluster == self.nodes[n].cluster) {
             eventually(&format!("interest in {subject}"), || {
-                let routez = self[other].monitor("/routez?subs=detail");
+                let routez = self[other].monitor("/routez?subs=1");
                 let routes = routez["routes"].as_array().into_iter().flatten();
                 let found = routes
                     .filter(|route| route["remote_name"] == self.nodes[n].name)
-                    .filter_map(|route| route["subscriptions_list_detail"].as_array())
+                    // Only the system account has a route of its own.
+                    .filter(|route| route["account"].is_string() == (account == "SYS"))
+                    .filter_map(|route| route["subscriptions_list"].as_array())
                     .flatten()
-                    .any(|sub| sub["account"] == account && sub["subject"] == subject);
+                    .any(|known| known == subject);
                 if found { Ok(()) } else { Err(format!("not on server {other}")) }
             });
         }
