@@ -216,10 +216,19 @@ fn leaders_step_down_to_the_preferred_server_and_tell_of_it() {
     let (mut client, mut system) = (cluster.client(0), cluster.system(1));
     client.create_stream(stream("S", 3));
     client.create_consumer("S", json!({ "durable_name": "c" }));
+    cluster.settled_peers("S", 3);
+    cluster.settled_peers("S.c", 3);
     let prefer = |placement: Value| json!({ "placement": placement });
     let mut events = [cluster.client(2), cluster.system(2)];
-    events.iter_mut().for_each(|events| events.subscribe("$JS.EVENT.ADVISORY.*.LEADER_ELECTED.>"));
-    events[1].subscribe("$JS.EVENT.ADVISORY.DOMAIN.LEADER_ELECTED");
+    let elected = "$JS.EVENT.ADVISORY.*.LEADER_ELECTED.>";
+    for (at, account, subject) in [
+        (0, "A", elected),
+        (1, "SYS", elected),
+        (1, "SYS", "$JS.EVENT.ADVISORY.DOMAIN.LEADER_ELECTED"),
+    ] {
+        events[at].subscribe(subject);
+        cluster.wait_for_interest(2, account, subject);
+    }
     for (call, kind) in [
         ("STREAM.LEADER.STEPDOWN.S", "stream"),
         ("CONSUMER.LEADER.STEPDOWN.S.c", "consumer"),
@@ -268,7 +277,9 @@ fn leaders_step_down_to_the_preferred_server_and_tell_of_it() {
                     );
                 }
             }
-            assert_eq!(leader(), next);
+            eventually("the preferred leader", || {
+                if leader() == next { Ok(()) } else { Err(format!("S{next} does not lead")) }
+            });
         }
     }
     // Other accounts cannot administer the cluster.
@@ -293,6 +304,8 @@ fn each_change_of_a_replicated_asset_has_one_advisory() {
     }
     let mut audits = cluster.client(0);
     audits.subscribe("$JS.EVENT.ADVISORY.API");
+    // Subscriptions reach the other servers in order.
+    cluster.wait_for_interest(0, "A", "$JS.EVENT.ADVISORY.API");
     let mut expect = |subject: &str| {
         assert_eq!(events.next_message().subject, format!("$JS.EVENT.ADVISORY.{subject}"))
     };
@@ -350,8 +363,9 @@ fn the_limits_of_an_account_count_all_servers() {
     client.publish("S", &payload);
     let bytes =
         client.api_ok("STREAM.INFO.S", Value::Null)["state"]["bytes"].as_u64().expect("bytes");
-    let info = client.api_until("INFO", |info| info["storage"] == 3 * bytes);
-    assert!(info["api"]["errors"].as_u64() >= Some(5), "{info}");
+    client.api_until("INFO", |info| {
+        info["storage"] == 3 * bytes && info["api"]["errors"].as_u64() >= Some(5)
+    });
     // Each server has stored less than the limit, and all together have no room for more.
     for n in 0..3 {
         eventually("a refusal", || {

@@ -89,7 +89,8 @@ fn the_later_of_two_servers_with_one_name_gives_its_jetstream_up() {
     });
     assert_eq!(cluster.client(2).publish("S", "m"), 1);
     assert_eq!(cluster.settled_peers("S", 2), [0, 1]);
-    assert!(!cluster.nodes[twin].store.path().join("jetstream/A/streams/S").exists());
+    // It may have begun a replica before it heard of its namesake, but it serves none.
+    cluster[twin].wait_for_monitor("/jsz", |jsz| jsz["disabled"] == true);
 }
 
 #[test]

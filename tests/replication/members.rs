@@ -23,6 +23,15 @@ fn set_aside(cluster: &Cluster, n: usize, dir: &str) -> Vec<String> {
     names
 }
 
+/// Waits until exactly these streams are set aside as orphans; a background job moves them.
+#[track_caller]
+fn wait_for_orphans(cluster: &Cluster, n: usize, expected: &[&str]) {
+    eventually("orphans", || match set_aside(cluster, n, ".orphans") {
+        found if found == expected => Ok(()),
+        found => Err(format!("{found:?}")),
+    });
+}
+
 fn messages(cluster: &Cluster, stream: &str) -> Value {
     let mut client = cluster.client(cluster.other_than(&[]));
     let info = client
@@ -105,6 +114,7 @@ fn a_removed_server_gives_its_streams_up() {
     let removed = cluster.settled_peers("S", 3)[2];
     let mut system = cluster.system(0);
     system.subscribe("$JS.EVENT.ADVISORY.SERVER.REMOVED");
+    cluster.wait_for_interest(0, "SYS", "$JS.EVENT.ADVISORY.SERVER.REMOVED");
     for (body, code) in [(Value::Null, 10003), (json!({ "peer": "nobody" }), 10044)] {
         assert_eq!(error_code(&system.api("SERVER.REMOVE", body)), code);
     }
@@ -114,7 +124,7 @@ fn a_removed_server_gives_its_streams_up() {
     cluster
         .wait_for_log(removed, "JetStream being DISABLED, our server was removed from the cluster");
     cluster.settled_on("S", |peers| peers.len() == 3 && !peers.contains(&removed));
-    assert_eq!(set_aside(&cluster, removed, ".orphans"), ["S"]);
+    wait_for_orphans(&cluster, removed, &["S"]);
     // Its clients still reach the JetStream of the others.
     assert_eq!(
         cluster.client(removed).api_ok("STREAM.INFO.S", Value::Null)["state"]["messages"],
@@ -258,8 +268,11 @@ fn a_server_that_returns_drops_deleted_assets_and_keeps_the_others() {
     cluster.start_all();
     cluster.settled_peers("RECREATED", 3);
     assert_eq!((messages(&cluster, "KEPT"), messages(&cluster, "RECREATED")), (json!(1), json!(0)));
-    assert_eq!(set_aside(&cluster, 2, ".orphans"), ["DELETED", "RECREATED"]);
-    assert!(!stored(&cluster, 2, "A/streams/KEPT/obs/gone").exists());
+    wait_for_orphans(&cluster, 2, &["DELETED", "RECREATED"]);
+    let consumer = stored(&cluster, 2, "A/streams/KEPT/obs/gone");
+    eventually("the consumer is deleted", || {
+        (!consumer.exists()).then_some(()).ok_or(String::new())
+    });
 
     cluster.kill(2);
     std::fs::remove_dir_all(stored(&cluster, 2, "SYS/_js_/_meta_")).expect("removed");

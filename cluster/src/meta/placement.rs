@@ -4,7 +4,7 @@ use super::nodes::{Node, Nodes};
 use crate::raft::types::PeerId;
 use jetstream::config::{StorageType, StreamConfig};
 use jetstream::random::Random;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// The tag of a server that takes nothing.
@@ -179,11 +179,6 @@ impl Choice<'_> {
         random: &mut Random,
         reasons: &mut NoPlace,
     ) -> Option<Vec<PeerId>> {
-        let mut unique: Vec<&str> = Vec::new();
-        if let Some(prefix) = self.unique_prefix(wanted) {
-            let tags = |peer| self.nodes.get(peer).and_then(|node| tag_with(node, prefix));
-            unique.extend(wanted.present.iter().copied().filter_map(tags));
-        }
         let mut members = self.members.to_vec();
         shuffle(&mut members, random);
         let mut found: Vec<(PeerId, &Node)> = Vec::new();
@@ -198,10 +193,20 @@ impl Choice<'_> {
             {
                 continue;
             }
-            if self.fits((peer, node), wanted, &mut unique, reasons) {
+            if self.fits((peer, node), wanted, reasons) {
                 found.push((peer, node));
             }
         }
+        let room = |(peer, node): &(PeerId, &Node)| self.available(*peer, node, wanted.storage);
+        // Servers whose room differs by a few percent count as equal, or one of them would get every stream.
+        let most = found.iter().map(room).max().unwrap_or(0);
+        found.sort_by_key(|found @ (peer, node)| {
+            (!node.online, (most - room(found)) / (most / 32).max(1), self.load(*peer).streams)
+        });
+        if wanted.replicas > 1 {
+            found.sort_by_key(|(peer, node)| (!node.online, self.load(*peer).replicated));
+        }
+        self.keep_unique(&mut found, wanted, reasons);
         let missing = wanted.replicas.saturating_sub(wanted.present.len());
         let online = found.iter().filter(|(_, node)| node.online).count() + wanted.present.len();
         let lacks_quorum = online < wanted.replicas / 2 + 1;
@@ -212,15 +217,6 @@ impl Choice<'_> {
             reasons.no_jetstream |= has_servers && !self.members.iter().any(is_in_cluster);
             reasons.offline |= found.len() >= missing;
             return None;
-        }
-        let room = |(peer, node): &(PeerId, &Node)| self.available(*peer, node, wanted.storage);
-        // Servers whose room differs by a few percent count as equal, or one of them would get every stream.
-        let most = found.iter().map(room).max().unwrap_or(0);
-        found.sort_by_key(|found @ (peer, node)| {
-            (!node.online, (most - room(found)) / (most / 32).max(1), self.load(*peer).streams)
-        });
-        if wanted.replicas > 1 {
-            found.sort_by_key(|(peer, node)| (!node.online, self.load(*peer).replicated));
         }
         let new = found.into_iter().map(|(peer, _)| peer).take(missing);
         Some(wanted.present.iter().copied().chain(new).collect())
@@ -252,11 +248,27 @@ impl Choice<'_> {
         (!prefix.is_empty() && !asked).then_some(prefix)
     }
 
-    fn fits<'n>(
+    /// Of the servers that share a unique tag, keeps the first: `found` is sorted, so that is the best one.
+    fn keep_unique(
         &self,
-        (peer, node): (PeerId, &'n Node),
+        found: &mut Vec<(PeerId, &Node)>,
         wanted: &Wanted<'_>,
-        unique: &mut Vec<&'n str>,
+        reasons: &mut NoPlace,
+    ) {
+        let Some(prefix) = self.unique_prefix(wanted) else { return };
+        let present = wanted.present.iter().filter_map(|peer| self.nodes.get(*peer));
+        let mut taken: BTreeSet<&str> = present.filter_map(|node| tag_with(node, prefix)).collect();
+        found.retain(|(_, node)| {
+            let is_unique = tag_with(node, prefix).is_some_and(|tag| taken.insert(tag));
+            reasons.not_unique |= !is_unique;
+            is_unique
+        });
+    }
+
+    fn fits(
+        &self,
+        (peer, node): (PeerId, &Node),
+        wanted: &Wanted<'_>,
         reasons: &mut NoPlace,
     ) -> bool {
         if node.room.is_none() {
@@ -288,15 +300,6 @@ impl Choice<'_> {
         if wanted.replicas > 1 && self.is_full(peer) {
             reasons.other = true;
             return false;
-        }
-        if let Some(prefix) = self.unique_prefix(wanted) {
-            match tag_with(node, prefix) {
-                Some(tag) if !unique.contains(&tag) => unique.push(tag),
-                _ => {
-                    reasons.not_unique = true;
-                    return false;
-                }
-            }
         }
         true
     }
@@ -423,5 +426,15 @@ mod tests {
         assert_eq!(found, Ok(vec!["a".into(), "c".into(), "d".into()]));
         let error = "no suitable peers for placement, server tag not unique".to_owned();
         assert_eq!(servers.place(&three(4)), Err(error));
+    }
+
+    #[test]
+    fn the_emptiest_server_of_a_zone_is_chosen() {
+        let mut servers =
+            Servers::new([node("a", "C", &["az:1"], 5 << 30), node("b", "C", &["az:1"], 0)]);
+        servers.rules.unique_tag = "az:".to_owned();
+        for _ in 0..20 {
+            assert_eq!(servers.place(&three(1)), Ok(vec!["b".into()]));
+        }
     }
 }

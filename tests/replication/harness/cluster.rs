@@ -14,6 +14,9 @@ pub const ACCOUNTS: &str = "accounts {
 system_account: SYS
 no_auth_user: a";
 
+/// The default pool of three, and the route of the system account.
+const ROUTES_TO_A_PEER: usize = 4;
+
 /// What a cluster looks like. Changes take effect when a server starts.
 #[derive(Clone)]
 pub struct Layout {
@@ -323,10 +326,70 @@ impl Cluster {
         Client::connect(self[n].address(), user)
     }
 
-    /// Waits until every running server with JetStream gets answers from a meta leader.
+    /// Waits until all routes are up, and every running server with JetStream knows the others and gets answers
+    /// from a meta leader.
     pub fn wait_until_ready(&self) {
-        for n in self.running().into_iter().filter(|n| self.nodes[*n].has_jetstream) {
-            self.client(n).api("INFO", Value::Null);
+        for n in self.running() {
+            if self.nodes[n].is_clustered {
+                self.wait_for_routes(n);
+            }
+            if self.nodes[n].has_jetstream {
+                self.client(n).api("INFO", Value::Null);
+                self.wait_for_members(n);
+            }
+        }
+    }
+
+    /// The running servers besides `n` that have a `cluster` block.
+    fn peers_of(&self, n: usize) -> impl Iterator<Item = &Node> {
+        let others = self.running().into_iter().filter(move |other| *other != n);
+        others.map(|other| &self.nodes[other]).filter(|node| node.is_clustered)
+    }
+
+    /// JetStream needs only the route of the system account, so it can be ready before other accounts are connected.
+    fn wait_for_routes(&self, n: usize) {
+        for peer in self.peers_of(n).filter(|peer| peer.cluster == self.nodes[n].cluster) {
+            eventually("all routes", || {
+                let routez = self[n].monitor("/routez");
+                let routes = routez["routes"].as_array().into_iter().flatten();
+                let count = routes.filter(|route| route["remote_name"] == peer.name).count();
+                if count >= ROUTES_TO_A_PEER { Ok(()) } else { Err(routez.to_string()) }
+            });
+        }
+    }
+
+    /// A meta leader needs only a quorum, and places nothing on a server that it has not heard from yet.
+    fn wait_for_members(&self, n: usize) {
+        for peer in self.peers_of(n).filter(|peer| peer.has_jetstream) {
+            eventually("all members of the meta group", || {
+                let meta = &self[n].monitor("/jsz")["meta_cluster"];
+                let is_online =
+                    |member: &Value| member["name"] == peer.name && member["offline"] != true;
+                // A Go server lists the members only while it leads.
+                let is_known =
+                    meta["replicas"].as_array().is_none_or(|all| all.iter().any(is_online));
+                if is_known { Ok(()) } else { Err(meta.to_string()) }
+            });
+        }
+    }
+
+    /// Waits until the other servers of `n`'s cluster know of a subscription that a client of `n` has made.
+    #[track_caller]
+    pub fn wait_for_interest(&self, n: usize, account: &str, subject: &str) {
+        let others = self.running().into_iter().filter(|other| *other != n);
+        for other in others.filter(|other| self.nodes[*other].cluster == self.nodes[n].cluster) {
+            eventually(&format!("interest in {subject}"), || {
+                let routez = self[other].monitor("/routez?subs=1");
+                let routes = routez["routes"].as_array().into_iter().flatten();
+                let found = routes
+                    .filter(|route| route["remote_name"] == self.nodes[n].name)
+                    // Only the system account has a route of its own.
+                    .filter(|route| route["account"].is_string() == (account == "SYS"))
+                    .filter_map(|route| route["subscriptions_list"].as_array())
+                    .flatten()
+                    .any(|known| known == subject);
+                if found { Ok(()) } else { Err(format!("not on server {other}")) }
+            });
         }
     }
 

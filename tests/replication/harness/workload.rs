@@ -109,14 +109,18 @@ impl Workload {
             client.join().expect("a client ends");
         }
         let mut client = cluster.client(0);
-        eventually("the consumer takes the rest", || {
-            let info = client.try_api("CONSUMER.INFO.ORDERS.worker", &Value::Null)?;
-            if info["num_pending"] == 0 && info["num_ack_pending"] == 0 {
-                return Ok(());
-            }
-            while consume(&mut client, &self.shared).is_some() {}
-            Err(info.to_string())
-        });
+        let mut is_done = false;
+        // Only a consumer that stands still fails: the backlog can be of any length.
+        while !is_done {
+            is_done = eventually("the consumer takes the rest", || {
+                if consume(&mut client, &self.shared).is_some() {
+                    return Ok(false);
+                }
+                let info = client.try_api("CONSUMER.INFO.ORDERS.worker", &Value::Null)?;
+                let is_empty = info["num_pending"] == 0 && info["num_ack_pending"] == 0;
+                if is_empty { Ok(true) } else { Err(info.to_string()) }
+            });
+        }
         wait_until_replicas_are_equal(cluster);
         let [orders, counter] = STREAMS.map(|stream| payloads(&mut client, stream));
         let history = self.shared.history();
