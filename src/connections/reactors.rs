@@ -7,12 +7,12 @@ use eventloop::{Sender, Token};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// See the module.
+/// The handles and statistics of all reactors.
 pub struct Reactors {
     senders: OnceLock<Vec<Sender<Message>>>,
     /// How long passes of each reactor took, in nanoseconds.
     passes: Vec<Histogram>,
-    /// Connections of each reactor.
+    /// The number of connections on each reactor.
     loads: Vec<AtomicUsize>,
 }
 
@@ -27,17 +27,17 @@ impl Reactors {
         }
     }
 
-    /// The reactors exist now, with these mailboxes.
+    /// Stores the mailboxes of the reactors once they exist.
     pub(crate) fn set_senders(&self, senders: Vec<Sender<Message>>) {
         let _ = self.senders.set(senders);
     }
 
-    /// Reactors of this server.
+    /// The number of reactors.
     pub fn count(&self) -> usize {
         self.loads.len()
     }
 
-    /// Which reactor a new connection goes to: the one with the fewest.
+    /// Picks the reactor with the fewest connections for a new one, and counts it there.
     pub fn choose(&self) -> usize {
         let least = self.loads.iter().enumerate().min_by_key(|(_, l)| l.load(Ordering::Relaxed));
         let index = least.map_or(0, |(index, _)| index);
@@ -45,12 +45,12 @@ impl Reactors {
         index
     }
 
-    /// The connection chosen for that reactor did not come to be, or has ended.
+    /// Uncounts a connection of that reactor that has closed or was never established.
     pub fn release(&self, index: usize) {
         self.loads[index].fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// For sending to a reactor.
+    /// Returns the mailbox of a reactor.
     pub fn get(&self, index: usize) -> Option<&Sender<Message>> {
         self.senders.get()?.get(index)
     }
@@ -62,7 +62,7 @@ impl Reactors {
         }
     }
 
-    /// A pass of that reactor over what it had to do is over.
+    /// Records the duration of one pass of a reactor's event loop.
     pub fn note_pass(&self, index: usize, nanos: u64) {
         if let Some(passes) = self.passes.get(index) {
             passes.note(nanos);

@@ -38,7 +38,7 @@ pub const MQTT_LISTENER: ListenerId = ListenerId(5);
 /// The listener of the HTTP gateway.
 pub const HTTP_LISTENER: ListenerId = ListenerId(6);
 
-/// What a reload says to the connections.
+/// The details of a reload that connections need.
 pub struct Reloaded {
     /// The keys of proxies that are trusted no longer.
     pub untrusted_proxies: Vec<String>,
@@ -54,20 +54,20 @@ pub enum HubEvent {
     Up(String),
 }
 
-/// Takes a [`HubEvent`]; must not wait.
+/// A handler for [`HubEvent`]; it must not block.
 pub type OnHubEvent = Box<dyn Fn(HubEvent) + Send + Sync>;
 
 /// Whether the account of that name has JetStream on this server.
 pub type HasJetStream = Box<dyn Fn(&str) -> bool + Send + Sync>;
 
-/// See the module.
+/// The connections layer of the server.
 pub struct ServerConnections {
     core: Arc<ServerCore>,
     /// The threads that run the connections.
     pub reactors: Arc<Reactors>,
-    /// The status of certificates.
+    /// The OCSP status of certificates.
     pub ocsp: Arc<Ocsp>,
-    /// The reactors are about to look which accounts there are.
+    /// An `AccountsChanged` message is pending, so further changes need not send another.
     pub accounts_told: AtomicBool,
     /// TLS for clients and monitoring.
     tls: RwLock<Option<Arc<ServerTls>>>,
@@ -76,7 +76,7 @@ pub struct ServerConnections {
     pub(crate) http_tls: RwLock<Option<Arc<ServerTls>>>,
     /// The port for clients over WebSocket, if there is one.
     websocket: Option<Arc<websocket::Port>>,
-    /// Everything about MQTT, if there is a port for it.
+    /// The MQTT hub, if there is an MQTT port.
     mqtt: Option<Arc<mqtt::Hub>>,
     /// Routes to other servers, where there is a cluster.
     pub(crate) cluster: OnceLock<Arc<Cluster>>,
@@ -84,9 +84,9 @@ pub struct ServerConnections {
     pub(crate) leafnodes: OnceLock<Arc<Leafnodes>>,
     /// Connections to other clusters, where there are gateways.
     pub(crate) gateways: OnceLock<Arc<Gateways>>,
-    /// Set by the layer above; a leafnode tells its hub.
+    /// Set by the services layer; a leafnode reports the result to its hub.
     pub(crate) has_jetstream: OnceLock<HasJetStream>,
-    /// Set by the layer above.
+    /// Set by the services layer.
     pub(crate) on_hub_event: OnceLock<OnHubEvent>,
 }
 
@@ -109,7 +109,7 @@ impl ServerConnections {
     /// Prepares the ports; none is open yet.
     ///
     /// # Errors
-    /// The text for the operator: certificates are unusable.
+    /// Returns a message for the operator if certificates are unusable.
     pub fn new(core: Arc<ServerCore>) -> Result<Arc<ServerConnections>, String> {
         let options = core.options();
         let ocsp = Ocsp::new(core.log.clone());
@@ -181,7 +181,7 @@ impl ServerConnections {
         self.websocket.as_ref()
     }
 
-    /// Everything about MQTT, if there is a port for it.
+    /// The MQTT hub, if there is an MQTT port.
     pub fn mqtt(&self) -> Option<&Arc<mqtt::Hub>> {
         self.mqtt.as_ref()
     }
@@ -224,8 +224,7 @@ impl ServerConnections {
         self.tls_rate.as_ref()
     }
 
-    /// Uses other certificates or rules for the handshakes to come, or none; what is encrypted
-    /// already stays as it is.
+    /// Replaces or removes the TLS configuration for new handshakes; established sessions are not affected.
     pub fn replace_tls(&self, tls: Option<Arc<ServerTls>>) {
         let allow_non_tls = self.settings().allow_non_tls;
         self.change_info(|info| {
@@ -236,7 +235,7 @@ impl ServerConnections {
         *self.tls.write() = tls;
     }
 
-    /// Begins anew with what is known of clients' certificates.
+    /// Restarts the cache of the OCSP status of peer certificates.
     pub fn restart_ocsp_cache(&self) {
         let verifies = self.all_tls().iter().any(|tls| tls.verifies_status)
             || self.leafnodes().is_some_and(|leafnodes| leafnodes.tls().verifies_status());
@@ -258,11 +257,11 @@ impl ServerConnections {
             (info.tls_required, info.tls_available) = (tls, tls);
             info.host.clone_from(&port.host);
             info.port = port.address().map_or(0, |address| address.port().into());
-            // Those are for clients of the other port.
+            // The default URLs are those of the plain client port.
             info.connect_urls = self.websocket_urls();
         }
         if self.lifetime.is_lame_duck() {
-            // Clients are to go to the other servers.
+            // List only the other servers, so that clients move there.
             info.connect_urls =
                 self.cluster().map(|c| c.peer_urls(client.is_websocket())).unwrap_or_default();
         }
@@ -272,7 +271,7 @@ impl ServerConnections {
         parser::encode::info_line(out, &json);
     }
 
-    /// What clients over WebSocket are told of servers to connect to, where there are several.
+    /// The `connect_urls` for WebSocket clients; empty unless other servers have some.
     fn websocket_urls(&self) -> Vec<String> {
         let others = match self.cluster() {
             Some(_) if !self.options().cluster.no_advertise => self.websocket_urls_of_others(),
@@ -293,7 +292,7 @@ impl ServerConnections {
         urls
     }
 
-    /// Has connections to other servers told whenever accounts come or go.
+    /// Arranges for links to be notified whenever accounts are added or removed.
     pub(crate) fn follow_accounts(self: &Arc<Self>) {
         let server = Arc::downgrade(self);
         self.account_registry().on_change(Box::new(move || {
@@ -305,7 +304,7 @@ impl ServerConnections {
         }));
     }
 
-    /// Has every connection looked at with the new options; returns when that has been done.
+    /// Applies the new options to every connection, and blocks until all reactors are done.
     pub fn reload_connections(&self, reloaded: Reloaded) {
         let reloaded = Arc::new(reloaded);
         let (done, all_done) = mpsc::channel();

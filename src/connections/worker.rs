@@ -37,7 +37,7 @@ use std::time::{Duration, Instant};
 
 /// Input of at least this size is timed.
 const TIMED_INPUT_BYTES: usize = 4 * 1024;
-/// Input that takes this long is told of in the log (spec 01 §1, read-loop slow warning).
+/// Input that takes this long to process is logged (spec 01 §1, read-loop slow warning).
 const SLOW_INPUT: Duration = Duration::from_secs(2);
 
 /// What other threads send to a reactor.
@@ -52,25 +52,25 @@ pub enum Message {
     AdoptGateway(Box<DialedGateway>, TcpStream, SocketAddr),
     /// The cluster has orders for a route.
     FollowOrders(Token),
-    /// There are subscriptions that another server is to be told of.
+    /// A link has interest changes to send.
     TellInterest(Token),
-    /// What the server tells clients of itself has changed.
+    /// The server's INFO for clients has changed.
     InfoChanged,
-    /// Servers of the cluster have come or gone.
+    /// Servers have joined or left the cluster.
     PeersChanged,
-    /// Accounts have come or gone.
+    /// Accounts were added or removed.
     AccountsChanged,
-    /// Something for one connection, whatever its kind.
+    /// A notice for one connection of any kind.
     Notice(Token, Notice),
-    /// A handshake was taken a step further, and what was refused in it.
+    /// The result of a TLS handshake step run on another thread, with any certificate refusal.
     HandshakeStepped(Token, Handshake, Refusal),
-    /// The options have changed; the other end is dropped when all connections were looked at.
+    /// The options have changed. The reactor drops the sender when it has updated all its connections.
     Reloaded(Arc<Reloaded>, mpsc::Sender<()>),
-    /// Something that a connection with MQTT waits for.
+    /// An event for an MQTT connection.
     Mqtt(Token, Box<mqtt::Event>),
-    /// Tell a client that it should go elsewhere.
+    /// Announce lame duck mode to one client.
     TellLameDuck(Token),
-    /// Stop accepting, and tell the clients.
+    /// Stop accepting clients, and announce lame duck mode to the connected ones.
     LameDuck,
     /// Close everything and end.
     Shutdown,
@@ -84,7 +84,7 @@ pub enum Connection {
     Mqtt(Box<mqtt::Connection>),
     /// A client that speaks HTTP.
     Http(Box<http::Connection>),
-    /// One that is to become a client over WebSocket.
+    /// A WebSocket connection before its upgrade.
     Opening(Box<Opening>),
     /// A server of the same cluster.
     Route(Box<Route>),
@@ -95,7 +95,7 @@ pub enum Connection {
 }
 
 impl Connection {
-    /// Does something with the client, if it is one yet.
+    /// Runs `act` on the connection's `Client`, if it has one.
     fn with_client(&mut self, io: &mut Io<'_>, act: impl FnOnce(&mut Client, &mut Io<'_>)) {
         match self {
             Connection::Client(client) => act(client, io),
@@ -108,7 +108,7 @@ impl Connection {
         }
     }
 
-    /// The client, if it is one yet, for what does not change it.
+    /// Returns the connection's `Client`, if it has one, for calls that need no protocol follow-up.
     fn client(&mut self) -> Option<&mut Client> {
         match self {
             Connection::Client(client) => Some(client),
@@ -122,8 +122,8 @@ impl Connection {
     }
 }
 
-/// Limits of what may wait for another server: one that has fallen this far behind begins anew. `own` is the
-/// write deadline of its block, zero for that of the server.
+/// Returns the output limits for a link; a peer that falls further behind is disconnected. `own` is the write
+/// deadline of its block, or zero for the server's.
 fn link_limits(server: &ServerConnections, own: Duration) -> Limits {
     const MAX_PENDING_BYTES: usize = 256 * 1024 * 1024;
     let deadline = if own.is_zero() { server.options().write_deadline } else { own };
@@ -138,7 +138,7 @@ pub struct Worker {
     fanout: Fanout,
     traffic: TrafficBatch,
     holds_producers: bool,
-    /// A message of an MQTT client while it is delivered.
+    /// The buffer for an MQTT client's message during delivery.
     message: Vec<u8>,
 }
 
@@ -160,7 +160,7 @@ impl Worker {
         }
     }
 
-    /// What a connection with MQTT works with.
+    /// Returns the resources that an MQTT connection borrows.
     fn tools(&mut self) -> Tools<'_> {
         if self.message.capacity() > KEPT_MESSAGE_BYTES {
             self.message = Vec::new();
@@ -180,7 +180,7 @@ impl Worker {
         if server.is_shutting_down() {
             return server.reactors.release(self.index);
         }
-        // Small messages must not wait for more; failing to say so is no reason to refuse.
+        // Disable Nagle's algorithm; a failure is no reason to refuse the connection.
         let _ = stream.set_nodelay(true);
         let settings = server.settings();
         let limits = Limits {
@@ -323,7 +323,7 @@ impl Worker {
         });
     }
 
-    /// Accepts no clients any more.
+    /// Stops accepting clients.
     fn stop_listening(&self, core: &mut Core<Worker>) {
         core.unlisten(CLIENT_LISTENER);
         core.unlisten(WEBSOCKET_LISTENER);
@@ -341,7 +341,7 @@ impl Worker {
         core.with(self, token, |_, conn, io| conn.with_client(io, act));
     }
 
-    /// Makes a client of a connection whose upgrade to WebSocket was accepted.
+    /// Creates the client or leafnode connection for an accepted WebSocket upgrade.
     fn upgraded(&self, opening: &mut Opening, io: &mut Io<'_>, upgrade: Upgrade) -> Connection {
         let server = self.server.clone();
         io.add_layer(Box::new(Frames::new(upgrade.framing, upgrade.response)));
@@ -425,7 +425,7 @@ impl Service for Worker {
     fn input(&mut self, conn: &mut Connection, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
         match conn {
             Connection::Client(c) => {
-                // Little input takes little time, and a clock costs more than a small command.
+                // Small input is never slow, and reading the clock costs more than a small command.
                 let long = input.bytes().len() >= TIMED_INPUT_BYTES;
                 let began = long.then(Instant::now);
                 let taken = c.input(&mut self.fanout, &mut self.traffic, io, input);
@@ -622,7 +622,7 @@ impl Service for Worker {
                 | Connection::Route(_) => {}
             }),
             Message::AccountsChanged => {
-                // What changes from now on is told again.
+                // Clear the flag first, so that any later change sends a new message.
                 self.server.accounts_told.store(false, Ordering::Release);
                 core.for_each(self, |_, conn, io| match conn {
                     Connection::Route(route) => route.accounts_changed(io),
@@ -739,7 +739,7 @@ impl Service for Worker {
     fn pass_ended(&mut self, took: Duration) {
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         self.server.reactors.note_pass(self.index, nanos);
-        // What clients sent; connections to other servers will have a batch of their own.
+        // Add this pass's forwarded and client traffic to the server's counters.
         self.server.stats.link_traffic.add(&self.fanout.take_forwarded());
         let t = std::mem::take(&mut self.traffic);
         self.server.stats.client_traffic.add(&t);

@@ -1,5 +1,5 @@
-//! What a change of its account means for a connection: limits, imports, permissions, and whether
-//! it may stay (spec 03 §23 and §25).
+//! Applies a change of its account to a connection: limits, imports, permissions, and whether it stays connected
+//! (spec 03 §23 and §25).
 
 use super::{Client, PublishCheck, TIMER_EXPIRY, TIMER_SUBSCRIPTIONS};
 use crate::base::closed::ClosedState;
@@ -12,27 +12,27 @@ use eventloop::Io;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// Whether a connection stays.
+/// The result of rechecking a user against its account's claims.
 pub(crate) enum Verdict {
-    /// It does.
+    /// The connection stays open.
     Stays,
-    /// It is told that it may not be here.
+    /// Close with an authorization violation.
     Violation,
-    /// It is told why.
+    /// Close after sending this error.
     Told(ClosedState, &'static str),
-    /// Without a word.
+    /// Close without sending an error.
     Closed(ClosedState),
 }
 
 impl Client {
-    /// Closes the connection after telling it why.
+    /// Logs an error, sends it to the client and closes the connection.
     pub fn expel(&mut self, io: &mut Io<'_>, reason: ClosedState, text: &str) {
         self.shared.error(format_args!("{text}"));
         self.send_error(io, text);
         self.close(io, reason);
     }
 
-    /// Sees to it that the connection ends with the time of its user.
+    /// Arms the timer that closes the connection when its user expires.
     pub(super) fn arm_expiry(&mut self, io: &mut Io<'_>) {
         let token = self.login.user().and_then(|user| user.token.as_ref());
         let valid_for = token.and_then(|token| token.valid_for);
@@ -50,10 +50,10 @@ impl Client {
         });
     }
 
-    /// The time of the user may be over.
+    /// Closes the connection if its user has expired.
     pub(super) fn expiry_timer(&mut self, io: &mut Io<'_>) {
         match self.expires_at {
-            // Another login has come since the timer was set.
+            // A later login has extended the expiry since the timer was armed.
             Some(at) if io.now < at => io.arm(TIMER_EXPIRY, at - io.now),
             Some(_) => self.auth_expired(io, "User Authentication Expired"),
             None => {}
@@ -66,7 +66,7 @@ impl Client {
         self.close(io, ClosedState::AuthenticationExpired);
     }
 
-    /// The account has changed.
+    /// Rechecks the login and reapplies limits, permissions and imports after the account changed.
     pub fn account_changed(&mut self, io: &mut Io<'_>) {
         if self.reason.is_some() {
             return;
@@ -98,7 +98,7 @@ impl Client {
         self.check_subscriptions(io);
     }
 
-    /// Ends a connection that has more subscriptions than it may have by now.
+    /// Closes a connection that exceeds its current subscription limit.
     pub(super) fn check_subscriptions(&mut self, io: &mut Io<'_>) {
         let count = i64::try_from(self.shared.subscription_count()).unwrap_or(i64::MAX);
         if self.max_subscriptions >= 0 && count > self.max_subscriptions {
@@ -107,13 +107,13 @@ impl Client {
         }
     }
 
-    /// What it may do from now on.
+    /// Replaces the connection's permissions.
     pub(super) fn set_permissions(&mut self, permissions: Option<&Arc<Permissions>>) {
         let server = &self.shared.server;
         let configured = server.authenticator();
         let beside_service = configured.callout_account() == Some(self.account.name.as_str())
             || self.account.trust().is_some_and(|trust| trust.external.is_some());
-        // Only the server asks an authorization service.
+        // Only the server may publish auth callout requests.
         let own = beside_service.then(|| {
             let configured = permissions.map(|permissions| permissions.configured().clone());
             let mut configured = configured.unwrap_or_default();
@@ -129,7 +129,7 @@ impl Client {
         self.shared.set_permissions(permissions, checks_reads);
     }
 
-    /// Who has no permissions of its own gets those that the account has for such users.
+    /// Applies the account's current default permissions to a user that has none of its own.
     fn renew_default_permissions(&mut self, io: &mut Io<'_>, user: &User, trust: &Trust) {
         let by_default = user.token.as_ref().is_some_and(|token| token.default_permissions);
         let permissions = trust.default_permissions.as_ref();
@@ -154,7 +154,7 @@ pub(crate) fn judge(user: &User, trust: &Trust) -> Verdict {
     if trust.is_revoked(&user.name, token.issued_at) {
         return Verdict::Told(ClosedState::Revocation, "User Authentication Revoked");
     }
-    // What its signing key lets users do may have changed, or the key may sign no more.
+    // The signing key may have been removed, or its scope changed.
     match trust.signer(&token.issuer) {
         Some(scope) if scope == token.scope.as_ref() => Verdict::Stays,
         _ => Verdict::Closed(ClosedState::AuthenticationViolation),

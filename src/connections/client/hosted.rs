@@ -1,5 +1,5 @@
-//! What connections of other protocols use of a client connection: clients of MQTT log in, subscribe and
-//! publish by the same rules, and are shown in the same way. They read and write for themselves.
+//! The part of `Client` that connections of other protocols use. MQTT clients log in, subscribe, publish and appear
+//! in monitoring like NATS clients, but parse and write their own packets.
 
 use super::Client;
 use crate::base::closed::ClosedState;
@@ -14,19 +14,19 @@ use parser::quote::quote;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// How far a login has come.
+/// The state of a login.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// It is being decided.
+    /// Authentication is in progress.
     Waits,
-    /// The client was let in.
+    /// The client is logged in.
     In,
-    /// The connection ends.
+    /// The connection is closing.
     Ends(ClosedState),
 }
 
 impl Client {
-    /// The account that it is in.
+    /// The client's account.
     pub(crate) fn account(&self) -> &Arc<Account> {
         &self.account
     }
@@ -41,12 +41,12 @@ impl Client {
         self.limits.max_payload
     }
 
-    /// Takes PROXY header and TLS handshake from the front of `bytes`. `false` while these are not over.
+    /// Consumes the PROXY header and TLS handshake from the front of `bytes`. Returns `false` until both are complete.
     pub(crate) fn is_opened(&mut self, io: &mut Io<'_>, bytes: &[u8], pos: &mut usize) -> bool {
         self.opening.is_none() || self.opening_input(io, bytes, pos)
     }
 
-    /// Logs in with these credentials; [`Client::standing`] tells what comes of it.
+    /// Logs in with these credentials; [`Client::standing`] reports the result.
     pub(crate) fn present(&mut self, io: &mut Io<'_>, mut credentials: ConnectOptions) {
         if self.shared.server.authenticator().operators().is_none() {
             credentials.jwt.clear();
@@ -58,7 +58,7 @@ impl Client {
         self.go_on(io, step);
     }
 
-    /// How far the login has come.
+    /// Returns the state of the login.
     pub(crate) fn standing(&self) -> Standing {
         match self.reason {
             Some(reason) => Standing::Ends(reason),
@@ -67,8 +67,8 @@ impl Client {
         }
     }
 
-    /// The user's name, as it was presented; empty for one of OIDC. A reload removes the retained messages
-    /// of names that the configuration does not know.
+    /// The user name as presented. Empty for an OIDC user, because a reload removes the retained messages of names
+    /// that the configuration does not know.
     pub(crate) fn user_name(&self) -> &str {
         if self.login.user().is_some_and(|user| user.is_oidc) {
             ""
@@ -77,7 +77,7 @@ impl Client {
         }
     }
 
-    /// Whether its user may publish to that subject. The log says so if not.
+    /// Whether its user may publish to that subject. Logs a violation if not.
     #[inline]
     pub(crate) fn may_publish(&mut self, subject: &[u8]) -> bool {
         let reserved =
@@ -94,11 +94,11 @@ impl Client {
         allowed
     }
 
-    /// Subscribes. `is_own` says that the client has asked for that subject; others are only refused where
-    /// they are denied.
+    /// Adds a subscription. `is_own` means that the client asked for the subject; other subjects are refused only
+    /// by a deny rule.
     ///
     /// # Errors
-    /// Why not, for the log; `true` if it is for want of permission.
+    /// Returns whether permissions caused the refusal, and a message for the log.
     pub(crate) fn add_subscription(
         &mut self,
         subject: &[u8],
@@ -134,7 +134,7 @@ impl Client {
         if self.insert(&sub) { Ok(sub) } else { Err((false, format!("Invalid Subject {quoted}"))) }
     }
 
-    /// Whether its user must not subscribe to that subject, whoever wants it.
+    /// Whether a deny rule forbids its user to subscribe to that subject.
     pub(crate) fn is_denied(&self, subject: &[u8]) -> bool {
         self.permissions.as_ref().is_some_and(|check| check.permissions.denies(subject, b""))
     }
@@ -145,7 +145,7 @@ impl Client {
         self.remove(sub);
     }
 
-    /// Counts what came with one read, and what was delivered for it.
+    /// Counts the messages of one read and the deliveries that they caused.
     pub(crate) fn count_traffic(
         &mut self,
         fanout: &mut Fanout,

@@ -1,5 +1,5 @@
-//! CONNECT: what the client says of itself, and what follows from who it is let in as (spec 01 §4,
-//! spec 03 §3). Who that is decides its [`Login`](crate::core::auth::login::Login).
+//! CONNECT: records the client's options and applies the result of its login (spec 01 §4, spec 03 §3). The
+//! connection's [`Login`](crate::core::auth::login::Login) authenticates it.
 
 use super::{Client, FIRST_PING_MS, TIMER_SUBSCRIPTIONS, effective_limit};
 use crate::base::closed::ClosedState;
@@ -16,7 +16,7 @@ use parser::encode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Time between telling a client that its account allows it no subscription and closing it.
+/// The delay between the subscription limit error and closing the connection.
 pub(super) const SUBSCRIPTIONS_CLOSE_MS: u64 = 20;
 
 impl Client {
@@ -36,13 +36,13 @@ impl Client {
         if let Some(cookies) = &self.cookies {
             cookies.fill_in(&mut self.login.options);
         }
-        // Without operators nobody vouches for a JWT, and it is as if there were none (spec 03).
+        // Outside operator mode a JWT cannot be verified, so it is ignored (spec 03).
         if server.authenticator().operators().is_none() {
             self.login.options.jwt.clear();
         }
         if !first {
             self.drop_subscriptions();
-            // Requests that it received as somebody else are not its to answer.
+            // Drop the response permissions that it gained as the previous user.
             self.shared.set_permissions(None, false);
             // As at accept, a full account is no error here.
             let _ = self.enter_account(server.global_account().clone());
@@ -53,8 +53,8 @@ impl Client {
         self.go_on(io, step);
     }
 
-    /// A command came where a CONNECT is expected: goes on if there is a user for connections
-    /// without credentials, and ends the connection otherwise (spec 01 §2.9).
+    /// Handles a command that arrives before CONNECT: logs in as the user for connections without credentials if
+    /// there is one, and closes the connection otherwise (spec 01 §2.9).
     pub(super) fn login_without_connect(&mut self, io: &mut Io<'_>) {
         let authenticator = self.shared.server.authenticator();
         if self.login.has_begun() || !authenticator.may_skip_connect(self.shared.kind) {
@@ -64,7 +64,7 @@ impl Client {
         self.go_on(io, step);
     }
 
-    /// Does what the login says; nothing is read while it waits for somebody.
+    /// Carries out the login's next step. The connection is not read while the login waits.
     pub(super) fn go_on(&mut self, io: &mut Io<'_>, step: Step) {
         match step {
             Step::Waits => io.pause(),
@@ -84,7 +84,7 @@ impl Client {
         }
     }
 
-    /// The account of the login that was waited for is there, or the reason why it is not.
+    /// Resumes the login with the fetched account, or the error of the fetch.
     pub fn account_fetched(&mut self, io: &mut Io<'_>, fetched: Fetched) {
         if let Some(step) = self.login.account_fetched(&self.shared, fetched) {
             io.resume();
@@ -92,7 +92,7 @@ impl Client {
         }
     }
 
-    /// The password of the login that was waited for has been checked.
+    /// Resumes the login with the result of the password check.
     pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
         if let Some(step) = self.login.password_checked(&self.shared, matches) {
             io.resume();
@@ -100,7 +100,7 @@ impl Client {
         }
     }
 
-    /// The authorization service has answered, or not in time.
+    /// Resumes the login after the auth callout responded or timed out.
     pub fn callout_answered(&mut self, io: &mut Io<'_>, outcome: Outcome) {
         if let Some(step) = self.login.callout_answered(&self.shared, outcome) {
             io.resume();
@@ -108,13 +108,13 @@ impl Client {
         }
     }
 
-    /// The client has hung up while its login is being decided; `left` is the beginning of what it
-    /// sent behind its CONNECT, and `gone` says that it does not read any more either.
+    /// Handles a client that hangs up during its login. `left` is the start of what it sent after CONNECT, and
+    /// `gone` means that it has stopped reading too.
     pub fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8], gone: bool) {
         if !self.login.waits() || self.reason.is_some() {
             return;
         }
-        // Commands that it sent and did not wait for count.
+        // Commands that it sent before it hung up must still be executed.
         let expects_nothing = left.is_empty() || left == encode::PING;
         if expects_nothing && gone {
             return self.close(io, ClosedState::ClientClosed);
@@ -123,8 +123,7 @@ impl Client {
             self.shared.server.hash_pool.defer(&self.shared);
         }
         if expects_nothing && !gone {
-            // A socket that is closed as a whole answers this with a reset, one that was only shut
-            // down for writing does not.
+            // Probe the socket: a fully closed one answers with a reset, a half-closed one does not.
             io.reply().extend_from_slice(encode::PING);
         }
     }
@@ -138,7 +137,7 @@ impl Client {
         if let Some(user) = user
             && self.enter_account(user.account.clone()).is_err()
         {
-            // It is known by what it sent, and by the account that has no room for it.
+            // Report it with the credentials that it sent and the account that is full.
             self.login.forget_user();
             self.shared.update_details(|d| d.token = None);
             self.update_details();
@@ -155,15 +154,15 @@ impl Client {
         } else if occasion != Occasion::OtherCommand {
             self.finish_connect(io, occasion == Occasion::FirstConnect);
         }
-        // The log names the connection by now.
+        // Checked last, so that the log line has the connection's full label.
         if user.is_some() && self.max_subscriptions == 0 {
             self.too_many_subscriptions(io);
             io.arm(TIMER_SUBSCRIPTIONS, SUBSCRIPTIONS_CLOSE_MS);
         }
     }
 
-    /// Registers the connection with an account, and no longer with the one before. A connection
-    /// that is refused is registered with none, but counts as one of the new account from then on.
+    /// Moves the connection to another account. If that is full, the connection is registered with neither account
+    /// but is attributed to the new one.
     fn enter_account(
         &mut self,
         account: Arc<Account>,
@@ -180,12 +179,12 @@ impl Client {
         Ok(())
     }
 
-    /// Makes the limits of account and server those of the connection.
+    /// Computes the connection's limits from those of its user, its account and the server.
     pub(super) fn apply_limits(&mut self) {
         let settings = self.shared.server.settings();
         let mut limits = self.account.limits();
         if let Some(token) = self.login.user().and_then(|user| user.token.as_ref()) {
-            // Those of a scope are not for users that an authorization service has let in.
+            // A signing key's scope does not apply to users admitted by an auth callout.
             let own = !self.login.options.jwt.is_empty();
             let trust = self.account.trust().filter(|_| own);
             let current = trust.and_then(|trust| {
@@ -212,7 +211,7 @@ impl Client {
         }
     }
 
-    /// Those who listen hear that it was let in.
+    /// Publishes the connect event.
     pub(super) fn tell_connected(&self) {
         if let Some(events) = self.shared.server.events() {
             events.connected(&self.shared, &self.account);
@@ -244,7 +243,7 @@ impl Client {
         }
     }
 
-    /// The label that log lines carry. What the first CONNECT tells stays in it.
+    /// Updates the label that log lines carry. The name, language and version come from the first CONNECT only.
     fn describe(&self, first: bool) {
         let o = &self.login.options;
         let user = user_label(&o.nkey, &o.user, self.login.token_user(), !o.auth_token.is_empty());
@@ -260,7 +259,7 @@ impl Client {
         });
     }
 
-    /// What monitoring shows, also of a connection whose authentication fails.
+    /// Updates the details that monitoring shows, even if authentication fails.
     pub(super) fn update_details(&self) {
         let o = &self.login.options;
         self.shared.update_details(|d| {
@@ -289,11 +288,10 @@ impl Client {
         self.refuse(io, denial, &account);
     }
 
-    /// Ends a connection that is not let in; `account` is the one it tried to get into, as far as that
-    /// is known.
+    /// Closes a connection that failed authentication. `account` is the one it tried to enter, if known.
     #[cold]
     fn refuse(&mut self, io: &mut Io<'_>, denial: &Denial, account: &Arc<Account>) {
-        // The server may have filled in as whom it came.
+        // The server may have filled in default credentials.
         self.update_details();
         self.shared.update_details(|details| details.account.clone_from(&account.name));
         if let Some(text) = &denial.debug {

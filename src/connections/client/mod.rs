@@ -1,6 +1,6 @@
 //! A client connection: the state machine between the parser and the delivery path.
 //!
-//! Owned by one reactor; [`ClientShared`] is the part that others see. Implements spec 01 §3 to §9.
+//! One reactor owns it; other threads see only [`ClientShared`]. Implements spec 01 §3 to §9.
 
 pub(crate) mod changes;
 mod hosted;
@@ -55,12 +55,12 @@ const TIMER_SUBSCRIPTIONS: u8 = 4;
 const TIMER_EXPIRY: u8 = 5;
 const TIMER_THROTTLE: u8 = 6;
 
-/// First PING after CONNECT: at most this long after it (spec 01 §9.1).
+/// The longest base delay between CONNECT and the first PING (spec 01 §9.1).
 const FIRST_PING_MS: u64 = 2_000;
 /// A round-trip time older than this is measured again.
 const RTT_REFRESH: Duration = Duration::from_secs(3600);
 
-/// A connection that was held back this long in all in one read is told of in the log.
+/// A connection that was stalled this long in total during one read is logged.
 const STALL_REPORTED: Duration = Duration::from_millis(5);
 
 /// The last subject published to, with its matches: most publishers stay on one subject.
@@ -70,12 +70,12 @@ struct Memo {
     matched: Matched,
 }
 
-/// Why a publication does not go out; the client has been told.
+/// Why a publish was refused; the client has been sent the error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Refused {
-    /// Its subject.
+    /// Its subject is not allowed.
     Subject,
-    /// Its reply subject.
+    /// Its reply subject is not allowed.
     Reply,
 }
 
@@ -87,7 +87,7 @@ struct PublishCheck {
     checks_reads: bool,
 }
 
-/// Verdicts on subjects published to that are kept (spec 03 §12.2).
+/// The number of cached publish permission results (spec 03 §12.2).
 const PUBLISH_CACHED: usize = 128;
 
 /// A client connection.
@@ -113,7 +113,7 @@ pub struct Client {
     throttle: Option<Box<Throttle>>,
     /// The generation of the account's rate limits that `throttle` was made from.
     rate_generation: u64,
-    /// Tick at which the user's time is over.
+    /// The tick at which the user expires.
     expires_at: Option<u64>,
     /// The account's subject mappings, looked up for every read.
     mappings: Option<Arc<Mappings>>,
@@ -131,7 +131,7 @@ impl PublishCheck {
         PublishCheck { permissions, verdicts: Verdicts::new(PUBLISH_CACHED), checks_reads }
     }
 
-    /// Whether the user may publish to that subject, by the lists or as an answer.
+    /// Whether the user may publish to that subject, by its allow and deny lists or by a response permission.
     fn allows(&mut self, shared: &ClientShared, subject: &[u8]) -> bool {
         let permissions = &self.permissions;
         self.verdicts.get(subject, b"", || permissions.may_publish(subject))
@@ -140,8 +140,8 @@ impl PublishCheck {
 }
 
 impl Client {
-    /// A connection that was just accepted. With `room` unset there are as many as there may be,
-    /// and it is refused.
+    /// Creates a client for an accepted connection. If `room` is `false`, the connection limit is reached and the
+    /// client is refused.
     pub fn accepted(
         server: Arc<ServerConnections>,
         shared: Arc<ClientShared>,
@@ -202,14 +202,14 @@ impl Client {
         }
     }
 
-    /// There are as many connections as there may be: says so, and closes.
+    /// Sends the maximum connections error and closes the connection.
     pub fn refuse_over_limit(&mut self, io: &mut Io<'_>) {
         self.send_error(io, "maximum connections exceeded");
         self.shared.error(format_args!("maximum connections exceeded"));
         self.close(io, ClosedState::MaxConnectionsExceeded);
     }
 
-    /// The server goes into lame duck mode: a client that understands asynchronous INFO is told.
+    /// Announces lame duck mode, if the client accepts asynchronous INFO.
     pub fn lame_duck(&self, io: &mut Io<'_>) {
         if self.takes_async_info() {
             let server = self.server.clone();
@@ -219,7 +219,7 @@ impl Client {
         }
     }
 
-    /// What the server tells of itself has changed.
+    /// Sends the server's changed INFO, if the client accepts asynchronous INFO.
     pub fn info_changed(&self, io: &mut Io<'_>) {
         if self.takes_async_info() {
             let server = self.server.clone();
@@ -227,12 +227,12 @@ impl Client {
         }
     }
 
-    /// The part that others see.
+    /// The state that other threads see.
     pub fn shared(&self) -> &Arc<ClientShared> {
         &self.shared
     }
 
-    /// Whether it gets asynchronous INFO: it said so, and has had its first PONG.
+    /// Whether it gets asynchronous INFO: its CONNECT asked for that, and it has been sent its first PONG.
     pub fn takes_async_info(&self) -> bool {
         self.login.options.protocol >= 1 && self.shared.had_first_pong()
     }
@@ -274,7 +274,7 @@ impl Client {
         io.reply().extend_from_slice(encode::OK);
     }
 
-    /// Bytes arrived: takes the commands out of them.
+    /// Parses and handles the commands in the received bytes.
     pub fn input(
         &mut self,
         fanout: &mut Fanout,
@@ -284,7 +284,7 @@ impl Client {
     ) -> Taken {
         let bytes = input.bytes();
         if self.reason.is_some() {
-            // Refused already; what it says does not count.
+            // The connection is closing; drop its input.
             return Taken { used: bytes.len(), wanted: 1, more: false, secure: false };
         }
         let trace = self.shared.server.log.trace_enabled();
@@ -307,7 +307,7 @@ impl Client {
                     if let Some(before) = before
                         && !self.within_rate(io, publication.subject, publication.payload.len())
                     {
-                        // The message is parsed again when its time has come.
+                        // Rewind: the message is parsed again when the rate limit allows it.
                         (self.parser, pos) = before;
                         more = true;
                         break;
@@ -375,7 +375,7 @@ impl Client {
                 if self.login.options.pedantic && !is_valid_literal_subject(line.subject) {
                     self.send_error(io, "Invalid Publish Subject");
                     if line.repeated {
-                        // A cut publication is judged twice (spec 01 §2.4).
+                        // The reference checks a publish twice if it is split across reads (spec 01 §2.4).
                         self.send_error(io, "Invalid Publish Subject");
                     }
                 }
@@ -446,7 +446,7 @@ impl Client {
         let shared = self.shared.clone();
         let log = || shared.error(format_args!("{error}"));
         let text = error.wire_error().unwrap_or_default();
-        // What is sent, logged and closed is told of in the reference's order.
+        // Send, log and close in the same order as the reference.
         match error {
             ParseError::MaxPayload { .. } => {
                 log();
@@ -474,7 +474,7 @@ impl Client {
         if self.shared.server.log.trace_enabled() {
             self.shared.trace_op(Direction::Outbound, "PONG", None);
         }
-        // The answer says that all that was published before is on its way.
+        // The PONG promises that everything published earlier has been handed over.
         io.hand_over_others();
         io.reply().extend_from_slice(encode::PONG);
         if self.login.has_begun() && !self.shared.had_first_pong() {
@@ -494,7 +494,7 @@ impl Client {
         }
     }
 
-    /// A timer came due.
+    /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         let server = self.shared.server.clone();
         let settings = server.settings();
@@ -520,7 +520,7 @@ impl Client {
 
     fn ping_timer(&mut self, io: &mut Io<'_>, settings: &Settings) {
         if io.now < self.ping_due {
-            // CONNECT has put it off, which an armed timer does not know.
+            // CONNECT postponed the PING after this timer was armed.
             return io.arm(TIMER_PING, self.ping_due - io.now);
         }
         self.shared.debug(format_args!("Client Ping Timer"));
@@ -589,7 +589,7 @@ impl Client {
         }
     }
 
-    /// Adds a subscription to the account, unless its subject is none.
+    /// Adds a subscription to the account. Returns `false` if its subject is invalid.
     fn insert(&self, sub: &Arc<Subscription>) -> bool {
         self.shared.remember(sub);
         if self.account.subscribe(sub).is_err() {
@@ -622,8 +622,8 @@ impl Client {
         }
     }
 
-    /// The streams that the account imports have changed: shadows that have none any more go, those
-    /// of new ones come. What did not change is not interrupted.
+    /// Updates shadow subscriptions after the account's stream imports changed. Those of unchanged imports stay in
+    /// place.
     pub(super) fn renew_shadows(&self) {
         let imports = self.account.stream_imports();
         for sub in self.shared.subscriptions() {
@@ -706,7 +706,7 @@ impl Client {
 
     fn drop_subscriptions(&mut self) {
         let subs = self.shared.forget_all();
-        // A server that shuts down does not tell of each.
+        // Do not trace each removal during shutdown.
         let log = &self.shared.server.log;
         let trace = log.trace_enabled() && !self.shared.server.is_shutting_down();
         for sub in &subs {
@@ -740,7 +740,7 @@ impl Client {
         let mut subject = Vec::new();
         let mapped = match mappings.map_into(p.subject, || fanout.random_bits(), &mut subject) {
             Mapped::Unchanged => Pub { announced: true, ..*p },
-            // A message that is dropped has no subject, so it reaches nobody.
+            // A dropped message gets an empty subject, which matches no subscription.
             Mapped::Changed | Mapped::Dropped => Pub { subject: &subject, announced: true, ..*p },
         };
         if trace && mapped.subject != p.subject {
@@ -834,7 +834,7 @@ impl Client {
         let generation = self.account.sublist().generation();
         let memo =
             self.memo.take().filter(|m| m.generation == generation && m.subject == p.subject);
-        // Only a reply subject or an answer that goes back over a link can matter without a match.
+        // With no match, only a reply subject or a reply that is routed back over a link needs more work.
         if memo.as_ref().is_some_and(|memo| memo.matched.is_empty())
             && p.reply.is_empty()
             && !self.account.far.any()
@@ -885,7 +885,7 @@ impl Client {
         }
     }
 
-    /// What is done about the line of a publication before anything about the message.
+    /// Traces a publish's control line and applies the pedantic subject check.
     #[cold]
     fn publish_line(&self, io: &mut Io<'_>, p: &Pub<'_>, trace: bool) {
         if trace {
@@ -917,7 +917,7 @@ impl Client {
         self.shared.error_about(raw, format_args!("Publish Violation - Subject {subject}"));
     }
 
-    /// Tells the publisher that its request reached nobody (spec 01 §5.4).
+    /// Sends the publisher a no-responders status (spec 01 §5.4).
     #[cold]
     fn no_responders(&self, io: &mut Io<'_>, p: &Pub<'_>) {
         if let Some(sub) = self.own_subscription(p.reply) {
@@ -933,9 +933,9 @@ impl Client {
         plain.find(|s| matches!(&s.to, Destination::Client(c) if c.cid == self.shared.cid)).cloned()
     }
 
-    // ---- the end ----
+    // ---- closing ----
 
-    /// The write deadline passed.
+    /// Logs a slow consumer whose write deadline passed, and decides whether to retry or close.
     pub fn write_deadline(
         &mut self,
         bytes: usize,
@@ -962,12 +962,12 @@ impl Client {
         }
     }
 
-    /// This client's messages filled a destination.
+    /// Counts a stall: this client's messages have nearly filled a destination's queue.
     pub fn stalled(&self) {
         self.shared.server.stats.stalled.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// It was held back for destinations that were nearly full, and goes on.
+    /// Logs a stall after it has ended.
     pub fn unstalled(&self, stall: Stall) {
         if let Some(limit) = stall.timed_out {
             let limit = GoDuration(limit);
@@ -982,7 +982,7 @@ impl Client {
         }
     }
 
-    /// Kept past its write deadline, it has caught up.
+    /// Logs that a slow consumer has caught up.
     pub fn recovered(&mut self, recovery: Recovery) {
         self.slow_consumer = false;
         let Recovery { took_ms, chunks, bytes } = recovery;
@@ -993,13 +993,13 @@ impl Client {
         ));
     }
 
-    /// Taking the commands out of one read took long.
+    /// Logs that processing one read took too long.
     pub fn slow_read(&self, took: Duration) {
         self.shared.warn(format_args!("Readloop processing time: {}", GoDuration(took)));
     }
 
     fn report_write_error(&self, io: &Io<'_>, error: &std::io::Error) {
-        // Behind TLS bytes go out one buffer at a time.
+        // With TLS, bytes are written one buffer at a time.
         let call = if self.shared.tls().is_some() { "write" } else { "writev" };
         let outcome = format!("{call}: {}", error_text(error));
         let peer = self.shared.socket_peer;
@@ -1007,14 +1007,14 @@ impl Client {
         self.shared.debug(format_args!("Error flushing: {text}"));
     }
 
-    /// The connection goes down.
+    /// Cleans up after the connection has closed.
     pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
         let server = self.shared.server.clone();
         let told = self.reason.is_some();
         self.opening_closed(io, cause);
         let reason = self.reason.or(self.shared.wanted_end()).unwrap_or_else(|| match cause {
             Cause::Eof | Cause::Requested => ClosedState::ClientClosed,
-            // A session that breaks after its handshake is a read that fails.
+            // A TLS error after the handshake counts as a read error.
             Cause::Read(_) | Cause::Tls { .. } => ClosedState::ReadError,
             Cause::Layer(error) => {
                 self.shared.error(format_args!("read error: {error}"));
@@ -1049,11 +1049,11 @@ impl Client {
             events.disconnected(&self.shared, &self.account, reason);
             events.connections_changed(&self.account);
         }
-        // What is still staged for it belongs to its counters.
+        // Hand over staged output first, so that the final counters include it.
         io.hand_over_now();
         self.server.reactors.release(self.shared.reactor);
         server.client_closed(&self.shared, reason, &subscriptions);
-        // Caches of deliveries may hold the shared part for long, and permissions can be large.
+        // Delivery caches may keep `ClientShared` alive for long, and permissions can be large.
         self.shared.forget_permissions();
     }
 }

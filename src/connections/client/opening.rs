@@ -1,12 +1,11 @@
 //! From the accepted socket to the first command: INFO, the PROXY protocol header and the TLS
 //! handshake, in the order that the configuration asks for (spec 01 §10 and §11).
 //!
-//! Each [`Stage`] ends with bytes of the peer, or with its deadline. A connection in a stage takes
-//! no commands; what it sends beyond the stage is left unused for the next one.
+//! Each [`Stage`] ends with input from the peer or at its deadline. No commands are handled until the last stage
+//! ends; input beyond one stage is left for the next.
 //!
-//! Where this differs from the reference: it waits for six bytes before it tells a plain client from
-//! one that speaks TLS, although the first one decides; a plain client that sends fewer is delayed
-//! by the whole TLS timeout. Here the first byte decides at once.
+//! Difference from the reference: it waits for six bytes to distinguish a plain client from a TLS one, so a plain
+//! client that sends fewer is delayed by the whole TLS timeout. Here the first byte decides at once.
 
 use super::{Client, TIMER_OPENING};
 use crate::base::closed::ClosedState;
@@ -21,7 +20,7 @@ use parser::proxy;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Time for a PROXY protocol header to begin, and again for it to end.
+/// Timeout for a PROXY protocol header to begin, and again for it to end.
 const PROXY_TIMEOUT_MS: u64 = 5_000;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -33,7 +32,7 @@ enum Stage {
     /// The PROXY protocol header.
     Proxy {
         decoder: proxy::Decoder,
-        /// Bytes have come: the second deadline runs.
+        /// The header has begun, and the second timeout is running.
         begun: bool,
     },
     /// A byte that tells whether the client speaks TLS.
@@ -61,8 +60,8 @@ fn ticks(time: Duration) -> u64 {
 }
 
 impl Client {
-    /// Begins: sends INFO unless TLS comes first, and enters the first stage. With `room` unset
-    /// there are as many connections as there may be, and this one is refused in the clear.
+    /// Sends INFO unless TLS comes first, and enters the first stage. If `room` is `false`, the connection limit is
+    /// reached and the client is refused without TLS.
     pub(super) fn open(&mut self, settings: &Settings, room: bool, io: &mut Io<'_>) {
         if self.shared.is_websocket() {
             // PROXY protocol and TLS came before the upgrade.
@@ -93,15 +92,16 @@ impl Client {
         }
     }
 
-    /// INFO as it is before CONNECT. Behind a proxy the client's address is not known before the
-    /// header.
+    /// Sends the INFO that precedes CONNECT. Behind a proxy, the client's address is unknown until the PROXY header
+    /// arrives.
     fn send_first_info(&self, io: &mut Io<'_>, tls_first: bool, without_address: bool) {
         if !self.shared.speaks_nats() || self.shared.kind == ConnectionType::Http {
             return;
         }
         let authenticator = self.shared.server.authenticator();
         let announced = match self.shared.kind {
-            // Their INFO also says so where there is a user without credentials.
+            // For WebSocket clients, `auth_required` is set even if there is a user for connections without
+            // credentials.
             kind @ ConnectionType::Websocket => authenticator.required_for(kind),
             _ => authenticator.announced(),
         };
@@ -148,8 +148,8 @@ impl Client {
     }
 
     fn start_tls(&mut self, tls: &ServerTls, settings: &Settings, io: &mut Io<'_>) {
-        // INFO goes out in the clear. A client that it does not reach shakes no hands: probes leave
-        // as soon as they are connected, and that is no failed handshake.
+        // INFO is sent unencrypted. If that write fails, skip the handshake: probes disconnect at once, and should
+        // not be logged as failed handshakes.
         io.hand_over_now();
         if let Some(error) = io.egress().take_write_error() {
             self.report_write_error(io, &error);
@@ -172,14 +172,14 @@ impl Client {
         self.enter(io, Stage::Handshake, settings.tls_timeout_of(self.shared.kind));
     }
 
-    /// The connection takes commands from now on.
+    /// Ends the opening; the connection handles commands from now on.
     fn opened(&mut self, settings: &Settings, io: &mut Io<'_>) {
         self.opening = None;
         self.start_timers(settings, io);
     }
 
-    /// Takes what the stages need from the front of `bytes`. `false` while the connection is not
-    /// past them.
+    /// Consumes the input of the opening stages from the front of `bytes`. Returns `false` until all stages are
+    /// complete.
     pub(super) fn opening_input(&mut self, io: &mut Io<'_>, bytes: &[u8], pos: &mut usize) -> bool {
         let settings = self.shared.server.settings();
         while let Some(opening) = &mut self.opening {
@@ -211,14 +211,14 @@ impl Client {
                     }
                     Err(e) => self.proxy_failed(io, &e.to_string()),
                 },
-                // Only the session's plaintext comes here, and not before the handshake's end.
+                // Only decrypted data arrives here, and none before the handshake ends.
                 (Stage::Handshake, _) => return false,
             }
         }
         !io.is_closing()
     }
 
-    /// The stage's timer came due.
+    /// Handles the timeout of the current stage.
     pub(super) fn opening_timer(&mut self, settings: &Settings, io: &mut Io<'_>) {
         let timeout = self.read_timeout(io);
         let Some(opening) = &mut self.opening else { return };
@@ -244,7 +244,7 @@ impl Client {
         }
     }
 
-    /// A read that took too long, as the system would put it.
+    /// Returns the error text for a read timeout.
     fn read_timeout(&self, io: &Io<'_>) -> String {
         let peer = self.shared.socket_peer;
         connection_error("read", io.local_address(), peer, &Failure::timeout().text)
@@ -256,14 +256,14 @@ impl Client {
     }
 
     fn warn_proxy(&self, error: &str) {
-        // Without a label: it has not been told yet whose connection this is.
+        // No connection label: the client's real address is not known yet.
         self.shared.server.log.warnf(format_args!(
             "Error reading PROXY protocol header from {}: {error}",
             self.shared.socket_peer
         ));
     }
 
-    /// The TLS handshake has ended well.
+    /// Checks pinned keys and ends the opening after a completed TLS handshake.
     pub fn secured(&mut self, io: &mut Io<'_>, session: &CommonState) {
         let Some(opening) = &self.opening else { return };
         let Some(tls) = opening.tls.clone() else { return };
@@ -287,7 +287,7 @@ impl Client {
         self.opened(&settings, io);
     }
 
-    /// The connection went down in the middle of a stage: says why, and what it is called.
+    /// Logs why a connection closed during a stage, and sets its close reason.
     pub(super) fn opening_closed(&mut self, io: &Io<'_>, cause: &Cause) {
         let Some(opening) = &self.opening else { return };
         match (&opening.stage, cause) {

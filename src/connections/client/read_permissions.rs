@@ -7,7 +7,7 @@ use parser::encode::{self, Decimal};
 use parser::quote::quote;
 use std::sync::atomic::Ordering;
 
-/// The API's `err_code` for a bad request; clients know no better one.
+/// The API's `err_code` for a bad request, the closest one that clients know.
 const BAD_REQUEST: u16 = 10003;
 
 impl Client {
@@ -25,7 +25,7 @@ impl Client {
         })
     }
 
-    /// Sends the error that clients know, and answers the request so that it need not time out.
+    /// Sends the usual permissions error, and also replies to the request so that it does not time out.
     #[cold]
     pub(super) fn refuse_request(
         &self,

@@ -1,13 +1,12 @@
-//! What a reload means for a connection: who it is may have to be decided anew, and with it what
-//! it may do (spec 02 §11.7).
+//! Applies a reload to a connection, which may have to be authenticated again and get new permissions (spec 02 §11.7).
 //!
 //! Where this differs from the reference:
-//! * Clients that presented a name stay when it is still good, also where a single user, or nobody,
-//!   is configured; the reference closes all of those at every reload, changed or not.
+//! * Clients that presented a user name stay connected while it is valid, even if a single user or none is
+//!   configured; the reference closes all of those at every reload, changed or not.
 //! * A connection that has not sent CONNECT yet is not refused for it; it logs in by the new rules.
 //! * A password whose hash has not changed is not hashed again.
-//! * Clients whom an authorization service has let in stay; the reference closes them where the
-//!   configuration knows no user of their name, which is the rule.
+//! * Clients admitted by an auth callout stay connected; the reference closes them if the configuration has no user
+//!   of their name, which is the usual case.
 
 use super::{Client, TIMER_AUTH};
 use crate::base::closed::ClosedState;
@@ -20,7 +19,7 @@ use parser::quote::quote;
 use std::sync::Arc;
 
 impl Client {
-    /// The options have changed.
+    /// Applies reloaded options.
     pub fn reloaded(&mut self, io: &mut Io<'_>, reloaded: &Reloaded) {
         if self.reason.is_some() {
             return;
@@ -38,7 +37,7 @@ impl Client {
             return;
         }
         if self.login.configuration_changed() {
-            // What comes of it is judged by the new rules.
+            // A login is in progress; its result will be checked against the new rules.
             return;
         }
         let proxy = self.shared.proxy_key();
@@ -53,8 +52,7 @@ impl Client {
         }
         if let Some(user) = self.login.user().cloned().filter(|_| self.login.options.jwt.is_empty())
         {
-            // An authorization service has let it in, and goes on vouching for it. What the
-            // configuration says of users does not concern it.
+            // An auth callout admitted this client, so the configured users do not apply to it.
             let account = server.account(&user.account.name);
             if account.is_none_or(|a| a.id != user.account.id) {
                 return self.close(io, ClosedState::ClientClosed);
@@ -84,12 +82,12 @@ impl Client {
         account.is_none_or(|account| account.id != self.account.id)
     }
 
-    /// The connection may go on after a reload, as that user.
+    /// Applies the user's reloaded permissions and limits to a connection that passed authentication again.
     pub(super) fn stays(&mut self, io: &mut Io<'_>, user: Option<&User>) {
         let server = self.shared.server.clone();
         let account = user.map_or_else(|| server.global_account().id, |user| user.account.id);
         if account != self.account.id {
-            // It reconnects, and comes into the right one.
+            // The client reconnects and lands in the right account.
             return self.close(io, ClosedState::ClientClosed);
         }
         self.set_permissions(user.and_then(|user| user.permissions.as_ref()));
@@ -108,7 +106,7 @@ impl Client {
     /// Removes the subscriptions that the permissions do not allow any longer.
     pub(super) fn drop_denied_subscriptions(&mut self, io: &mut Io<'_>) {
         let mut denied: Vec<Arc<Subscription>> = self.shared.subscriptions();
-        // Where consumers of MQTT sessions deliver is not for their users to choose.
+        // The deliver subjects of MQTT consumers are chosen by the server, so user permissions do not remove them.
         let is_own = |sub: &Subscription| match &sub.to {
             Destination::Mqtt(receiver) => receiver.is_live(),
             _ => true,
@@ -133,7 +131,7 @@ impl Client {
         }
     }
 
-    /// Whom the log says that the connection is.
+    /// The connection's identity, for the log.
     fn named(&self) -> String {
         let o = &self.login.options;
         if !o.nkey.is_empty() {

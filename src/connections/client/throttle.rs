@@ -1,9 +1,8 @@
-//! Rate limits on a connection: a message that exceeds one stays in the input, and the connection is
-//! not read until the message's time has come (docs/extensions.md).
+//! Rate limits on a connection: a message that exceeds one stays in the input, and the connection is not read until
+//! the limit allows the message (docs/extensions.md).
 //!
-//! A message asks the limiters of user, account and stream one after the other, and the next one only
-//! after it has waited for the previous one. A user who waits for its own limit thus takes nothing from
-//! the budget of others.
+//! A message reserves budget from the user's, account's and stream's limiters in turn, and from each only after
+//! waiting for the previous one. A user who waits for its own limit thus takes nothing from the budget of others.
 
 use super::{Client, TIMER_THROTTLE};
 use crate::core::account::Mapped;
@@ -17,10 +16,10 @@ use std::time::{Duration, Instant};
 
 /// Shorter pauses would cost more wake-ups; the budget that accrues meanwhile is not lost.
 const MIN_PAUSE_MS: u64 = 5;
-/// A paused connection looks this often whether the limits have changed.
+/// A paused connection checks this often whether the limits have changed.
 const MAX_PAUSE_MS: u64 = 1_000;
 
-/// The limits that apply to a connection. Connections without any have none.
+/// The rate limiters of a connection. Allocated only if at least one applies.
 pub(super) struct Throttle {
     user: Option<Arc<Limiter>>,
     account: Option<Arc<Limiter>>,
@@ -35,14 +34,14 @@ pub(super) struct Throttle {
 }
 
 struct Waiting {
-    /// The limiter that it waits for, and how many it has asked.
+    /// The limiter that the message waits for; `asked` counts the limiters that it has already reserved from.
     limiter: Arc<Limiter>,
     asked: usize,
     until: Instant,
 }
 
 impl Client {
-    /// Takes over the limit of the user that the connection was let in as.
+    /// Applies the rate limit of the user that the connection logged in as.
     pub(super) fn set_rate_limit(&mut self, user: Option<&User>) {
         let own = user.and_then(|user| {
             let tags = user.token.as_ref().map_or(&[][..], |token| &token.tags);
@@ -51,7 +50,7 @@ impl Client {
                 self.shared.warn(format_args!("Ignoring tag {key}: not a positive number"));
             }
             let limit = if tagged.is_unlimited() { user.rate_limit } else { tagged };
-            // An authorization service makes up a new key for each connection, but names the user.
+            // An auth callout generates a new key for each connection, so identify the user by name.
             let token = user.token.as_ref().filter(|_| self.login.options.jwt.is_empty());
             let name = token.map(|token| &token.name).filter(|name| !name.is_empty());
             // Users of different issuers may have the same name.
@@ -85,7 +84,7 @@ impl Client {
         }
     }
 
-    /// Follows changes of the limits. To be called once for each read; returns whether any apply.
+    /// Picks up changed limits and returns whether any apply. Call it once per read.
     #[inline]
     pub(crate) fn prepare_throttle(&mut self) -> bool {
         if self.rate_generation != self.account.rate_limits.generation() {
@@ -95,8 +94,8 @@ impl Client {
         self.throttle.as_mut().map(|throttle| throttle.now = Instant::now()).is_some()
     }
 
-    /// Whether a message may be published now. If not, the connection is paused, and the caller must
-    /// leave the message in the input and ask again when the input comes again.
+    /// Whether a message may be published now. If not, the connection is paused, and the caller must leave the
+    /// message in the input and ask again after the pause.
     pub(crate) fn within_rate(&mut self, io: &mut Io<'_>, subject: &[u8], bytes: usize) -> bool {
         let Some(throttle) = self.throttle.as_deref_mut() else { return true };
         if let Some((last, limiter)) = &mut throttle.stream
@@ -109,7 +108,7 @@ impl Client {
                     None | Some(Mapped::Unchanged) => subject,
                     Some(Mapped::Changed | Mapped::Dropped) => &mapped,
                 };
-            // Who may not publish to a stream must not use up its budget.
+            // A user who may not publish to a stream must not use up its budget.
             let may_publish =
                 self.permissions.as_ref().is_none_or(|check| check.permissions.may_publish(stored));
             *limiter = self.account.rate_limits.of_subject(stored).filter(|_| may_publish);
@@ -147,17 +146,17 @@ impl Client {
         true
     }
 
-    /// Whether the connection was paused for a rate limit since this was last asked. Its PONGs wait behind
-    /// its messages then, so their absence proves nothing.
+    /// Whether a rate limit has paused the connection since the last call. Its PONGs then wait behind its messages,
+    /// so their absence does not make it stale.
     pub(crate) fn take_was_throttled(&mut self) -> bool {
         self.throttle.as_mut().is_some_and(|throttle| {
             std::mem::replace(&mut throttle.was_paused, false) || throttle.waiting.is_some()
         })
     }
 
-    /// The pause is over: the input comes again.
+    /// Resumes the connection after a rate limit pause.
     pub(super) fn throttle_timer(&mut self, io: &mut Io<'_>) {
-        // After a reload, a login may have paused the connection, too. It resumes it then.
+        // After a reload, a login may have paused the connection too; then the login resumes it.
         if !self.login.waits() {
             io.resume();
         }

@@ -11,7 +11,7 @@ use parser::client::{ParseError, Pub};
 use parser::headers;
 use parser::quote::quote;
 
-/// A client, as a trace begins with it. `error` writes to its log.
+/// Describes a client as the ingress of a trace. `error` writes to its log.
 fn ingress_of<'a>(
     client: &ClientShared,
     error: &'a dyn Fn(std::fmt::Arguments<'_>),
@@ -42,7 +42,7 @@ impl Client {
     ) {
         let server = self.shared.server.clone();
         if server.events().is_none() {
-            // There is nobody to send a trace.
+            // Traces are sent only if system events are enabled.
             return self.publish_untraced(fanout, own, io, input, p, trace);
         }
         let random = server.random_below(100);
@@ -107,7 +107,7 @@ impl Client {
         }
     }
 
-    /// Tells of a message that is larger than the limit, as far as its headers are there.
+    /// Sends the trace of a message that exceeds the maximum payload, using the headers received so far.
     #[cold]
     pub(super) fn trace_oversized(
         &mut self,

@@ -1,5 +1,4 @@
-//! A connection to the HTTP gateway. It serves one request at a time: head, login, body, commands,
-//! response.
+//! A connection to the HTTP gateway. It serves one request at a time: head, login, body, commands, response.
 //!
 //! The client may pause the connection, for a login or a rate limit. The reactor only comes back to a
 //! paused connection that has input left, so the last byte of a request stays in the input meanwhile.
@@ -23,18 +22,18 @@ use serde_json::json;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Timer kinds, beside those of [`Client`].
+/// Timer kinds, in addition to those of [`Client`].
 const TIMER_DEADLINE: u8 = 20;
 const TIMER_POLL: u8 = 21;
 
-/// Time for the first head, and for one on a connection that is kept alive.
+/// Timeouts for the first request head, and for later ones on a keep-alive connection.
 const FIRST_HEAD_MS: u64 = 10_000;
 const IDLE_MS: u64 = 60_000;
-/// Time for login and body.
+/// Timeout for the login and the request body.
 const BODY_MS: u64 = 60_000;
-/// Time between comments on a stream of events.
+/// The interval of heartbeat comments on an event stream.
 const HEARTBEAT_MS: u64 = 15_000;
-/// Time in which a client that is still sending can read an error, before the socket is closed and reset.
+/// How long a client that is still sending has to read an error, before the socket is closed and reset.
 const LINGER_MS: u64 = 2_000;
 /// The layer cannot wake the connection. Where something follows a response at once (a pipelined request, the
 /// end of the connection), the connection polls, at intervals that double up to this.
@@ -45,7 +44,7 @@ enum Stage {
     Head(usize),
     /// The client logs in, and the body is read.
     Body(Box<Head>, Vec<u8>),
-    /// The client has not taken all commands yet; then a reply may take this many milliseconds.
+    /// Commands that the `Client` has not consumed yet, and the reply timeout in milliseconds.
     Commands(Bytes, u64),
     /// The response is awaited.
     Response,
@@ -55,7 +54,7 @@ enum Stage {
     Lingering,
 }
 
-/// See the module.
+/// The state machine of one HTTP gateway connection.
 pub struct Connection {
     client: Client,
     responder: Arc<Mutex<Responder>>,
@@ -64,14 +63,14 @@ pub struct Connection {
     /// Tick at which the stage ends.
     deadline: u64,
     poll_ms: u64,
-    /// What the client has logged in with.
+    /// The credentials of the current login.
     credentials: Option<Credentials>,
     subscription: Option<Arc<Subscription>>,
     /// Counts requests; it is also the id of their subscriptions.
     requests: u64,
     keep_alive: bool,
     wants_events: bool,
-    /// The first byte of the input is used already.
+    /// The first byte of the input was already consumed; it was left there so that the reactor calls again.
     holds_byte: bool,
 }
 
@@ -110,12 +109,12 @@ impl Connection {
         }
     }
 
-    /// What it has in common with other clients.
+    /// The state that it shares with other kinds of client.
     pub fn client(&mut self) -> &mut Client {
         &mut self.client
     }
 
-    /// Does something with the client, and ends a stream of events whose permission that took away.
+    /// Runs `act` on the client, and closes an event stream whose subscription it removed.
     pub fn with_client(&mut self, io: &mut Io<'_>, act: impl FnOnce(&mut Client, &mut Io<'_>)) {
         act(&mut self.client, io);
         if self.wants_events && self.subscription.as_ref().is_some_and(|sub| sub.is_closed()) {
@@ -123,7 +122,7 @@ impl Connection {
         }
     }
 
-    /// Bytes arrived, or the connection goes on after a pause.
+    /// Handles received bytes, or continues after a pause.
     pub fn input(
         &mut self,
         fanout: &mut Fanout,
@@ -154,11 +153,11 @@ impl Connection {
         let has_commands = matches!(self.stage, Stage::Commands(..));
         self.holds_byte = used > 0 && (has_commands || is_logging_in);
         let used = used - usize::from(self.holds_byte);
-        // Commands are also left when the connection's turn is over, and then nothing resumes it.
+        // Commands may also remain because the turn's budget ran out, and then only `more` gets them handled.
         Taken { used, wanted: 0, more: has_commands, secure: false }
     }
 
-    /// Goes on as far as the stage allows; returns whether the next stage may go on at once.
+    /// Advances the current stage; returns whether the next stage can run at once.
     fn step(
         &mut self,
         fanout: &mut Fanout,
@@ -273,7 +272,7 @@ impl Connection {
             }
             Action::ReadKey { bucket, key } => {
                 let (inbox, subject) = (self.inbox(head)?, format!("$KV.{bucket}.{key}"));
-                // Every bucket answers a message get, but many users may only ask directly.
+                // Every bucket supports a message get, but many users are only allowed a direct get.
                 let get = format!("$JS.API.STREAM.MSG.GET.KV_{bucket}");
                 if self.client.shared().permissions().is_none_or(|p| p.may_publish(get.as_bytes()))
                 {
@@ -349,7 +348,7 @@ impl Connection {
         io.arm(TIMER_POLL, self.poll_ms);
     }
 
-    /// Answers with an error after which the rest of the input has no meaning.
+    /// Responds with an error and discards the rest of the input.
     fn refuse(&mut self, io: &mut Io<'_>, failure: &Failure) {
         let mut responder = self.responder.lock();
         if matches!(self.stage, Stage::Head(_)) {
@@ -361,12 +360,12 @@ impl Connection {
         self.enter(io, Stage::Lingering, LINGER_MS);
     }
 
-    /// The connection goes down.
+    /// Cleans up after the connection has closed.
     pub fn closed(self, io: &mut Io<'_>, cause: &Cause) {
         self.client.closed(io, cause);
     }
 
-    /// A timer came due.
+    /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
             TIMER_DEADLINE if io.now < self.deadline => io.arm(kind, self.deadline - io.now),
@@ -413,7 +412,7 @@ impl Connection {
     }
 }
 
-/// Makes the reactor ask the layer for output. The responder takes the PING for a heartbeat, or drops it.
+/// Makes the reactor ask the layer for output. The responder turns the PING into a heartbeat, or drops it.
 fn flush(io: &mut Io<'_>) {
     io.reply().extend_from_slice(PING);
 }

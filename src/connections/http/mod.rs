@@ -5,8 +5,8 @@
 //! it. So users, permissions, limits, mappings and monitoring are those of the client port, and the
 //! delivery path knows nothing of HTTP.
 //!
-//! * [`request`]: from the bytes of an HTTP request to what it asks for;
-//! * [`connection`]: hands that to the client as CONNECT, SUB and PUB;
+//! * [`request`]: parses an HTTP request into an action;
+//! * [`connection`]: hands the action to the client as CONNECT, SUB and PUB;
 //! * [`responder`]: a layer that turns what the client is sent into the HTTP response.
 
 pub mod connection;

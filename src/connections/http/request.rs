@@ -21,7 +21,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(300);
 /// Headers of messages that do not begin with `Nats-` have this before their names in HTTP.
 pub const HEADER_PREFIX: &str = "Nats-Header-";
 
-/// An answer that is an error.
+/// An error response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The HTTP status.
@@ -62,11 +62,11 @@ pub enum Action {
         /// The queue group.
         queue: Option<String>,
     },
-    /// `OPTIONS`: a browser asks what its page may send; these are the headers that it names.
+    /// `OPTIONS`: a CORS preflight, with the header names that it asks about.
     Preflight(String),
 }
 
-/// Who the client says that it is; all empty for nobody.
+/// The credentials of a request; all empty for an anonymous one.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Credentials {
     /// The name of `Basic`.
@@ -79,9 +79,9 @@ pub struct Credentials {
 
 /// The head of a request.
 pub struct Head {
-    /// What it asks for.
+    /// The requested action.
     pub action: Action,
-    /// Who asks.
+    /// The requester's credentials.
     pub credentials: Credentials,
     /// The web page that sent it.
     pub origin: Option<String>,
@@ -103,7 +103,7 @@ impl Head {
     /// The head at the front of `bytes` and its length; `None` while it is incomplete.
     ///
     /// # Errors
-    /// The answer; the connection cannot go on after it.
+    /// Returns the error response, after which the connection must close.
     pub fn parse(bytes: &[u8]) -> Result<Option<(Head, usize)>, Failure> {
         let too_large = || Failure::new(431, "request head too large");
         let mut fields = [httparse::EMPTY_HEADER; MAX_HEADERS];
@@ -257,7 +257,7 @@ pub enum Body {
     ChunkSize,
     /// This many bytes of a chunk, then its line end.
     Chunk(u64),
-    /// Trailer fields, which are dropped, up to an empty line; so many may still come.
+    /// Trailer fields, which are dropped, up to an empty line; holds how many more are allowed.
     Trailer(u8),
 }
 
@@ -274,8 +274,7 @@ impl Body {
         }
     }
 
-    /// Moves what there is of the body from the front of `input` to `body`; returns whether it is
-    /// complete.
+    /// Moves the available body bytes from the front of `input` to `body`; returns whether the body is complete.
     ///
     /// # Errors
     /// It is malformed, or announced to be longer than `max_bytes`.

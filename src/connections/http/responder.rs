@@ -1,4 +1,4 @@
-//! From what the server sends to a client to HTTP responses.
+//! Translates the server's NATS output for a client into HTTP responses.
 //!
 //! The [`Responder`] is an engine: its connection tells it which request is being served, and its
 //! [`Encoder`] layer gives it the connection's output in the NATS protocol. The connection ends each
@@ -30,7 +30,7 @@ pub enum Awaited {
     Events(bool),
 }
 
-/// See the module.
+/// The engine that writes the HTTP responses of one connection.
 #[derive(Default)]
 pub struct Responder {
     /// `None` once the request is answered.
@@ -41,25 +41,25 @@ pub struct Responder {
     keep_alive: bool,
     /// The web page that may read the response.
     origin: Option<String>,
-    /// Output of the server that is not a whole operation yet.
+    /// Buffered NATS output that is not a complete operation yet.
     input: Vec<u8>,
     /// HTTP that the layer has not taken yet.
     output: Vec<u8>,
 }
 
 impl Responder {
-    /// A request has come.
+    /// Starts a new request.
     pub fn begin(&mut self, keep_alive: bool, origin: Option<String>) {
         (self.awaited, self.keep_alive, self.origin) =
             (Some(Awaited::Commands), keep_alive, origin);
     }
 
-    /// Its commands are being handed to the client.
+    /// Sets what the request waits for, as its commands are handed to the client.
     pub fn expect(&mut self, awaited: Awaited, sid: u64) {
         (self.awaited, self.awaits_pong, self.sid) = (Some(awaited), true, sid);
     }
 
-    /// Whether the response is on its way, and nothing more of the request is.
+    /// Whether the request is complete: its response was handed over and its PONG has arrived.
     pub fn is_idle(&self) -> bool {
         self.awaited.is_none() && !self.awaits_pong && self.output.is_empty()
     }
@@ -69,7 +69,7 @@ impl Responder {
         self.output.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
     }
 
-    /// Answers a browser's question what its page may send.
+    /// Answers a CORS preflight.
     pub fn allow(&mut self, headers: &str) {
         let fields = format!(
             "Access-Control-Allow-Methods: GET, POST\r\nAccess-Control-Allow-Headers: {headers}\r\n\
@@ -107,7 +107,7 @@ impl Responder {
         }
     }
 
-    /// Takes output of the server.
+    /// Consumes the server's NATS output.
     pub fn feed(&mut self, bytes: &[u8]) {
         let mut input = std::mem::take(&mut self.input);
         input.extend_from_slice(bytes);
@@ -121,7 +121,7 @@ impl Responder {
         }
     }
 
-    /// The HTTP that is to be sent.
+    /// Takes the pending HTTP output.
     pub fn take_output(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.output)
     }
@@ -203,7 +203,7 @@ impl Responder {
         }
     }
 
-    /// Answers with the last message of a key, unless that says that the key is gone.
+    /// Responds with the last message of a key, or with 404 if that is a delete marker.
     fn value(&mut self, header: &[u8], body: &[u8]) {
         let markers = [jetstream::headers::KV_OPERATION, jetstream::headers::MARKER_REASON];
         let is_marker =
@@ -214,8 +214,8 @@ impl Responder {
         self.reply(header, body);
     }
 
-    /// Publishers choose header and body. So their fields get a prefix that no browser or proxy acts on,
-    /// and the body is never a web page.
+    /// Responds with a message. Publishers control its header and body, so header names get a prefix that no
+    /// browser or proxy acts on, and the body is never served as a web page.
     fn reply(&mut self, header: &[u8], body: &[u8]) {
         let mut fields = b"Content-Type: application/octet-stream\r\n".to_vec();
         let is_of_name = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
@@ -238,7 +238,7 @@ impl Responder {
         self.awaited = Some(Awaited::Events(true));
     }
 
-    /// One line of JSON, so that no payload can end the event or forge another one.
+    /// Writes a message as one line of JSON, so that no payload can end the event or forge another one.
     fn event(&mut self, subject: &[u8], reply: &[u8], header: &[u8], body: &[u8]) {
         if self.awaited == Some(Awaited::Events(false)) {
             self.begin_events();
@@ -308,7 +308,7 @@ impl Responder {
     }
 }
 
-/// Header and payload in the answer to a message get, with the fields that a direct get would add.
+/// Extracts header and payload from a message get response, adding the fields that a direct get would have.
 fn stored_message(json: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Failure> {
     let answer: Value = serde_json::from_slice(json).unwrap_or_default();
     let (error, message) = (&answer["error"], &answer["message"]);

@@ -1,7 +1,7 @@
-//! The routes of this server as a whole: the engine behind a lock, and a thread that keeps its time.
+//! All routes of this server: the route engine behind a lock, and the thread that runs its timers.
 //!
-//! Connections call [`Cluster::with`] when they shake hands or end, never for a message. What the engine
-//! wants of other connections is their reactors' to do ([`Message::FollowOrders`]).
+//! Connections call [`Cluster::with`] during the handshake and when they close, never for a message. The engine's
+//! orders for other connections are carried out by their reactors ([`Message::FollowOrders`]).
 
 use super::dialing::is_reported;
 use super::dialing::{DIAL_TIMEOUT, dial};
@@ -32,31 +32,31 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// What a server tells its peers that it understands: accounts and message traces.
+/// The protocol level that this server announces to peers: it supports accounts and message tracing.
 pub const LINK_PROTOCOL: i64 = 3;
 
-/// The protocol since which servers tell what becomes of traced messages.
+/// The first protocol level with message tracing.
 pub const TRACES_SINCE: i64 = 3;
 
 struct Engine {
     routes: Routes,
-    /// Which reactor has a connection, and under which name.
+    /// The reactor index and token of each connection.
     places: HashMap<ConnectionId, (usize, Token)>,
-    /// The thread that keeps the time sleeps until then.
+    /// When the timer thread next wakes up.
     wakes_at: Option<Duration>,
     stopped: bool,
 }
 
-/// See the module.
+/// The route state that all route connections of this server share.
 pub struct Cluster {
     engine: Mutex<Engine>,
     changed: Condvar,
     started: Instant,
     /// Where this server listens for routes.
     address: SocketAddr,
-    /// Routes that are in use.
+    /// The number of registered routes.
     connected: AtomicUsize,
-    /// Where clients can connect to the other servers: on the client port, and over WebSocket.
+    /// The client URLs of the other servers: for the client port, and for WebSocket.
     peer_urls: Mutex<[BTreeSet<String>; 2]>,
     settings: RwLock<Arc<Settings>>,
     tls: RwLock<Option<Arc<LinkTls>>>,
@@ -64,13 +64,13 @@ pub struct Cluster {
 
 /// A route that was dialed, on its way to a reactor.
 pub struct Dialed {
-    /// What the engine asked for.
+    /// The engine's dial request.
     pub dial: Dial,
     /// The name that was dialed.
     pub name: String,
 }
 
-/// The mode of compression of a block, `unset` if it says nothing.
+/// Returns the configured compression mode, or `unset` if there is none.
 pub fn mode(options: &CompressionOptions, unset: Mode) -> Mode {
     match options.mode {
         CompressionMode::Unset | CompressionMode::Named(_) => unset,
@@ -85,7 +85,7 @@ pub fn mode(options: &CompressionOptions, unset: Mode) -> Mode {
     }
 }
 
-/// The round-trip times for `s2_auto` of a block.
+/// Returns the round-trip time thresholds for `s2_auto`, configured or default.
 pub fn thresholds(options: &CompressionOptions) -> Vec<Duration> {
     let nanos = options.rtt_thresholds.iter().map(|t| u64::try_from(t.as_nanos()).unwrap_or(0));
     let configured: Vec<Duration> = nanos.map(Duration::from_nanos).collect();
@@ -111,13 +111,13 @@ fn lists(permission: Option<&SubjectPermission>) -> Option<SubjectLists> {
 fn own_connect_urls(server: &ServerConnections, options: &Options) -> Vec<String> {
     let port = server.address().map_or(0, |address| address.port());
     let interfaces = interface_addresses();
-    // What is advertised was checked at start.
+    // The advertised address was validated at startup.
     connect_urls(&options.client_advertise, &options.host, port, &interfaces)
         .map(|found| found.urls)
         .unwrap_or_default()
 }
 
-/// What the options say of routes.
+/// Builds the route engine's settings from the options.
 pub fn settings(server: &ServerConnections, options: &Options, address: SocketAddr) -> Settings {
     let own = server.info();
     let cluster = &options.cluster;
@@ -132,7 +132,7 @@ pub fn settings(server: &ServerConnections, options: &Options, address: SocketAd
     }
     let permissions = cluster.permissions.as_ref();
     let tls = cluster.tls.is_some();
-    // Whoever is told where clients can connect tells them.
+    // Peers pass these URLs on to their clients, so `no_advertise` withholds them.
     let connect_urls =
         if cluster.no_advertise { Vec::new() } else { own_connect_urls(server, options) };
     let info = Info {
@@ -195,7 +195,7 @@ pub fn settings(server: &ServerConnections, options: &Options, address: SocketAd
 }
 
 impl Cluster {
-    /// Routes of a server that listens for them there.
+    /// Creates the route state of a server that listens for routes at `address`.
     pub fn new(
         settings: Settings,
         tls: Option<Arc<LinkTls>>,
@@ -225,12 +225,12 @@ impl Cluster {
         self.address
     }
 
-    /// Routes that are in use.
+    /// The number of registered routes.
     pub fn connected(&self) -> usize {
         self.connected.load(Ordering::Relaxed)
     }
 
-    /// Calls the engine, and has done what it wants done.
+    /// Calls the engine under its lock, then carries out the resulting effects.
     pub fn with<R>(
         &self,
         server: &Arc<ServerConnections>,
@@ -298,7 +298,7 @@ impl Cluster {
         result
     }
 
-    /// Tells the other servers of the cluster which gateways there are.
+    /// Sends the known gateways to the other servers of the cluster.
     pub fn tell_of_gateways(&self, server: &Arc<ServerConnections>, gateways: &Gateways) {
         let mut lines = Vec::new();
         for info in gateways.gossip(server) {
@@ -309,7 +309,7 @@ impl Cluster {
         }
     }
 
-    /// A server has come or gone: clients, gateways and leafnodes are told where else they can connect.
+    /// Sends updated connect URLs to clients, gateways and leafnodes after a server joined or left.
     fn peers_changed(&self, server: &Arc<ServerConnections>) {
         if server.gateways().is_some() || server.leafnodes().is_some() {
             server.reactors.tell_all(|| Message::PeersChanged);
@@ -332,34 +332,34 @@ impl Cluster {
         }
     }
 
-    /// Where clients can connect to the other servers, over WebSocket or not.
+    /// Returns the client URLs of the other servers, for WebSocket or for the client port.
     pub fn peer_urls(&self, websocket: bool) -> Vec<String> {
         let [plain, over_websocket] = &*self.peer_urls.lock();
         if websocket { over_websocket } else { plain }.iter().cloned().collect()
     }
 
-    /// A connection is in the hands of that reactor.
+    /// Records the reactor and token of a connection.
     pub fn place(&self, id: ConnectionId, reactor: usize, token: Token) {
         self.engine.lock().places.insert(id, (reactor, token));
     }
 
-    /// A connection has ended.
+    /// Removes a closed connection from the engine.
     pub fn closed(&self, server: &Arc<ServerConnections>, id: ConnectionId) {
         self.engine.lock().places.remove(&id);
         self.with(server, |routes, now| routes.closed(id, now));
     }
 
-    /// The settings of routes in force.
+    /// The current route settings.
     pub fn settings(&self) -> Arc<Settings> {
         self.settings.read().clone()
     }
 
-    /// TLS for handshakes to come, if routes use it.
+    /// The TLS configuration for new handshakes, if routes use TLS.
     pub fn tls(&self) -> Option<Arc<LinkTls>> {
         self.tls.read().clone()
     }
 
-    /// Other options hold from now on.
+    /// Applies reloaded options.
     pub fn reconfigure(
         &self,
         server: &Arc<ServerConnections>,
@@ -373,32 +373,32 @@ impl Cluster {
         self.peers_changed(server);
     }
 
-    /// What a connection is to do.
+    /// Takes the engine's pending orders for a connection.
     pub fn take_orders(&self, id: ConnectionId) -> Vec<Order> {
         self.engine.lock().routes.take_orders(id)
     }
 
-    /// Whether this server connects to the one behind a connection, and whether the configuration says so.
+    /// Returns whether this server solicits the connection's peer, and whether that route is configured.
     pub fn is_solicited(&self, id: u64) -> (bool, bool) {
         self.engine.lock().routes.is_solicited(ConnectionId(id))
     }
 
-    /// What a server of the cluster has told of itself.
+    /// Returns what a server of the cluster announced about itself.
     pub fn peer(&self, server_id: &str) -> Option<Peer> {
         self.engine.lock().routes.peer(server_id).cloned()
     }
 
-    /// Tells the others that this server is about to go.
+    /// Announces lame duck mode to the other servers.
     pub fn lame_duck(&self, server: &Arc<ServerConnections>) {
         self.with(server, |routes, _| routes.lame_duck());
     }
 
-    /// The servers of the cluster that there are connections to.
+    /// The servers of the cluster that this server has routes to.
     pub fn peers(&self) -> Vec<Peer> {
         self.engine.lock().routes.peers().cloned().collect()
     }
 
-    /// Calls the engine when it is time, until [`Cluster::stop`].
+    /// Runs the engine's timers until [`Cluster::stop`].
     pub fn keep_time(&self, server: &Arc<ServerConnections>) {
         loop {
             self.with(server, |routes, now| routes.tick(now));
@@ -418,7 +418,7 @@ impl Cluster {
         }
     }
 
-    /// Connects to nobody any more.
+    /// Stops dialing and ends the timer thread.
     pub fn stop(&self) {
         let mut engine = self.engine.lock();
         engine.routes.stop();
@@ -428,7 +428,7 @@ impl Cluster {
     }
 }
 
-/// Connects to another server beside everything else.
+/// Dials another server on a new thread.
 fn dial_in_thread(server: &Arc<ServerConnections>, dialed: Dial, endpoint: Endpoint) {
     let (own, again) = (server.clone(), dialed.clone());
     let thread = std::thread::Builder::new().name("dial".to_owned());

@@ -1,5 +1,4 @@
-//! What connections to other servers have in common, whatever they are for: a name in the log, TLS, pings,
-//! compression and an end.
+//! Code that routes, gateways and leafnodes share: logging, TLS, pings, compression and closing.
 
 use super::s2::Compression;
 use super::tls::LinkTls;
@@ -35,23 +34,23 @@ use std::time::Instant;
 
 /// A ping may be due.
 pub const TIMER_PING: u8 = 1;
-/// The handshake should have ended.
+/// The handshake has timed out.
 pub const TIMER_HANDSHAKE: u8 = 2;
-/// The peer can be told more.
+/// More interest can be sent to the peer.
 pub const TIMER_TELL: u8 = 3;
 
-/// The TLS handshake should have ended.
+/// The TLS handshake has timed out.
 pub const TIMER_TLS: u8 = 7;
 
-/// Time for the handshake as a whole, where no longer one is configured.
+/// Timeout of the whole handshake, unless another one is configured.
 pub const HANDSHAKE: Duration = Duration::from_secs(10);
 
-/// What a read has brought for one account: counters are not touched for each message.
+/// Accumulates the traffic of one account during a read, to avoid updating shared counters for each message.
 #[derive(Default)]
 pub struct AccountTraffic(Option<(Arc<Account>, TrafficBatch)>);
 
 impl AccountTraffic {
-    /// Counts a message of so many bytes.
+    /// Counts a message of `bytes` bytes.
     #[inline]
     pub fn add(&mut self, account: &Arc<Account>, kind: Kind, bytes: usize) {
         if !self.0.as_ref().is_some_and(|(last, _)| Arc::ptr_eq(last, account)) {
@@ -64,7 +63,7 @@ impl AccountTraffic {
         }
     }
 
-    /// The read is over, or the next messages are for another account.
+    /// Adds the accumulated traffic to the account's counters. Called when the read ends or the account changes.
     pub fn settle(&mut self, kind: Kind) {
         if let Some((account, batch)) = self.0.take() {
             account.traffic.add(&batch);
@@ -73,19 +72,19 @@ impl AccountTraffic {
     }
 }
 
-/// How long a login may take where that time is configured; the defaults of the reference are too short for a
-/// server to which everybody comes back at once.
+/// Returns the login timeout for a configured value. The reference's defaults are replaced: they are too short when
+/// all peers reconnect at once.
 pub fn login_time(configured: Duration) -> Duration {
     const DEFAULTS: [Duration; 3] =
         [Duration::ZERO, Duration::from_secs(2), Duration::from_secs(3)];
     if DEFAULTS.contains(&configured) { HANDSHAKE } else { configured }
 }
 
-/// See the module.
+/// The state that every kind of connection to another server has.
 pub struct Common {
     /// The server.
     pub server: Arc<ServerConnections>,
-    /// The reactor that has the connection.
+    /// The index of the reactor that owns the connection.
     pub reactor: usize,
     /// The connection's id.
     pub id: u64,
@@ -96,25 +95,25 @@ pub struct Common {
     heart: Heartbeat,
     /// The heartbeat's clock: that of the reactor is too coarse for round-trip times.
     started: Instant,
-    /// The peer is stale after that long without an answer.
+    /// The peer is stale after this long without a response.
     patience: Duration,
     auto: Option<AutoLevel>,
     is_websocket: bool,
     /// The level of compression, if there is any.
     pub level: Option<compression::Level>,
-    /// Output was waiting when the last PING was sent, which makes its answer late.
+    /// Output was pending when the last PING was sent, so the PONG overstates the round-trip time.
     pinged_busy: bool,
-    /// TLS, from when the handshake has begun.
+    /// The TLS configuration, once the handshake has begun.
     tls: Option<Arc<LinkTls>>,
-    /// What came of it.
+    /// The result of the TLS handshake.
     pub secured: Option<TlsState>,
-    /// The connection as others see it, once it is in use.
+    /// The connection as other threads see it, once it is registered.
     pub link: Option<Arc<Link>>,
-    /// Set when it is being closed.
+    /// The close reason, set when closing begins.
     pub reason: Option<ClosedState>,
 }
 
-/// What a state is called for a reason of an engine.
+/// Maps an engine's close reason to a `ClosedState`.
 pub fn closed_state(reason: Reason) -> ClosedState {
     match reason {
         Reason::DuplicateRoute => ClosedState::DuplicateRoute,
@@ -130,14 +129,14 @@ pub fn closed_state(reason: Reason) -> ClosedState {
     }
 }
 
-/// Milliseconds, as timers have them.
+/// Converts a duration to the milliseconds that timers take.
 pub fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 4)
 }
 
 impl Common {
-    /// A connection that was accepted or dialed. A PING is sent every `interval`, and `max` may be without
-    /// an answer.
+    /// Creates the state of an accepted or dialed connection. It sends a PING every `interval` and allows `max`
+    /// unanswered ones.
     pub fn new(
         server: Arc<ServerConnections>,
         reactor: usize,
@@ -174,7 +173,7 @@ impl Common {
         }
     }
 
-    /// Frames of WebSocket are exchanged.
+    /// Marks the connection as a leafnode over WebSocket.
     pub fn is_over_websocket(&mut self) {
         self.is_websocket = true;
         self.label = ConnectionLabel::new(ConnectionKind::LeafWebSocket, self.peer, None, self.id);
@@ -185,7 +184,7 @@ impl Common {
         self.kind
     }
 
-    /// The kind of connection as some lines of the log have it.
+    /// The kind of connection in lower case, for the log.
     fn kind_name(&self) -> &'static str {
         match self.kind {
             Kind::Gateway => "gateway",
@@ -194,7 +193,7 @@ impl Common {
         }
     }
 
-    /// The same as others have it.
+    /// The kind of connection, capitalized, for the log.
     fn title(&self) -> &'static str {
         match self.kind {
             Kind::Gateway => "Gateway",
@@ -213,7 +212,7 @@ impl Common {
 
     // ---- TLS ----
 
-    /// Begins the handshake: as the side that has connected to a server of that name, or was connected to.
+    /// Starts the TLS handshake: as the client of the server named `dialed`, otherwise as the server.
     pub fn start_tls(&mut self, io: &mut Io<'_>, tls: Arc<LinkTls>, dialed: Option<&str>) {
         let (side, begun) = match dialed {
             Some(name) => ("client", tls.connect(io, name)),
@@ -238,7 +237,7 @@ impl Common {
         self.close(io, ClosedState::TlsHandshakeError);
     }
 
-    /// The handshake has ended well. `false` if the peer is none that may be there.
+    /// Checks the peer after a completed TLS handshake. Closes the connection and returns `false` if it is rejected.
     pub fn tls_ended(&mut self, io: &mut Io<'_>, session: &CommonState) -> bool {
         let Some(tls) = &self.tls else { return false };
         match tls.secured(session) {
@@ -261,7 +260,7 @@ impl Common {
         }
     }
 
-    /// Closes a connection whose peer has a key that these rules do not pin.
+    /// Closes the connection if `tls` pins keys and the peer's key is not among them.
     pub fn check_pins(&mut self, io: &mut Io<'_>, tls: Option<Arc<LinkTls>>) {
         if tls.zip(self.secured.as_ref()).is_some_and(|(tls, state)| !tls.accepts_key(state)) {
             self.close(io, ClosedState::TlsHandshakeError);
@@ -270,13 +269,13 @@ impl Common {
 
     // ---- the handshake ----
 
-    /// Starts the time for the handshake of a route or gateway. `login` is what the block gives a peer that
-    /// has connected; one that was dialed is stale like any peer that does not answer (spec 05 §1.3).
+    /// Arms the handshake timer of a route or gateway. `login` is the configured timeout for an accepted peer; a
+    /// dialed one becomes stale like any peer that does not respond (spec 05 §1.3).
     pub fn limit_handshake(&self, io: &mut Io<'_>, login: Option<Duration>) {
         io.arm(TIMER_HANDSHAKE, millis(login.map_or(self.patience.min(HANDSHAKE), login_time)));
     }
 
-    /// The connection is in use from now on.
+    /// Registers the link with the server and starts pinging.
     pub fn register(&mut self, io: &mut Io<'_>, link: &Arc<Link>) {
         // The handshake took about one round trip, which is all that is known until the first PONG.
         link.shown.set_round_trip(self.heart.round_trip().unwrap_or(self.started.elapsed()));
@@ -285,8 +284,7 @@ impl Common {
         self.start_pings(io);
     }
 
-    /// Closes a connection whose handshake takes too long; `awaits_connect` says that the peer should have
-    /// said who it is.
+    /// Closes a connection whose handshake timed out. `awaits_connect` means that the peer's CONNECT is missing.
     pub fn handshake_overdue(&mut self, io: &mut Io<'_>, awaits_connect: bool) {
         if self.link.is_some() {
             return;
@@ -305,23 +303,22 @@ impl Common {
 
     // ---- compression ----
 
-    /// What is sent and received from now on is compressed. With `thresholds`, the level follows the time
-    /// that answers take.
+    /// Compresses both directions from now on. With `thresholds`, the level follows the round-trip time.
     pub fn compress(&mut self, io: &mut Io<'_>, mode: Mode, thresholds: Option<Vec<Duration>>) {
         let level = compression::Level::new(self.choose_level(mode, thresholds));
         if self.is_websocket {
-            // Frames are compressed, not what is in them.
+            // Compression wraps the WebSocket frames, not their payload.
             let has_spoken = !io.reply().is_empty();
             io.add_layer_below(Box::new(Compression::below(level.clone(), has_spoken)));
         } else {
-            // What was said so far may still wait for TLS.
+            // Output written so far must stay uncompressed, and may still be waiting for TLS.
             let first = std::mem::take(io.reply());
             io.add_layer(Box::new(Compression::new(level.clone(), first)));
         }
         self.level = Some(level);
     }
 
-    /// Goes on with another level, which `thresholds` make follow the time that answers take.
+    /// Changes the compression level. With `thresholds`, it follows the round-trip time.
     pub fn change_level(&mut self, mode: Mode, thresholds: Option<Vec<Duration>>) {
         let mode = self.choose_level(mode, thresholds);
         if let Some(level) = &self.level {
@@ -337,7 +334,7 @@ impl Common {
 
     // ---- pings ----
 
-    /// Pings the peer from now on.
+    /// Arms the ping timer.
     fn start_pings(&self, io: &mut Io<'_>) {
         let now = self.started.elapsed();
         io.arm(TIMER_PING, millis(self.heart.next().saturating_sub(now)) + 1);
@@ -350,7 +347,7 @@ impl Common {
         io.reply().extend_from_slice(encode::PING);
     }
 
-    /// The time of a ping has come.
+    /// Handles the ping timer: sends a PING if one is due, or closes a stale connection.
     pub fn beat(&mut self, io: &mut Io<'_>) {
         let title = self.title();
         match self.heart.due(self.started.elapsed()) {
@@ -370,7 +367,7 @@ impl Common {
         self.start_pings(io);
     }
 
-    /// A PONG came.
+    /// Handles a PONG: updates the round-trip time and the automatic compression level.
     pub fn pong(&mut self) {
         self.heart.pong(self.started.elapsed());
         let Some(time) = self.heart.round_trip() else { return };
@@ -386,10 +383,10 @@ impl Common {
 
     // ---- passwords ----
 
-    /// Whether a peer's password is the configured one. `None` if that takes a while: the connection is not
-    /// read until [`Notice::PasswordChecked`] comes.
+    /// Returns whether a peer's password matches, or `None` if it has to be hashed first. The connection then
+    /// pauses until [`Notice::PasswordChecked`] arrives.
     pub fn check_password(&self, io: &mut Io<'_>, own: &Secret, presented: &str) -> Option<bool> {
-        /// Anybody can ask for a hash, which takes a tenth of a second: one at a time is made.
+        /// Any unauthenticated peer can trigger a hash, which takes about 100 ms, so only one runs at a time.
         static HASHING: Mutex<()> = Mutex::new(());
         let hashed = match password::check(own, presented) {
             Check::Done(matches) => return Some(matches),
@@ -400,7 +397,7 @@ impl Common {
         let thread = std::thread::Builder::new().name("peer-password".to_owned());
         let started = thread.spawn(move || {
             let _one = HASHING.lock();
-            // Whoever has gone meanwhile costs nothing.
+            // Skip the hash if the peer has disconnected meanwhile.
             if !egress.is_closed()
                 && let Some(reactor) = server.reactors.get(reactor)
             {
@@ -414,14 +411,14 @@ impl Common {
         None
     }
 
-    // ---- what comes ----
+    // ---- input ----
 
-    /// Something came.
+    /// Records that the peer sent data.
     pub fn heard(&mut self) {
         self.heart.heard();
     }
 
-    /// Counts what one read has brought. The peer has told of so many subscriptions.
+    /// Counts the traffic of one read and records the peer's current number of subscriptions.
     pub fn count(&self, received: &TrafficBatch, subscriptions: usize) {
         self.server.stats.link_traffic.add(received);
         if let Some(link) = &self.link {
@@ -433,7 +430,7 @@ impl Common {
         }
     }
 
-    /// What came is no command.
+    /// Reports a parse error and closes the connection.
     pub fn parse_failed(&mut self, io: &mut Io<'_>, error: &ParseError) {
         if let Some(text) = error.wire_error() {
             encode::error_line(io.reply(), text.as_bytes());
@@ -448,15 +445,15 @@ impl Common {
         self.close(io, reason);
     }
 
-    /// What came makes no sense.
+    /// Logs invalid JSON from the peer and closes the connection.
     pub fn bad_json(&mut self, io: &mut Io<'_>, error: &dyn fmt::Display) {
         self.log(Level::Error, format_args!("{error}"));
         self.close(io, ClosedState::ProtocolViolation);
     }
 
-    // ---- the end ----
+    // ---- closing ----
 
-    /// Tells peer and log what is wrong, and closes.
+    /// Logs an error, sends it to the peer and closes the connection.
     pub fn refuse(&mut self, io: &mut Io<'_>, text: &str, reason: ClosedState) {
         self.log(Level::Error, format_args!("{text}"));
         encode::error_line(io.reply(), text.as_bytes());
@@ -469,7 +466,7 @@ impl Common {
         io.close(!reason.skips_flush());
     }
 
-    /// The write deadline passed.
+    /// Logs a slow consumer whose write deadline passed, and decides whether to retry or close.
     pub fn write_deadline(
         &self,
         bytes: usize,
@@ -489,7 +486,7 @@ impl Common {
         if goes_on { DeadlineAction::Retry } else { DeadlineAction::Close }
     }
 
-    /// Kept past its write deadline, it has caught up.
+    /// Logs that a slow consumer has caught up.
     pub fn recovered(&self, recovery: Recovery) {
         let Recovery { took_ms, chunks, bytes } = recovery;
         let (seconds, rest) = (took_ms / 1000, took_ms % 1000);
@@ -502,7 +499,7 @@ impl Common {
         );
     }
 
-    /// The connection goes down. Returns why.
+    /// Logs and unregisters the closed connection. Returns the close reason.
     pub fn ended(&mut self, cause: &Cause) -> ClosedState {
         let reason = self.reason.unwrap_or_else(|| match cause {
             Cause::Tls { error, greeted } => {

@@ -1,4 +1,4 @@
-//! Connecting to other servers: looking up names and waiting for sockets is done by threads of their own.
+//! Dialing other servers. Name lookups and connects block, so they run on threads of their own.
 
 use crate::base::advertise::parse_host_port;
 use crate::base::config::options::Options;
@@ -7,14 +7,14 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-/// Time for a connection to come about, unless another one is configured.
+/// The default connect timeout.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Connects to one of the addresses that a `host:port` stands for, tried in an order that `random` decides;
-/// those for which `is_own` holds are left out.
+/// Connects to one of the addresses that a `host:port` resolves to. `random` picks the first one to try; resolved
+/// addresses for which `is_own` holds are skipped.
 ///
 /// # Errors
-/// The text of the last failure, or that only this server is there.
+/// Returns the text of the last failure, or reports that the name resolves only to this server.
 pub fn dial(
     address: &str,
     random: u64,
@@ -46,18 +46,17 @@ pub fn dial(
     Err(failure)
 }
 
-/// Whether a failed attempt is logged as an error, and not for debugging only (spec 05 §1.7). `again` says
-/// that there was a connection before.
+/// Whether a failed attempt is logged as an error rather than at debug level (spec 05 §1.7). `again` marks a reconnect.
 pub fn is_reported(options: &Options, attempt: u32, again: bool) -> bool {
     let every = if again { options.reconnect_error_reports } else { options.connect_error_reports };
     attempt == 1 || attempt.is_multiple_of(u32::try_from(every).unwrap_or(1).max(1))
 }
 
-/// The host and port that others are told for a listener: what is to be advertised, else the configured
-/// host, or one of the machine's addresses if it listens on all of them.
+/// Returns the host and port to announce for a listener: `advertise` if set, else the configured host, or one of
+/// the machine's addresses if it listens on all of them.
 ///
 /// # Errors
-/// What is to be advertised is no address; `option` names it.
+/// `advertise` is not a valid address; the text names `option`.
 pub fn advertised(
     option: &str,
     advertise: &str,

@@ -1,8 +1,8 @@
 //! One gateway connection on its reactor (spec 05 §7).
 //!
-//! On a connection that this server has made, the other cluster tells its interest, which stands in the
-//! accounts' sublists, and messages go out. On one that was accepted, this server tells the interest of its
-//! cluster ([`GatewayTeller`]), and messages come in.
+//! On an outbound connection, the other cluster sends its interest, which is added to the accounts' sublists, and
+//! this server sends messages. On an inbound one, this server sends its cluster's interest ([`GatewayTeller`]) and
+//! receives messages.
 
 use super::cluster::TRACES_SINCE;
 use super::common::TIMER_TLS;
@@ -44,10 +44,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Unknown accounts that one peer is told of.
+/// The most unknown accounts for which one peer is sent `A-`.
 const MAX_REFUSED: usize = 4096;
 
-/// Stands for the subscriptions that a cluster in optimistic mode may have. No peer names an origin.
+/// A placeholder for all subscriptions that a cluster in optimistic mode may have. Gateways send no origin, so it
+/// cannot collide with a real subscription.
 const ANYTHING: Interest<'static> = Interest {
     origin: b"*",
     account: b"",
@@ -61,24 +62,24 @@ const ANYTHING: Interest<'static> = Interest {
 /// Longest time between two pings.
 const PING_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
-/// See the module.
+/// The state machine of one inbound or outbound gateway connection.
 pub struct Gateway {
     common: Common,
     gateways: Arc<Gateways>,
     dialed: Option<Box<DialedGateway>>,
     parser: Parser,
     rules: Rules,
-    /// What the peer said in its CONNECT, while its password is being checked.
+    /// The peer's CONNECT, while its password is being checked.
     connecting: Option<Box<PeerConnect>>,
-    /// The cluster of a peer that has connected, once it has said so.
+    /// The cluster name of an inbound peer, once its CONNECT is accepted.
     name: String,
     interest: RemoteInterest,
     traffic: AccountTraffic,
-    /// For a connection that was accepted.
+    /// Sends this cluster's interest; inbound connections only.
     told: Option<(GatewayTeller, Telling)>,
-    /// The addresses of this cluster that the peer was told last.
+    /// The gateway URLs of this cluster that were last sent to the peer.
     told_urls: Vec<String>,
-    /// Accounts that the peer was told not to send messages of.
+    /// Accounts for which the peer was sent `A-` (no interest).
     refused: HashSet<Box<[u8]>>,
 }
 
@@ -127,14 +128,14 @@ impl Gateway {
         gateway
     }
 
-    /// The TLS handshake has ended well.
+    /// Continues after a completed TLS handshake.
     pub fn secured(&mut self, io: &mut Io<'_>, session: &CommonState) {
         if self.common.tls_ended(io, session) {
             self.open(io);
         }
     }
 
-    /// Whoever was connected to speaks first.
+    /// Starts the protocol: the accepting side sends its INFO first.
     fn open(&mut self, io: &mut Io<'_>) {
         match &self.dialed {
             Some(dialed) => {
@@ -156,7 +157,7 @@ impl Gateway {
         self.told_urls = info.gateway_urls;
     }
 
-    /// Servers of this cluster have come or gone: the peer hears of their addresses.
+    /// Sends a new INFO to an inbound peer if this cluster's gateway URLs have changed.
     pub fn peers_changed(&mut self, io: &mut Io<'_>) {
         if self.told.is_some()
             && self.told_urls != self.gateways.own_info(&self.common.server).gateway_urls
@@ -165,7 +166,7 @@ impl Gateway {
         }
     }
 
-    /// The options have changed: closes a connection whose key they do not pin any more.
+    /// After a reload, closes the connection if the peer's key is no longer pinned.
     pub fn reloaded(&mut self, io: &mut Io<'_>) {
         let tls = self.gateways.tls();
         let tls = self.dialed.as_ref().map_or(tls.own.clone(), |dialed| tls.to(&dialed.dial.name));
@@ -218,7 +219,7 @@ impl Gateway {
         })
     }
 
-    // ---- a connection that this server has made ----
+    // ---- outbound connections ----
 
     fn dialed_info(&mut self, io: &mut Io<'_>, info: &Info) {
         if info.gateway_cmd == TELLS_OF_GATEWAY {
@@ -280,7 +281,7 @@ impl Gateway {
         self.tell_cluster();
     }
 
-    /// Lets a cluster in optimistic mode have the messages of all accounts that it has not switched.
+    /// Assumes interest in all accounts that a cluster in optimistic mode has not switched to interest-only mode.
     fn assume_interest(&mut self) {
         let (server, Some(link)) = (&self.common.server, &self.common.link) else { return };
         if link.filter.with_refusals(|_| ()).is_none() {
@@ -295,7 +296,7 @@ impl Gateway {
         self.interest.flush();
     }
 
-    /// The peer begins to tell all its interest in an account, or has done so (spec 05 §7.4).
+    /// Handles the start or the end of an account's switch to interest-only mode (spec 05 §7.4).
     fn switch_account(&mut self, io: &mut Io<'_>, info: &Info) {
         let (command, name) = (info.gateway_cmd, &info.gateway);
         let phase = match command {
@@ -319,7 +320,7 @@ impl Gateway {
         }
     }
 
-    /// `RS+` or `RS-`: interest, or in optimistic mode what the peer refuses.
+    /// Handles `RS+` or `RS-`: a change of interest or, in optimistic mode, of the subjects that the peer refuses.
     fn change_interest(&mut self, io: &mut Io<'_>, what: &Interest<'_>, ends: bool) {
         let Some(link) = self.common.link.as_ref().filter(|link| !link.shown.accepted) else {
             let text = "Received RS+ from gateway on inbound connection";
@@ -341,7 +342,7 @@ impl Gateway {
         }
     }
 
-    /// The other servers of this cluster hear of the gateways.
+    /// Sends the known gateways to the other servers of this cluster.
     fn tell_cluster(&self) {
         let server = &self.common.server;
         if let Some(cluster) = server.cluster() {
@@ -349,7 +350,7 @@ impl Gateway {
         }
     }
 
-    // ---- a connection that was accepted ----
+    // ---- inbound connections ----
 
     fn connect(&mut self, io: &mut Io<'_>, connect: PeerConnect) {
         let options = self.common.server.options();
@@ -373,7 +374,7 @@ impl Gateway {
         }
     }
 
-    /// Whether the peer's credentials are right.
+    /// Continues the handshake with the result of the credentials check.
     pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
         let Some(connect) = self.connecting.take() else { return };
         io.resume();
@@ -410,7 +411,7 @@ impl Gateway {
         self.told = Some((GatewayTeller::new(&self.gateways.name), telling));
         self.follow_accounts(io);
         self.peers_changed(io);
-        // This cluster connects to that one too, and tells it of the others.
+        // Connect back to that cluster, and send it the other known gateways.
         let there = Info { gateway: name.clone(), ..info.clone() };
         if self.gateways.told_of(&there, false) {
             self.tell_cluster();
@@ -438,16 +439,16 @@ impl Gateway {
         );
     }
 
-    // ---- both ----
+    // ---- both directions ----
 
-    /// Accounts have come or gone.
+    /// Updates the interest of both sides after accounts were added or removed.
     pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
         self.interest.accounts_changed(&self.common.server);
         self.assume_interest();
         self.follow_accounts(io);
     }
 
-    /// Tells the peer what is new.
+    /// Sends pending interest changes to the peer.
     pub fn tell(&mut self, io: &mut Io<'_>) {
         let Some((teller, telling)) = &mut self.told else { return };
         telling.tell(io, |out, account, change, _| {
@@ -460,7 +461,7 @@ impl Gateway {
         self.common.close(io, reason);
     }
 
-    /// A timer came due.
+    /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
             TIMER_HANDSHAKE => self.common.handshake_overdue(io, self.rules.connect_pending),
@@ -471,7 +472,7 @@ impl Gateway {
         }
     }
 
-    /// Bytes arrived: takes the commands out of them.
+    /// Parses and handles the commands in the received bytes.
     pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
         let bytes = input.bytes();
         if self.common.reason.is_some() {
@@ -629,18 +630,18 @@ impl Gateway {
         self.traffic.add(account, Kind::Gateway, message.len());
     }
 
-    /// The write deadline passed.
+    /// Decides whether to retry or close after the write deadline passed.
     pub fn write_deadline(&self, bytes: usize, chunks: usize, progress: bool) -> DeadlineAction {
         let configured = self.common.server.options().gateway.write_timeout;
         self.common.write_deadline(bytes, chunks, progress, configured)
     }
 
-    /// Kept past its write deadline, it has caught up.
+    /// Logs that a slow consumer has caught up.
     pub fn recovered(&self, recovery: Recovery) {
         self.common.recovered(recovery);
     }
 
-    /// The connection goes down.
+    /// Cleans up after the connection has closed.
     pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
         self.interest.forget_all();
         if let Some((_, telling)) = self.told.take() {

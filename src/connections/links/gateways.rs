@@ -1,5 +1,5 @@
-//! The gateways of this server as a whole: the port that accepts them, a thread that connects to other clusters,
-//! and the ways back to servers that wait for answers (spec 05 §7).
+//! All gateways of this server: the listening port, the thread that dials other clusters, and the routing of
+//! replies back to the requesting server (spec 05 §7).
 
 use super::dialing::{DIAL_TIMEOUT, dial};
 use super::dialing::{advertised, is_reported};
@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 /// A connection that was dialed, on its way to a reactor.
 pub struct DialedGateway {
-    /// What it is for.
+    /// The engine's dial request.
     pub dial: Dial,
     /// TLS, if it is configured.
     pub tls: Option<Arc<LinkTls>>,
@@ -35,12 +35,12 @@ pub struct DialedGateway {
 
 struct State {
     engine: Engine,
-    /// The connections that this server has made, by cluster, in use.
+    /// The registered outbound connections, by cluster name.
     outbound: HashMap<String, Arc<Link>>,
     stopped: bool,
 }
 
-/// See the module.
+/// The gateway state that all gateway connections of this server share.
 pub struct Gateways {
     state: Mutex<State>,
     changed: Condvar,
@@ -49,7 +49,7 @@ pub struct Gateways {
     pub name: String,
     /// Where this server listens for gateways.
     pub address: SocketAddr,
-    /// The host and port that others are told.
+    /// The advertised host and port.
     pub told_at: (String, i64),
     tls: RwLock<Arc<GatewayTls>>,
     /// See [`replies::prefix`].
@@ -58,18 +58,18 @@ pub struct Gateways {
     server_hash: String,
 }
 
-/// TLS as it is configured.
+/// The TLS configurations of the gateway port and of its remotes.
 pub struct GatewayTls {
-    /// For connections that are accepted, and for those to clusters without TLS of their own.
+    /// For inbound connections, and for remotes without a TLS block of their own.
     pub own: Option<Arc<LinkTls>>,
     of: HashMap<String, Arc<LinkTls>>,
 }
 
 impl GatewayTls {
-    /// What the options ask for.
+    /// Builds the TLS configurations from the options.
     ///
     /// # Errors
-    /// The text for the operator.
+    /// Returns a message for the operator if TLS cannot be set up.
     pub fn new(server: &ServerConnections, options: &Options) -> Result<GatewayTls, String> {
         let configured = &options.gateway;
         let urls: Vec<Url> = configured.remotes.iter().flat_map(|r| r.urls.clone()).collect();
@@ -91,19 +91,19 @@ impl GatewayTls {
         Ok(GatewayTls { own: own.map(Arc::new), of })
     }
 
-    /// For a connection to that cluster.
+    /// Returns the TLS configuration for dialing the cluster `name`.
     pub fn to(&self, name: &str) -> Option<Arc<LinkTls>> {
         self.of.get(name).or(self.own.as_ref()).cloned()
     }
 }
 
-/// Where a subject with a way back leads.
+/// The destination of a routed reply subject (`_GR_.`).
 pub enum Leads<'a> {
-    /// Here: that is what somebody waits for.
+    /// This server; holds the original reply subject.
     Here(&'a [u8]),
-    /// To another server of this cluster.
+    /// Another server of this cluster, reached by this route.
     There(Arc<Link>),
-    /// Nowhere that is known.
+    /// No known server of this cluster.
     Nowhere,
 }
 
@@ -116,10 +116,10 @@ fn endpoint(url: &Url) -> Endpoint {
 }
 
 impl Gateways {
-    /// What the options ask for. The port listens at `address`.
+    /// Creates the gateway state from the options. The port listens at `address`.
     ///
     /// # Errors
-    /// TLS cannot be used as configured, or what is to be advertised is no address.
+    /// TLS cannot be used as configured, or the advertised address is invalid.
     pub fn new(
         server: &ServerConnections,
         options: &Options,
@@ -158,22 +158,22 @@ impl Gateways {
         })
     }
 
-    /// TLS for handshakes to come.
+    /// The TLS configurations for new handshakes.
     pub fn tls(&self) -> Arc<GatewayTls> {
         self.tls.read().clone()
     }
 
-    /// Uses other certificates or rules for the handshakes to come.
+    /// Replaces the TLS configurations for new handshakes.
     pub fn set_tls(&self, tls: GatewayTls) {
         *self.tls.write() = Arc::new(tls);
     }
 
-    /// `host:port`, for others.
+    /// The advertised `host:port`.
     pub fn url(&self) -> String {
         join_host_port(&self.told_at.0, self.told_at.1)
     }
 
-    /// What this server tells those of other clusters of itself.
+    /// Builds the INFO that this server sends to other clusters.
     pub fn own_info(&self, server: &ServerConnections) -> Info {
         let (own, options) = (server.info(), server.options());
         let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
@@ -204,14 +204,14 @@ impl Gateways {
         }
     }
 
-    /// Calls the engine of the clusters to connect to.
+    /// Calls the engine that decides which clusters to dial, then wakes the timer thread.
     pub fn with<R>(&self, call: impl FnOnce(&mut Engine, Duration) -> R) -> R {
         let result = call(&mut self.state.lock().engine, self.started.elapsed());
         self.changed.notify_one();
         result
     }
 
-    /// A connection that this server has made is in use. `false` if there is one to that cluster already.
+    /// Registers an outbound connection. Returns `false` if there already is one to that cluster.
     pub fn connected(&self, name: &str, link: &Arc<Link>) -> bool {
         let mut state = self.state.lock();
         if state.outbound.contains_key(name) {
@@ -222,7 +222,7 @@ impl Gateways {
         true
     }
 
-    /// A connection that this server has made has ended.
+    /// Reports a closed outbound connection to the engine.
     pub fn ended(&self, name: &str, id: u64) {
         let now = self.started.elapsed();
         let mut state = self.state.lock();
@@ -236,13 +236,13 @@ impl Gateways {
         self.changed.notify_one();
     }
 
-    /// The connection to the cluster that these letters stand for.
+    /// Returns the outbound connection to the cluster with this name hash.
     pub fn to_cluster(&self, hash: &[u8]) -> Option<Arc<Link>> {
         let state = self.state.lock();
         state.outbound.values().find(|link| link.name_hash.as_bytes() == hash).cloned()
     }
 
-    /// Where a subject with a way back leads.
+    /// Resolves the destination of a routed reply subject.
     pub fn leads<'a>(&self, server: &ServerConnections, subject: &'a [u8]) -> Leads<'a> {
         let Some(way) = replies::way_back(subject) else { return Leads::Nowhere };
         if way.cluster != self.cluster_hash.as_bytes() {
@@ -257,14 +257,14 @@ impl Gateways {
         routes.iter().find(is_it).map_or(Leads::Nowhere, |link| Leads::There(link.clone()))
     }
 
-    /// What the servers of this cluster are told of the others, and what those are told of each other.
+    /// Builds one INFO for each known remote cluster, to send to routes and to other gateways.
     pub fn gossip(&self, server: &ServerConnections) -> Vec<Info> {
         let own = server.info().server_id.clone();
         let state = self.state.lock();
         let others = state.engine.others().filter(|(_, urls)| !urls.is_empty());
         others
             .map(|(name, gateway_urls)| Info {
-                // Servers that know no gateways take that for one that they need not connect to.
+                // A server without gateway support takes this id for a server that it need not connect to.
                 server_id: format!("GW{own}"),
                 gateway: name.clone(),
                 gateway_urls,
@@ -274,17 +274,17 @@ impl Gateways {
             .collect()
     }
 
-    /// The other clusters, with the servers that are known of each.
+    /// The other clusters, each with its known URLs.
     pub fn known(&self) -> Vec<(String, Vec<String>)> {
         self.state.lock().engine.others().map(|(name, urls)| (name.clone(), urls)).collect()
     }
 
-    /// Somebody tells of a cluster.
+    /// Passes the cluster name and gateway URLs of a received INFO to the engine.
     pub fn told_of(&self, info: &Info, all: bool) -> bool {
         self.with(|engine, now| engine.told_of(&info.gateway, &info.gateway_urls, all, now))
     }
 
-    /// Connects when it is time, until [`Gateways::stop`].
+    /// Dials clusters as they become due, until [`Gateways::stop`].
     pub fn keep_time(&self, server: &Arc<ServerConnections>) {
         let mut state = self.state.lock();
         while !state.stopped {
@@ -305,7 +305,7 @@ impl Gateways {
         }
     }
 
-    /// Connects to nobody any more.
+    /// Stops dialing and ends the timer thread.
     pub fn stop(&self) {
         let mut state = self.state.lock();
         state.engine.stop();

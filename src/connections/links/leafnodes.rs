@@ -1,5 +1,5 @@
-//! The leafnode connections of this server as a whole: the port that accepts them, and a thread that connects
-//! to the servers that this one is a leafnode of (spec 05 §8.2).
+//! All leafnode connections of this server: the listening port, and the thread that dials the configured remotes
+//! (spec 05 §8.2).
 
 use super::dialing::{DIAL_TIMEOUT, dial};
 use super::dialing::{advertised, is_reported};
@@ -24,32 +24,32 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Letters and digits behind [`LOOP_MARK`].
+/// The number of random characters after [`LOOP_MARK`].
 const MARK_LENGTH: usize = 22;
 
 /// The port for leafnodes.
 pub struct Acceptor {
     /// Where it listens.
     pub address: SocketAddr,
-    /// The host that it is told to be at.
+    /// The advertised host.
     pub host: String,
-    /// The port that it is told to be at.
+    /// The advertised port.
     pub port: i64,
 }
 
-/// TLS as it is configured.
+/// The TLS configurations of the leafnode port and of the remotes.
 pub struct LeafTls {
     /// For connections that are accepted.
     pub accepted: Option<Arc<LinkTls>>,
-    /// For those to each remote, in the order of the configuration.
+    /// For each remote, in configuration order.
     remotes: Vec<Option<Arc<LinkTls>>>,
 }
 
 impl LeafTls {
-    /// What the options ask for.
+    /// Builds the TLS configurations from the options.
     ///
     /// # Errors
-    /// The text for the operator.
+    /// Returns a message for the operator if TLS cannot be set up.
     pub fn new(server: &ServerConnections, options: &Options) -> Result<LeafTls, String> {
         let configured = &options.leafnode;
         let accepted = configured.tls.as_ref().filter(|_| configured.port.is_set());
@@ -68,38 +68,38 @@ impl LeafTls {
         Ok(LeafTls { accepted: accepted.map(Arc::new), remotes })
     }
 
-    /// Whether the status of any hub's certificate is asked for.
+    /// Whether any remote checks the OCSP status of its hub's certificate.
     pub fn verifies_status(&self) -> bool {
         self.remotes.iter().flatten().any(|tls| tls.verifies_status())
     }
 }
 
 impl Acceptor {
-    /// `host:port`, for others.
+    /// The advertised `host:port`.
     pub fn url(&self) -> String {
         join_host_port(&self.host, self.port)
     }
 }
 
-/// A place in the configuration that this server connects to.
+/// One configured leafnode remote.
 pub struct Remote {
-    /// Its number, which stays the same when others come or go.
+    /// The remote's id, which stays the same when other remotes are added or removed.
     pub place: usize,
-    /// Its block.
+    /// The remote's configuration block.
     pub options: RemoteLeafOptions,
     /// TLS, if it is configured.
     pub tls: Option<Arc<LinkTls>>,
 }
 
-/// What makes a remote the same one in another configuration.
+/// The fields that identify a remote across reloads.
 fn identity(options: &RemoteLeafOptions) -> (Vec<String>, &str, &str, &str) {
     let mut urls: Vec<String> = options.urls.iter().map(Url::to_string).collect();
     urls.sort();
     (urls, &options.local_account, &options.credentials, options.nkey.expose())
 }
 
-/// Whether a connection can stay although the block has changed: certificates are for handshakes to come,
-/// and the connection itself looks at compression.
+/// Whether a connection survives a change of its remote's block. TLS changes affect only new handshakes, and the
+/// connection handles compression changes itself.
 fn keeps_connection(old: &RemoteLeafOptions, new: &RemoteLeafOptions) -> bool {
     let apart = |options: &RemoteLeafOptions| RemoteLeafOptions {
         tls: None,
@@ -126,7 +126,7 @@ fn place(options: &RemoteLeafOptions) -> Place {
 }
 
 impl Remote {
-    /// Its first URL, if it is reached over WebSocket; all of them are then.
+    /// The remote's first URL if it is a WebSocket URL, in which case all its URLs are.
     pub fn websocket(&self) -> Option<&Url> {
         self.options.urls.first().filter(|url| url.is_websocket())
     }
@@ -134,7 +134,7 @@ impl Remote {
 
 /// A connection that was dialed, on its way to a reactor.
 pub struct DialedLeaf {
-    /// What it is for.
+    /// The remote that was dialed.
     pub remote: Arc<Remote>,
     /// The server that was dialed.
     pub endpoint: Endpoint,
@@ -147,18 +147,18 @@ struct Engine {
     stopped: bool,
 }
 
-/// See the module.
+/// The state that all leafnode connections of this server share.
 pub struct Leafnodes {
     engine: Mutex<Engine>,
     changed: Condvar,
     started: Instant,
     remotes: RwLock<Vec<Arc<Remote>>>,
-    /// Which reactor has the connection to a place, and under which name.
+    /// The reactor index and token of each remote's connection.
     connections: Mutex<HashMap<usize, (usize, Token)>>,
     tls: RwLock<Arc<LeafTls>>,
     /// The port for leafnodes, if there is one.
     pub acceptor: Option<Acceptor>,
-    /// By which this server knows, in each account, that a connection leads back to it.
+    /// This server's loop detection subject for each account.
     marks: Mutex<HashMap<u32, Arc<[u8]>>>,
 }
 
@@ -171,7 +171,7 @@ fn endpoint(url: &Url) -> Endpoint {
 }
 
 impl Leafnodes {
-    /// What the options ask for, if they do. `address` is where the port listens.
+    /// Creates the leafnode state, or returns `None` if no leafnodes are configured. The port listens at `address`.
     ///
     /// # Errors
     /// TLS cannot be used as configured.
@@ -214,12 +214,12 @@ impl Leafnodes {
         }))
     }
 
-    /// TLS for handshakes to come.
+    /// The TLS configurations for new handshakes.
     pub fn tls(&self) -> Arc<LeafTls> {
         self.tls.read().clone()
     }
 
-    /// Other options hold from now on: remotes come and go, and those that have changed are connected anew.
+    /// Applies reloaded options: adds and removes remotes, and reconnects those that changed.
     pub fn reconfigure(&self, server: &ServerConnections, options: &Options, tls: LeafTls) {
         let mut closed = Vec::new();
         let now = self.started.elapsed();
@@ -257,7 +257,7 @@ impl Leafnodes {
         self.close(server, ClosedState::ClientClosed, |place| closed.contains(&place));
     }
 
-    /// Closes all connections that this server has made; they are made again.
+    /// Closes all dialed connections so that they reconnect.
     pub fn reconnect_all(&self, server: &ServerConnections) {
         self.close(server, ClosedState::ClusterNameConflict, |_| true);
     }
@@ -280,7 +280,8 @@ impl Leafnodes {
         self.remotes.read().iter().find(|remote| remote.place == place).cloned()
     }
 
-    /// A connection to that place is in the hands of that reactor. `false` if nobody wants it any more.
+    /// Records the reactor and token of a remote's connection. Returns `false` if a reload has removed or changed
+    /// the remote.
     pub fn place(&self, remote: &Remote, reactor: usize, token: Token) -> bool {
         self.connections.lock().insert(remote.place, (reactor, token));
         let remotes = self.remotes.read();
@@ -288,7 +289,7 @@ impl Leafnodes {
         now.is_some_and(|now| keeps_connection(&now.options, &remote.options))
     }
 
-    /// It has ended.
+    /// Forgets the reactor and token of a closed connection.
     pub fn displace(&self, place: usize, token: Token) {
         let mut connections = self.connections.lock();
         if connections.get(&place).is_some_and(|(_, known)| *known == token) {
@@ -296,7 +297,7 @@ impl Leafnodes {
         }
     }
 
-    /// Calls the engine of the servers to connect to.
+    /// Calls the engine that decides which remotes to dial, then wakes the timer thread.
     pub fn with<R>(&self, call: impl FnOnce(&mut Remotes, Duration) -> R) -> R {
         let result = call(&mut self.engine.lock().remotes, self.started.elapsed());
         self.changed.notify_one();
@@ -315,14 +316,14 @@ impl Leafnodes {
         urls
     }
 
-    /// By which this server knows that a connection of the account leads back to it.
+    /// Returns this server's loop detection subject for the account, creating it on first use.
     pub fn mark(&self, server: &ServerConnections, account: &Account) -> Arc<[u8]> {
         let mut marks = self.marks.lock();
         let make = || [LOOP_MARK, server.random_text(MARK_LENGTH).as_bytes()].concat().into();
         marks.entry(account.id).or_insert_with(make).clone()
     }
 
-    /// Connects when it is time, until [`Leafnodes::stop`].
+    /// Dials remotes as they become due, until [`Leafnodes::stop`].
     pub fn keep_time(&self, server: &Arc<ServerConnections>) {
         let mut engine = self.engine.lock();
         while !engine.stopped {
@@ -343,7 +344,7 @@ impl Leafnodes {
         }
     }
 
-    /// Connects to nobody any more.
+    /// Stops dialing and ends the timer thread.
     pub fn stop(&self) {
         let mut engine = self.engine.lock();
         engine.remotes.stop();

@@ -1,19 +1,19 @@
-//! Connections to other servers on the reactors. What servers agree on is decided by the engines of
-//! `cluster::links`; here are their sockets, threads and clocks.
+//! Connections to other servers. The engines in `cluster::links` make the protocol decisions; this module provides
+//! their sockets, threads and clocks.
 //!
-//! - [`cluster`](mod@cluster): the routes of this server as a whole, and the thread that dials;
+//! - [`cluster`](mod@cluster): all routes of this server, and the thread that dials them;
 //! - [`route`]: one route on its reactor;
-//! - [`common`]: what connections of all kinds do alike;
-//! - [`gateways`]: the gateways of this server as a whole;
-//! - [`gateway`]: one of their connections on its reactor;
-//! - [`leafnodes`]: the leafnode connections of this server as a whole;
-//! - [`leaf`]: one of them on its reactor;
-//! - [`remote`]: what a peer has subscribed to;
-//! - [`telling`]: what a peer is told of subscriptions here;
+//! - [`common`]: code that all kinds of link share;
+//! - [`gateways`]: all gateways of this server;
+//! - [`gateway`]: one gateway connection on its reactor;
+//! - [`leafnodes`]: all leafnode connections of this server;
+//! - [`leaf`]: one leafnode connection on its reactor;
+//! - [`remote`]: a peer's subscriptions;
+//! - [`telling`]: sending local interest to a peer;
 //! - [`proxy`]: connecting through an HTTP proxy;
-//! - [`s2`]: compressing what is sent;
-//! - [`tls`]: encrypting it;
-//! - [`traced`]: messages that are traced.
+//! - [`s2`]: S2 compression;
+//! - [`tls`]: TLS between servers;
+//! - [`traced`]: message tracing.
 
 pub mod cluster;
 pub mod common;

@@ -8,13 +8,13 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-/// Largest head of an answer.
+/// Size limit for the head of the proxy's response.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
 
-/// Connects to the server at `target`, a `host:port`, which the proxy looks up. The time is for all of it.
+/// Connects through the proxy to `target`, a `host:port` that the proxy resolves. The timeout covers all steps.
 ///
 /// # Errors
-/// The text for the log.
+/// Returns a message for the log.
 pub fn dial_through(
     proxy: &HttpProxyOptions,
     target: &str,
@@ -46,7 +46,7 @@ pub fn dial_through(
     Ok((stream, address))
 }
 
-/// Reads the head of the answer, and nothing of what the server behind the proxy says.
+/// Reads the head of the proxy's response byte by byte, so that no data from the server behind it is consumed.
 fn read_head(stream: &mut TcpStream, deadline: Instant) -> Result<Vec<u8>, String> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {

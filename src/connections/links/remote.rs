@@ -1,6 +1,6 @@
-//! What a peer has subscribed to, as its connection remembers it.
+//! The subscriptions of a peer, tracked by its connection.
 //!
-//! Subscriptions are added to an account many at a time: what one read brought is one change of its sublist.
+//! Subscriptions are added to an account in batches: one read causes one change of the sublist.
 
 use crate::core::account::Account;
 use crate::core::delivery::Kind;
@@ -15,30 +15,30 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// An account that could not be fetched is not asked for again that soon.
+/// Minimum interval between attempts to fetch an account.
 const FETCH_AGAIN: Duration = Duration::from_secs(1);
 
-/// An account that a peer has spoken of.
+/// An account that the peer has named.
 struct Known {
     name: Box<str>,
-    /// `None` while there is no such account here: what the peer has told of it counts as soon as there is.
+    /// `None` while the account does not exist here. The peer's subscriptions take effect as soon as it does.
     account: Option<Arc<Account>>,
-    /// When it was last asked for in vain.
+    /// When the last fetch of the account was started.
     fetched: Option<Instant>,
 }
 
-/// Names one of them.
+/// An index into `RemoteInterest::accounts`.
 type AccountAt = u32;
 
-/// See the module.
+/// The subscriptions that one peer has sent, by account.
 pub struct RemoteInterest {
     hasher: RandomState,
     accounts: Vec<Known>,
     by_name: HashMap<Box<str>, AccountAt>,
     table: HashTable<Entry>,
-    /// The peer does not name leaf clusters when it ends a subscription: they do not tell subscriptions apart.
+    /// The peer omits the origin cluster when it unsubscribes, so the origin is not part of a subscription's key.
     ignores_origins: bool,
-    /// To be added to one account, in one go.
+    /// New subscriptions of one account, to be added in one batch.
     waiting: Vec<Arc<Subscription>>,
     waiting_for: AccountAt,
     /// The account that was named last; the next line is likely to name it too.
@@ -60,10 +60,10 @@ impl Default for RemoteInterest {
     }
 }
 
-/// A subscription with its account and its hash, by which the table grows without looking at it.
+/// A subscription with its account and its hash. Storing the hash lets the table grow without reading subscriptions.
 type Entry = (AccountAt, Arc<Subscription>, u32);
 
-/// What the table takes for a hash: it looks at both ends.
+/// Repeats a 32-bit hash in both halves, because the table uses both the high and the low bits.
 fn widened(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
@@ -80,9 +80,9 @@ fn is_leafnode(subscription: &Arc<Subscription>) -> bool {
     subscription.link().is_some_and(|link| link.kind == Kind::Leaf)
 }
 
-/// Another subscription to the same.
+/// Returns a fresh copy of a remote subscription.
 fn renewed(subscription: &Arc<Subscription>) -> Arc<Subscription> {
-    // All of them are a peer's.
+    // Every subscription in the table has a link as its destination.
     let Destination::Link(remote) = &subscription.to else { return subscription.clone() };
     let to = Remote::new(remote.link.clone(), remote.weight());
     let (subject, queue) = (subscription.subject(), subscription.queue());
@@ -90,7 +90,7 @@ fn renewed(subscription: &Arc<Subscription>) -> Arc<Subscription> {
 }
 
 impl RemoteInterest {
-    /// See the field.
+    /// Stops using the origin cluster as part of a subscription's key.
     pub fn ignore_origins(&mut self) {
         self.ignores_origins = true;
     }
@@ -124,7 +124,7 @@ impl RemoteInterest {
         })
     }
 
-    /// The account of that name, if there is one. A name that is none leaves nothing behind.
+    /// Returns the account of that name, if it exists. An unknown name adds no entry.
     #[inline]
     pub fn account(&mut self, server: &ServerCore, name: &[u8]) -> Option<&Arc<Account>> {
         let at = match self.find(name) {
@@ -137,7 +137,7 @@ impl RemoteInterest {
         self.accounts.get(at as usize)?.account.as_ref()
     }
 
-    /// Has an account fetched that the peer has subscribed in, where accounts come from a resolver.
+    /// Asks the account resolver, if there is one, for an account that the peer has subscribed in.
     pub fn fetch_account(&mut self, server: &ServerCore, name: &[u8]) {
         let known = self.find(name).and_then(|at| self.accounts.get_mut(at as usize));
         if let Some(known) = known.filter(|k| k.fetched.is_none_or(|at| at.elapsed() > FETCH_AGAIN))
@@ -147,7 +147,7 @@ impl RemoteInterest {
         }
     }
 
-    /// Whether the peer has told of a queue group in that account.
+    /// Whether the peer has a queue subscription in that account.
     pub fn has_queue_group(&mut self, account: &[u8]) -> bool {
         let at = self.find(account);
         self.table
@@ -160,7 +160,8 @@ impl RemoteInterest {
         self.table.len()
     }
 
-    /// How many subscriptions like that the peer itself has, for a connection that is for one account.
+    /// Returns the peer's weight for a subscription: 0 if it has none, 1 for a plain one. Only for connections that
+    /// carry one account.
     pub fn weight(&self, subject: &[u8], queue: Option<&[u8]>, origin: &[u8]) -> u32 {
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (0, self.origin(origin), subject, queue);
@@ -173,8 +174,8 @@ impl RemoteInterest {
         })
     }
 
-    /// The peer has subscribed, or changed the weight of a queue group. `account` names it where the line
-    /// does not. Returns whether the account is known here.
+    /// Adds a subscription of the peer in `account`, or updates the weight of a queue group. Returns `false` if the
+    /// subscription is new and the account is unknown here.
     pub fn subscribe(
         &mut self,
         server: &ServerCore,
@@ -216,7 +217,7 @@ impl RemoteInterest {
         self.accounts.get(at as usize).is_some_and(|known| known.account.is_some())
     }
 
-    /// The peer has ended a subscription. One that it never told of is no mistake.
+    /// Removes a subscription of the peer. An unknown subscription is ignored.
     pub fn unsubscribe(&mut self, account: &[u8], what: &Interest<'_>) {
         let Some(at) = self.find(account) else { return };
         let ignores = self.ignores_origins;
@@ -238,15 +239,14 @@ impl RemoteInterest {
         }
     }
 
-    /// Adds what was told of since the last call. To be called when a read was used up, and before a message
-    /// is delivered.
+    /// Adds the batched subscriptions to their account. Call it at the end of a read and before delivering a message.
     pub fn flush(&mut self) {
         if self.waiting.is_empty() {
             return;
         }
         let known = self.accounts.get(self.waiting_for as usize);
         if let Some(account) = known.and_then(|known| known.account.as_ref()) {
-            // A subject that is none reaches nobody; the peer keeps its connection.
+            // An invalid subject is ignored; the peer keeps its connection.
             let _refused = account.subscribe_many(&self.waiting);
             if self.waiting.first().is_some_and(is_leafnode) {
                 account.add_shadows(&self.waiting);
@@ -256,7 +256,7 @@ impl RemoteInterest {
         self.waiting.shrink_to(64);
     }
 
-    /// Accounts have come or gone: what was told of them counts now.
+    /// Moves the peer's subscriptions into or out of accounts that were added, replaced or removed.
     pub fn accounts_changed(&mut self, server: &ServerCore) {
         self.flush();
         let mut changed = HashMap::new();
@@ -278,7 +278,7 @@ impl RemoteInterest {
         for (at, subscription, _) in &mut self.table {
             let Some((before, _, ended, its)) = changed.get_mut(at) else { continue };
             if before.is_some() {
-                // One that has ended cannot begin again.
+                // A closed subscription cannot be reused.
                 let renewed = renewed(subscription);
                 ended.push(std::mem::replace(subscription, renewed));
             }
@@ -292,7 +292,7 @@ impl RemoteInterest {
                 before.unsubscribe_many(&ended);
             }
             if let Some(now) = now {
-                // As when they were told of: a subject that is none reaches nobody.
+                // As in `flush`, an invalid subject is ignored.
                 let _refused = now.subscribe_many(&its);
             }
         }

@@ -1,8 +1,9 @@
-//! One route on its reactor: from the first bytes to the messages that cross it.
+//! One route connection on its reactor, from the handshake to message delivery.
 //!
-//! The engine behind [`Cluster::with`] shakes hands; this connection carries its orders out. Once it is
-//! registered, the peer's subscriptions stand in the accounts' sublists ([`RemoteInterest`]), this server's are
-//! told ([`Telling`]), and messages go from the read buffer to whoever wants them, without a lock of their own.
+//! The engine behind [`Cluster::with`] runs the handshake; this connection carries out its orders. Once the route
+//! is registered, the peer's subscriptions are added to the accounts' sublists ([`RemoteInterest`]), local interest
+//! is sent to the peer ([`Telling`]), and messages are delivered straight from the read buffer, with no lock per
+//! message.
 //!
 //! A route is never held back for a slow client: it carries everybody's traffic.
 
@@ -46,17 +47,17 @@ use std::time::Duration;
 /// Longest time between two pings.
 const PING_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
-/// What is known of a route once it is in use.
+/// The state of a registered route.
 struct InUse {
     link: Arc<Link>,
     registration: Registration,
-    /// What peers may ask for.
+    /// The cluster's import and export permissions.
     permissions: Permissions,
     teller: RouteTeller,
     telling: Telling,
 }
 
-/// See the module.
+/// The state machine of one accepted or dialed route.
 pub struct Route {
     common: Common,
     cluster: Arc<Cluster>,
@@ -66,9 +67,9 @@ pub struct Route {
     interest: RemoteInterest,
     traffic: AccountTraffic,
     in_use: Option<InUse>,
-    /// What the peer said in its CONNECT, while its password is being checked.
+    /// The peer's CONNECT, while its password is being checked.
     connecting: Option<Box<PeerConnect>>,
-    /// The user and password of a peer that has connected, and the options that let it in.
+    /// The user and password of an accepted peer, and the options that they were checked against.
     login: Option<Box<(String, String, Arc<Options>)>>,
 }
 
@@ -121,14 +122,14 @@ impl Route {
         ConnectionId(self.common.id)
     }
 
-    /// The TLS handshake has ended well.
+    /// Continues after a completed TLS handshake.
     pub fn secured(&mut self, io: &mut Io<'_>, session: &CommonState) {
         if self.common.tls_ended(io, session) {
             self.open(io);
         }
     }
 
-    /// Begins to speak.
+    /// Hands the connection to the engine, which starts the route handshake.
     fn open(&mut self, io: &mut Io<'_>) {
         let (id, common) = (self.id(), &self.common);
         self.cluster.place(id, common.reactor, io.egress().token());
@@ -150,7 +151,7 @@ impl Route {
         self.follow_orders(io);
     }
 
-    /// Does what the engine wants.
+    /// Carries out the engine's pending orders.
     pub fn follow_orders(&mut self, io: &mut Io<'_>) {
         for order in self.cluster.take_orders(self.id()) {
             match order {
@@ -245,7 +246,7 @@ impl Route {
         self.follow_accounts(io);
     }
 
-    /// Takes over the permissions of the settings, for the interest of both sides.
+    /// Applies the current cluster permissions to the interest of both sides.
     fn apply_permissions(&mut self, io: &mut Io<'_>) {
         let Some(in_use) = &mut self.in_use else { return };
         let permissions = self.cluster.settings().permissions();
@@ -257,14 +258,14 @@ impl Route {
         self.tell(io);
     }
 
-    /// The options have changed: closes a route whose password or key they do not accept any more.
+    /// After a reload, closes the route if its password or key is no longer accepted.
     pub fn reloaded(&mut self, io: &mut Io<'_>) {
         self.common.check_pins(io, self.cluster.tls());
         let Some((user, pass, before)) = self.login.as_deref() else { return };
         let options = self.common.server.options();
         let (was, is) = (&before.cluster, &options.cluster);
         let is_same = (&was.username, &was.password) == (&is.username, &is.password);
-        // A hash is not worth waiting for: the peer connects again.
+        // Do not wait for a bcrypt check here: the peer can simply reconnect.
         let matches = *user == is.username
             && matches!(password::check(&is.password, pass), Check::Done(true));
         if !(is_same || matches || is.username.is_empty()) {
@@ -272,7 +273,7 @@ impl Route {
         }
     }
 
-    /// Tells the interest of the accounts that this connection is for, and of no others.
+    /// Follows the interest of exactly those accounts that this route carries.
     fn follow_accounts(&mut self, io: &mut Io<'_>) {
         let Some(InUse { registration, teller, telling, .. }) = &mut self.in_use else { return };
         let settings = self.cluster.settings();
@@ -287,13 +288,13 @@ impl Route {
         telling.follow_all(&self.common.server, wanted, |_| {});
     }
 
-    /// Accounts have come or gone.
+    /// Updates the interest of both sides after accounts were added or removed.
     pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
         self.interest.accounts_changed(&self.common.server);
         self.follow_accounts(io);
     }
 
-    /// Tells the peer what is new.
+    /// Sends pending interest changes to the peer.
     pub fn tell(&mut self, io: &mut Io<'_>) {
         let Some(InUse { teller, telling, permissions, .. }) = &mut self.in_use else { return };
         telling.tell(io, |out, account, change, again| {
@@ -308,7 +309,7 @@ impl Route {
         self.common.close(io, reason);
     }
 
-    /// A timer came due.
+    /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
             TIMER_HANDSHAKE => self.common.handshake_overdue(io, self.rules.connect_pending),
@@ -319,7 +320,7 @@ impl Route {
         }
     }
 
-    /// Bytes arrived: takes the commands out of them.
+    /// Parses and handles the commands in the received bytes.
     pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
         let bytes = input.bytes();
         if self.common.reason.is_some() {
@@ -373,7 +374,8 @@ impl Route {
                 }
                 if !self.interest.subscribe(&self.common.server, &in_use.link, account, &what) {
                     if self.common.server.gateways().is_some() {
-                        // Other clusters hear of all interest of this one from the server that they dial.
+                        // A remote cluster learns this whole cluster's interest from the one server it dials, so
+                        // that server needs the account.
                         self.interest.fetch_account(&self.common.server, account);
                     }
                     let (account, subject) =
@@ -409,7 +411,7 @@ impl Route {
                 }
                 Err(e) => self.common.bad_json(io, &e),
             },
-            // Those about accounts are for gateways.
+            // `A+` and `A-` apply only to gateways.
             Op::Ok | Op::Message(_) | Op::AccountInterest(_) | Op::NoAccountInterest(_) => {}
         }
     }
@@ -443,7 +445,7 @@ impl Route {
         }
     }
 
-    /// Whether the peer's credentials are right.
+    /// Continues the handshake with the result of the credentials check.
     pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
         let Some(connect) = self.connecting.take() else { return };
         io.resume();
@@ -486,7 +488,7 @@ impl Route {
         let (start, len) = (message.payload_start, message.payload_crlf.len());
         let (subject, route, reply) = match shown_subject(message.reply) {
             None => (message.subject, None, message.reply),
-            // Consumers of streams deliver under another subject than the one that is shown.
+            // A JetStream delivery is routed by its deliver subject but shows the original subject.
             Some((reply, subject)) => (subject, Some(message.subject), reply),
         };
         let (reply, far_reply) =
@@ -519,7 +521,7 @@ impl Route {
         if may_be_traced(&message) {
             let account = account.clone();
             let original = message.subject;
-            // What a peer of the route may ask for, it may have sent to.
+            // The route's import permissions apply to the trace destination.
             let may_publish = |to: &[u8]| in_use.permissions.imports(to);
             self.common.deliver_traced(
                 fanout,
@@ -537,18 +539,18 @@ impl Route {
         self.traffic.add(account, Kind::Router, message.len());
     }
 
-    /// The write deadline passed.
+    /// Decides whether to retry or close after the write deadline passed.
     pub fn write_deadline(&self, bytes: usize, chunks: usize, progress: bool) -> DeadlineAction {
         let configured = self.common.server.options().cluster.write_timeout;
         self.common.write_deadline(bytes, chunks, progress, configured)
     }
 
-    /// Kept past its write deadline, it has caught up.
+    /// Logs that a slow consumer has caught up.
     pub fn recovered(&self, recovery: Recovery) {
         self.common.recovered(recovery);
     }
 
-    /// The connection goes down.
+    /// Cleans up after the connection has closed.
     pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
         self.interest.forget_all();
         if let Some(in_use) = self.in_use.take() {
@@ -565,7 +567,7 @@ impl Route {
     }
 }
 
-/// The reply and the subject to show, where a reply has both (spec 05 §4.3).
+/// Splits a `$JS.ACK.…@subject` reply into the reply proper and the subject shown to subscribers (spec 05 §4.3).
 pub fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     if !reply.starts_with(b"$JS.ACK.") {
         return None;
@@ -577,7 +579,7 @@ pub fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     (!shown.is_empty()).then_some((before, shown))
 }
 
-/// What follows the subject, as clients are sent it, where it stands so in the input.
+/// Returns reply, sizes and payload as one slice, if the input has them exactly as clients are sent them.
 pub fn tail_of<'a>(input: &'a [u8], message: &link::Message<'_>) -> Option<&'a [u8]> {
     let start = message.payload_start;
     parser::line::tail(

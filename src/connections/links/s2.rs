@@ -1,9 +1,8 @@
 //! The layer of compression between a connection's socket and its protocol: routes and leafnodes that have
 //! agreed on it exchange S2 frames (spec 05 §3.4).
 //!
-//! Each flush becomes blocks of its own, so that nothing is held back. What is received is unpacked one
-//! block at a time, as fast as the protocol takes it. Compressors belong to threads, and an idle connection
-//! keeps no buffer.
+//! Each flush is encoded as complete blocks, so that no output is held back. Input is decompressed one block at a
+//! time, as fast as the protocol consumes it. Compressors are thread-local, and an idle connection keeps no buffer.
 
 use crate::core::peers::compression::Level;
 use bytes::Bytes;
@@ -12,9 +11,9 @@ use eventloop::{Chunk, Decoded, Farewell, Layer, Staged};
 use minlz::s2::{Encoder, decode_into, decode_len};
 use std::cell::RefCell;
 
-/// Plain bytes of one block that is sent.
+/// The largest uncompressed size of a sent block.
 const BLOCK_BYTES: usize = 256 * 1024;
-/// Plain bytes of one block that is received.
+/// The largest uncompressed size of a received block.
 const MAX_BLOCK_BYTES: usize = 4 * 1024 * 1024;
 /// A block that does not shrink can become a little longer.
 const MAX_CHUNK_BYTES: usize = MAX_BLOCK_BYTES + MAX_BLOCK_BYTES / 6 + 64;
@@ -31,25 +30,25 @@ thread_local! {
     static ENCODER: RefCell<Encoder> = RefCell::new(Encoder::new());
 }
 
-/// See the module.
+/// The S2 compression layer of one connection.
 pub struct Compression {
     level: Level,
-    /// Goes out before everything else, as it is.
+    /// Bytes to send uncompressed before everything else.
     first: Vec<u8>,
-    /// The next flush goes out as it is.
+    /// The next flush is sent uncompressed.
     spares_one: bool,
     begun: bool,
-    /// Received, from `at` on not unpacked.
+    /// Received bytes; those from `at` on are not yet decompressed.
     input: Vec<u8>,
     at: usize,
     identified: bool,
-    /// Unpacked, from `given` on not taken.
+    /// Decompressed bytes; those from `given` on are not yet consumed.
     output: Vec<u8>,
     given: usize,
 }
 
 impl Compression {
-    /// The layer of a connection that compresses at that level from now on, behind `first`.
+    /// Creates a layer that sends `first` uncompressed and everything after it at `level`.
     pub fn new(level: Level, first: Vec<u8>) -> Compression {
         Compression {
             level,
@@ -64,8 +63,8 @@ impl Compression {
         }
     }
 
-    /// The same for a layer beneath others. With `spares_one`, what has been said so far, which goes out in one
-    /// flush, is not compressed.
+    /// Creates a layer to go beneath others. With `spares_one`, the next flush, which holds the output written so
+    /// far, is not compressed.
     pub fn below(level: Level, spares_one: bool) -> Compression {
         Compression { spares_one, ..Compression::new(level, Vec::new()) }
     }
@@ -121,7 +120,7 @@ fn masked_checksum(bytes: &[u8]) -> u32 {
 
 /// The header of a chunk of `len` bytes, with the checksum of what it holds.
 fn header(kind: u8, len: usize, plain: &[u8]) -> [u8; HEADER_BYTES] {
-    // Blocks are far below what three bytes can say.
+    // A block's length always fits in three bytes.
     let [a, b, c, _] = ((len + 4) as u32).to_le_bytes();
     let [d, e, f, g] = masked_checksum(plain).to_le_bytes();
     [kind, a, b, c, d, e, f, g]

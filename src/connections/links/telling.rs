@@ -1,13 +1,13 @@
-//! Telling a peer of the subscriptions here.
+//! Sending local interest to a peer.
 //!
-//! A connection follows the accounts whose interest it tells. Whoever subscribes wakes it, once for all that
-//! comes until it has looked. It tells a bounded number at a time, and goes on when the peer has taken them:
-//! hundreds of thousands of subscriptions neither fill the output nor hold up the reactor.
+//! A connection follows the accounts whose interest it sends. The first change wakes it; later ones do not, until
+//! it has read them. It sends a bounded number of changes at a time and continues when the output has drained, so
+//! hundreds of thousands of subscriptions neither fill the output queue nor block the reactor.
 //!
-//! A message must not overtake the subscriptions that were made before it: the answer to a request would
-//! find no interest. Publishers write to the link themselves, so waking it also raises the fence of its
-//! output ([`Egress::raise_fence`]), and [`Telling::tell`] lets their messages go behind the interest. Only
-//! behind a backlog of thousands of subscriptions do messages pass between two parts.
+//! A message must not overtake earlier subscriptions, or the reply to a request would find no interest. Publishers
+//! write to the link directly, so waking the connection also raises a fence in its egress queue
+//! ([`Egress::raise_fence`]), and [`Telling::tell`] releases their messages after the interest. Messages pass
+//! between two batches only when there is a backlog of thousands of subscriptions.
 
 use super::common::TIMER_TELL;
 use crate::connections::server::ServerConnections;
@@ -23,12 +23,12 @@ use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-/// Subscriptions told of in one go.
+/// The most subscriptions sent in one batch.
 const AT_A_TIME: usize = 4096;
-/// Output of a connection that waits, above which nothing more is told.
+/// No more interest is sent while the connection has more pending output than this.
 const PENDING_BYTES: usize = 1024 * 1024;
 
-/// Pause before more is told to a peer that has not taken what it was told.
+/// Retry delay when too much output is pending.
 const TELL_AGAIN_MS: u64 = 5;
 
 /// A subscription as the engines see it.
@@ -37,7 +37,7 @@ pub fn subscribed(subscription: &Subscription) -> Subscribed<'_> {
     Subscribed { subject, queue, origin: subscription.origin() }
 }
 
-/// Accounts with news for one connection.
+/// The accounts with unread interest changes for one connection.
 struct News {
     accounts: Mutex<Vec<u32>>,
     server: Arc<ServerConnections>,
@@ -49,7 +49,7 @@ impl News {
     fn add(&self, account: u32) {
         let first = {
             let mut accounts = self.accounts.lock();
-            // Under the lock: whoever takes this news has the fence to lower.
+            // Raised under the lock, so that the reader who takes this entry also lowers the fence.
             self.egress.raise_fence();
             accounts.push(account);
             accounts.len() == 1
@@ -66,18 +66,18 @@ impl News {
     }
 }
 
-/// What a connection tells.
+/// Tracks which interest one connection has yet to send.
 pub struct Telling {
     news: Arc<News>,
     followed: HashMap<u32, (Arc<Account>, Follower)>,
     /// Accounts that were not read to the end.
     unread: Vec<u32>,
-    /// Those of which everything is told again, until they are.
+    /// Accounts whose whole interest is being resent.
     repeated: HashSet<u32>,
 }
 
 impl Telling {
-    /// A connection that follows no account yet.
+    /// Creates the state of a connection that follows no account yet.
     pub fn new(server: &Arc<ServerConnections>, reactor: usize, egress: Arc<Egress>) -> Telling {
         let news = News { accounts: Mutex::default(), server: server.clone(), reactor, egress };
         Telling {
@@ -88,7 +88,7 @@ impl Telling {
         }
     }
 
-    /// From now on, the peer is told of the subscriptions of that account. `false` if it was before.
+    /// Starts sending the interest of an account. Returns `false` if it is already followed.
     pub fn follow(&mut self, account: &Arc<Account>) -> bool {
         if !account.definition().service_exports.is_empty() {
             // The first request must not overtake the interest in its answer.
@@ -126,8 +126,8 @@ impl Telling {
         }
     }
 
-    /// Takes back all that the peer was told of the accounts that are not `wanted`, and stops following them.
-    /// `say` appends the line for one subscription.
+    /// Withdraws all sent interest of the accounts that are not `wanted`, and stops following them. `say` appends
+    /// the line for one subscription.
     pub fn retract(
         &mut self,
         wanted: impl Fn(&Account) -> bool,
@@ -146,7 +146,7 @@ impl Telling {
         }
     }
 
-    /// Has everything told once more, to a peer that may have refused some of it.
+    /// Schedules all interest to be resent, for a peer that may have rejected some of it.
     pub fn repeat(&mut self) {
         for (id, (account, follower)) in &self.followed {
             account.read_interest_again(follower);
@@ -155,9 +155,9 @@ impl Telling {
         }
     }
 
-    /// Tells what is new, a part at a time, and sees to it that the rest follows. `say` appends what the peer
-    /// is told of a change, and returns whether it knows of the subscription from now on. Its last argument
-    /// says that the peer is to hear of it again, see [`Telling::repeat`].
+    /// Sends one batch of interest changes and schedules the rest. `say` appends the line for a change and returns
+    /// whether the peer now knows the subscription. Its last argument is `true` during a resend, see
+    /// [`Telling::repeat`].
     pub fn tell(
         &mut self,
         io: &mut Io<'_>,
@@ -183,7 +183,7 @@ impl Telling {
             }
             self.unread.pop();
         }
-        // What this connection has said in this turn comes first.
+        // Output that this connection staged earlier in this turn goes first.
         io.hand_over_now();
         if io.egress().pass_fence(out, mark, io.now) || more {
             self.news.tell_again();

@@ -16,26 +16,26 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::time::SystemTime;
 
-/// Both sides of a kind of link, or one of them.
+/// The TLS configuration of one kind of link, for accepting, dialing or both.
 pub struct LinkTls {
     /// For connections that are accepted.
     server: Option<Arc<ServerTls>>,
-    /// For those that are made.
+    /// For dialed connections.
     client: Option<Arc<ClientConfig>>,
-    /// Checks the certificates of those.
+    /// Verifies the certificates of dialed servers.
     verifier: Option<ServerVerifier>,
-    /// What a server is to be called that others told of by its address alone: as one that is configured.
+    /// The server name to verify for a discovered server that is known only by IP address: a configured host name.
     name: Option<String>,
-    /// Keys of which the peer must have one; empty for any.
+    /// Pinned keys, one of which the peer must have; empty allows any.
     pinned: BTreeSet<String>,
-    /// Time for a handshake, as configured.
+    /// The configured handshake timeout.
     pub timeout: Duration,
-    /// The side that connects asks responders for the status of the other one's certificate.
+    /// The dialing side asks OCSP responders for the status of the peer's certificate.
     verifies_status: bool,
 }
 
-/// Whether the names in a peer's certificate let it in, where they decide instead of a password (spec 03 §5.3):
-/// they name the user that is configured, or one of the known servers.
+/// Returns whether the peer's certificate names the configured user or a known server, or `None` if a password
+/// decides instead (spec 03 §5.3).
 pub fn certificate_decides(
     tls: Option<&TlsOptions>,
     secured: Option<&TlsState>,
@@ -61,7 +61,7 @@ pub fn certificate_decides(
     Some(!user.is_empty() && peer.candidates().any(names_user))
 }
 
-/// Whether a DNS name of a certificate stands for a host. Only its first label may be `*`.
+/// Whether a DNS name of a certificate matches a host. Only its first label may be `*`.
 fn covers(name: &str, host: &str) -> bool {
     let (name, host) = (name.to_lowercase(), host.to_lowercase());
     let (mut names, mut hosts) = (name.split('.'), host.split('.'));
@@ -75,15 +75,15 @@ fn covers(name: &str, host: &str) -> bool {
 const NOT_CONFIGURED: &str = "TLS is not configured for this side";
 
 impl LinkTls {
-    /// What a block asks for on both sides. `urls` are the configured servers, and `kind` names the link in
-    /// errors.
+    /// Builds the configuration for both sides from a TLS block. `urls` are the configured servers, and `kind`
+    /// names the link in errors.
     ///
-    /// Where this server staples the status of its certificate, peers need a good status too (spec 03 §10). One
-    /// that is dialed must staple it. The TLS library takes no staple from one that dials, so its responder is
+    /// If this server staples its OCSP status, peers need a good status too (spec 03 §10). A dialed peer must
+    /// staple it. The TLS library accepts no staple from a TLS client, so for an accepted peer its responder is
     /// asked instead.
     ///
     /// # Errors
-    /// The text for the operator.
+    /// Returns a message for the operator if TLS cannot be set up.
     pub fn new(
         server: &ServerConnections,
         kind: &'static str,
@@ -101,17 +101,17 @@ impl LinkTls {
         Ok(LinkTls { server: accepting.server, ..connecting })
     }
 
-    /// The side that accepts connections.
+    /// The configuration of the accepting side.
     pub fn accepts(&self) -> Option<Arc<ServerTls>> {
         self.server.clone()
     }
 
-    /// Whether this server hands out the status of its certificate.
+    /// Whether this server staples the OCSP status of its certificate.
     pub fn staples(&self) -> bool {
         self.server.as_ref().is_some_and(|tls| tls.staple.is_some())
     }
 
-    /// Whether the side that connects asks for the status of the other one's certificate.
+    /// Whether the dialing side checks the OCSP status of the peer's certificate.
     pub fn verifies_status(&self) -> bool {
         self.verifies_status
     }
@@ -121,10 +121,10 @@ impl LinkTls {
         state.check_pins(&self.pinned).is_ok()
     }
 
-    /// For connections that are accepted.
+    /// Builds the configuration for accepted connections.
     ///
     /// # Errors
-    /// The text for the operator.
+    /// Returns a message for the operator if TLS cannot be set up.
     pub fn accepting(
         server: &ServerConnections,
         tls: &TlsOptions,
@@ -149,11 +149,11 @@ impl LinkTls {
         })
     }
 
-    /// For connections to one of these servers. With `needs_staple`, which names the kind of link, they must
-    /// staple a good status.
+    /// Builds the configuration for dialing `urls`. With `needs_staple`, which names the kind of link, the servers
+    /// must staple a good status.
     ///
     /// # Errors
-    /// The text for the operator.
+    /// Returns a message for the operator if TLS cannot be set up.
     pub fn connecting(
         server: &ServerConnections,
         tls: Option<&TlsOptions>,
@@ -171,7 +171,7 @@ impl LinkTls {
         Ok(LinkTls { server: None, client, verifier, name, pinned, timeout, verifies_status })
     }
 
-    /// When the certificate that peers are shown ends.
+    /// When this server's certificate expires.
     pub fn not_after(&self) -> Option<SystemTime> {
         self.server.as_ref()?.not_after
     }
@@ -179,7 +179,7 @@ impl LinkTls {
     /// Begins the handshake of a connection that was accepted.
     ///
     /// # Errors
-    /// The library's, as text.
+    /// Returns the TLS library's error as text.
     pub fn accept(&self, io: &mut Io<'_>) -> Result<(), String> {
         let made = self.server.as_ref().ok_or(NOT_CONFIGURED)?.session()?;
         if made.may_wait {
@@ -190,10 +190,10 @@ impl LinkTls {
         Ok(())
     }
 
-    /// Begins the handshake of a connection that was made to the server at `address`.
+    /// Begins the handshake of a connection that was dialed to `address`.
     ///
     /// # Errors
-    /// The address is none, or the library's.
+    /// The address is invalid, or the TLS library fails.
     pub fn connect(&self, io: &mut Io<'_>, address: &str) -> Result<(), String> {
         let config = self.client.as_ref().ok_or(NOT_CONFIGURED)?;
         let session =
@@ -206,10 +206,10 @@ impl LinkTls {
         Ok(())
     }
 
-    /// Whether the peer is one that may be there. Returns what is known of the session.
+    /// Checks the peer's key against the pins and returns the state of the session.
     ///
     /// # Errors
-    /// Its key is none of the pinned ones.
+    /// The peer's key is not pinned.
     pub fn secured(&self, session: &CommonState) -> Result<TlsState, String> {
         let state = TlsState::of(session, false);
         state.check_pins(&self.pinned)?;

@@ -1,4 +1,4 @@
-//! Messages from other servers that are traced (spec 04 §10): each server tells what becomes of them there.
+//! Tracing of messages received from other servers (spec 04 §10): each server reports what it does with them.
 
 use super::common::Common;
 use crate::base::logging::Level;
@@ -10,15 +10,15 @@ use eventloop::Io;
 use parser::{encode, headers};
 use std::sync::Arc;
 
-/// Whether a message may ask to be traced. Cheap, and true too often.
+/// Whether a message may request a trace. A cheap check with false positives.
 #[inline]
 pub fn may_be_traced(message: &Message<'_>) -> bool {
     message.header_len > 0 && message.payload_crlf.get(..message.header_len).is_some_and(may_ask)
 }
 
 impl Common {
-    /// Delivers a message that may ask to be traced. `original` is its subject before the account's mappings,
-    /// and `may_publish` tells whether the peer may have traces published to a subject.
+    /// Delivers a message that may request a trace. `original` is its subject before the account's mappings, and
+    /// `may_publish` returns whether the peer may use a subject as the trace destination.
     #[expect(clippy::too_many_arguments)] // Those of a delivery, and three about the trace.
     #[cold]
     pub fn deliver_traced(
@@ -53,7 +53,7 @@ impl Common {
                 && (!to.starts_with(b"$NRG.") || server.is_system_account(account))
                 && may_publish(to)
         };
-        // The first server has decided whether the message is among those that are traced.
+        // The first server has already made the sampling decision.
         let begun = Tracer::begin(ingress, account, header, original, message.len(), allowed, 0);
         let mut tracer = match begun {
             Begun::Untraced => {

@@ -1,4 +1,4 @@
-//! What is asked of JetStream, and its answers, as far as sessions need them (spec 09 §19).
+//! The JetStream API requests and responses that MQTT sessions need (spec 09 §19).
 //!
 //! Requests go through the account like those of any client, so that JetStream may be on another server.
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Error codes of JetStream that mean something here.
+/// The JetStream error codes that MQTT handles.
 pub mod code {
     /// There is no such consumer.
     pub const CONSUMER_NOT_FOUND: u16 = 10014;
@@ -17,26 +17,26 @@ pub mod code {
     pub const NO_MESSAGE: u16 = 10037;
     /// There is no message of that sequence.
     pub const SEQUENCE_NOT_FOUND: u16 = 10043;
-    /// The message could not be deleted; mostly because it is gone.
+    /// The message could not be deleted, usually because it is already gone.
     pub const DELETE_FAILED: u16 = 10057;
     /// There is another stream of that name.
     pub const STREAM_NAME_IN_USE: u16 = 10058;
     /// There is no such stream.
     pub const STREAM_NOT_FOUND: u16 = 10059;
-    /// The stream did not take a message.
+    /// The stream rejected a message.
     pub const STORE_FAILED: u16 = 10077;
 }
 
-/// A request.
+/// A request to JetStream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// What kind of request it is, as the reply subject tells.
+    /// The request type, which becomes a token of the reply subject.
     pub kind: &'static str,
-    /// The session that a record is stored for: other servers watch those answers.
+    /// The session whose record is stored. Other servers watch these responses to detect a takeover.
     pub session: Option<IdHash>,
-    /// Where it goes. The prefix of the API is added to subjects that do not begin with `$`.
+    /// The subject. The API prefix is added unless it begins with `$`.
     pub subject: String,
-    /// A header of its own, or empty.
+    /// The request's own header, or empty.
     pub header: Vec<u8>,
     /// The body.
     pub body: Vec<u8>,
@@ -51,12 +51,12 @@ fn request(kind: &'static str, subject: String, body: Vec<u8>) -> Request {
     Request { kind, session: None, subject, header: Vec::new(), body }
 }
 
-/// Asks what a stream is like.
+/// Requests a stream's info.
 pub fn stream_info(stream: &str) -> Request {
     request("SL", format!("STREAM.INFO.{stream}"), Vec::new())
 }
 
-/// Asks which subjects a stream has that match a filter, from the `offset`th on.
+/// Lists a stream's subjects that match a filter, starting at `offset`.
 pub fn stream_subjects(stream: &str, filter: &str, offset: u64) -> Request {
     #[derive(Serialize)]
     struct Body<'a> {
@@ -82,7 +82,7 @@ pub fn delete_stream(stream: &str) -> Request {
     request("SD", format!("STREAM.DELETE.{stream}"), Vec::new())
 }
 
-/// Asks which streams there are, from the `offset`th on.
+/// Lists stream names, starting at `offset`.
 pub fn stream_names(offset: u64) -> Request {
     #[derive(Serialize)]
     struct Body {
@@ -105,7 +105,7 @@ pub fn purge(stream: &str, filter: &str) -> Request {
     request("SU", format!("STREAM.PURGE.{stream}"), json(&Body { filter }))
 }
 
-/// Creates a consumer, or changes the one of that name.
+/// Creates a durable consumer, or updates the existing one.
 pub fn create_consumer(stream: &str, config: &ConsumerConfig) -> Request {
     #[derive(Serialize)]
     struct Body<'a> {
@@ -153,7 +153,7 @@ pub fn delete_message(stream: &str, sequence: u64) -> Request {
     request("MD", format!("STREAM.MSG.DELETE.{stream}"), body)
 }
 
-/// Stores the record of a session. With `expected`, only if that is the last one.
+/// Stores the record of a session. A non-zero `expected` must be the sequence of its last record.
 pub fn save_session(session: IdHash, domain: &str, expected: u64, record: Vec<u8>) -> Request {
     let header = match expected {
         0 => Vec::new(),
@@ -179,13 +179,13 @@ fn session_subject(session: IdHash, domain: &str) -> String {
     format!("$MQTT.sess.{domain}{session}")
 }
 
-/// Why JetStream refuses something.
+/// An error returned by the JetStream API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct ApiError {
-    /// What it is, by number.
+    /// The JetStream error code.
     pub err_code: u16,
-    /// The same for people.
+    /// The human-readable description.
     pub description: String,
 }
 
@@ -195,17 +195,17 @@ impl fmt::Display for ApiError {
     }
 }
 
-/// Why there is no answer that can be used.
+/// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// JetStream refuses.
+    /// JetStream returned an error.
     Refused(ApiError),
-    /// It did not answer, or in a way that makes no sense.
+    /// There was no response, or an invalid one.
     Other(String),
 }
 
 impl Failure {
-    /// Whether it is that error.
+    /// Whether this is the JetStream error with that code.
     pub fn is(&self, code: u16) -> bool {
         matches!(self, Failure::Refused(error) if error.err_code == code)
     }
@@ -235,45 +235,45 @@ pub struct StoredMessage {
 }
 
 impl StoredMessage {
-    /// Its header, or nothing.
+    /// The decoded header, or empty.
     pub fn header(&self) -> Vec<u8> {
         decode(self.hdrs.as_deref())
     }
 
-    /// Its payload.
+    /// The decoded payload.
     pub fn payload(&self) -> Vec<u8> {
         decode(self.data.as_deref())
     }
 }
 
 fn decode(text: Option<&str>) -> Vec<u8> {
-    // JetStream encodes what it has; a peer that does not has nothing.
+    // Invalid base64 is treated as empty.
     text.and_then(|text| BASE64.decode(text.as_bytes()).ok()).unwrap_or_default()
 }
 
-/// The state of a stream, as far as it is used.
+/// The part of a stream's state that MQTT uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct StreamState {
-    /// Subjects that match, with their messages.
+    /// The matching subjects, each with its message count.
     pub subjects: Option<BTreeMap<String, u64>>,
 }
 
-/// Other servers of a stream.
+/// The other replicas of a stream.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Cluster {
     replicas: Option<Vec<serde::de::IgnoredAny>>,
 }
 
-/// An answer: each kind has some of these.
+/// A JetStream API response. Each request type fills some of the fields.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Answer {
     error: Option<ApiError>,
-    /// Of a publish: where the message is.
+    /// For a publish: the stream sequence of the message.
     pub seq: Option<u64>,
-    /// Of a publish: the domain of the stream.
+    /// For a publish: the domain of the stream.
     pub domain: Option<String>,
     /// The message that was asked for.
     pub message: Option<StoredMessage>,
@@ -284,15 +284,15 @@ pub struct Answer {
     cluster: Option<Cluster>,
     /// Names of streams.
     pub streams: Option<Vec<String>>,
-    /// Subjects that match, or streams, in all pages.
+    /// The number of matching subjects, or of streams, across all pages.
     pub total: u64,
 }
 
 impl Answer {
-    /// Reads an answer.
+    /// Parses a response.
     ///
     /// # Errors
-    /// What JetStream says, or that it makes no sense.
+    /// The response is an API error or is malformed.
     pub fn read(json: &[u8]) -> Result<Answer, Failure> {
         if json.trim_ascii_start().starts_with(b"[") {
             return Err(Failure::Other("answer is no object".to_owned()));
@@ -306,7 +306,7 @@ impl Answer {
         }
     }
 
-    /// Servers that have a copy of the stream.
+    /// The number of servers that hold the stream.
     pub fn replicas(&self) -> usize {
         let others = self.cluster.as_ref().and_then(|cluster| cluster.replicas.as_ref());
         1 + others.map_or(0, Vec::len)

@@ -1,10 +1,10 @@
 //! A connection that speaks MQTT: the state machine between packets and the delivery path
 //! (spec 09 §13 to §15 and §32).
 //!
-//! Owned by one reactor. What it has in common with other clients (TLS, login, account, permissions,
-//! monitoring) it has by owning a [`Client`]. Where it needs JetStream, it is paused ([`Io::pause`]) and goes
-//! on with an [`Event`]: with its session after CONNECT, and with SUBSCRIBE and UNSUBSCRIBE. Messages are
-//! published without waiting ([`publishing`](super::publishing)).
+//! One reactor owns the connection. It owns a [`Client`] for everything it shares with other clients: TLS, login,
+//! account, permissions and monitoring. When it needs JetStream (for its session after CONNECT, for SUBSCRIBE and
+//! for UNSUBSCRIBE), it pauses ([`Io::pause`]) until an [`Event`] arrives. Publishing does not pause it
+//! ([`publishing`](super::publishing)).
 
 use super::hub::{Hub, Names};
 use super::names::IdHash;
@@ -32,29 +32,29 @@ use parser::mqtt::{
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Timer kinds, beside those of [`Client`].
+/// Timer kinds, in addition to those of [`Client`].
 const TIMER_KEEP_ALIVE: u8 = 20;
 const TIMER_CONFIRMATIONS: u8 = 21;
 pub(super) const TIMER_RETAINED: u8 = 22;
 
-/// Time for a CONNECT where the client need not authenticate.
+/// Timeout for the CONNECT packet, which also applies when no authentication is required.
 const CONNECT_MS: u64 = 60_000;
 /// Packets may be larger than the largest payload by this much: a topic and its properties.
 const ROOM_BYTES: usize = 128 * 1024;
-/// Topic aliases that a client may use.
+/// The number of topic aliases that a client may use.
 pub(super) const TOPIC_ALIASES: u16 = 64;
-/// Return codes of 3.1.1 that have no error of the parser.
+/// MQTT 3.1.1 return codes for which the parser has no error.
 const NOT_AUTHORIZED: u8 = 5;
 const IDENTIFIER_REJECTED: u8 = 2;
 
-/// What other threads have for a connection.
+/// A message to the connection from another thread.
 #[derive(Debug)]
 pub enum Event {
-    /// What has come of its order to the sessions.
+    /// The result of the connection's order to the session engine.
     Outcome(Outcome),
-    /// JetStream's answer to a message, where more has to follow.
+    /// A JetStream response that the connection must act on.
     Answer {
-        /// What the message was.
+        /// The kind of request, such as `receiver::STORED`.
         what: u8,
         /// Its packet id.
         id: u16,
@@ -63,32 +63,32 @@ pub enum Event {
     },
 }
 
-/// What a connection works with on its reactor.
+/// Per-reactor resources that a connection borrows.
 pub struct Tools<'a> {
     /// The thread's delivery context.
     pub fanout: &'a mut Fanout,
-    /// Traffic of the pass.
+    /// The traffic counters of the current reactor pass.
     pub traffic: &'a mut TrafficBatch,
     /// A buffer for the message being published.
     pub message: &'a mut Vec<u8>,
 }
 
-/// Where a connection is.
+/// The phase of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
-    /// No CONNECT has come.
+    /// Waiting for CONNECT.
     Greets,
-    /// It is decided who the client is.
+    /// Authenticating the client.
     LogsIn,
-    /// Its session is looked for.
+    /// Waiting for the session to be loaded.
     Connects,
-    /// It takes packets.
+    /// Connected and accepting packets.
     Open,
-    /// It has been told that this is the end, or may not be told.
+    /// Closing: the client has been sent the reason, or must not be sent one.
     Ends,
 }
 
-/// What a client has said in its CONNECT, and what follows from it.
+/// The contents of the client's CONNECT, and values derived from them.
 pub(super) struct Peer {
     pub version: Version,
     pub client_id: Box<str>,
@@ -96,16 +96,16 @@ pub(super) struct Peer {
     start_clean: bool,
     /// The session ends with the connection.
     pub ends: bool,
-    /// Seconds for which it lasts otherwise.
+    /// Otherwise, the session expiry interval in seconds.
     expiry: Option<u32>,
     keep_alive_ms: u64,
     pub will: Option<Box<Will>>,
     receive_maximum: u16,
     max_packet_bytes: usize,
-    /// The client id was made up by the server.
+    /// The server assigned the client id.
     assigned: bool,
     pub names: Arc<Names>,
-    /// Topics that its aliases stand for.
+    /// The client's topic aliases.
     pub aliases: HashMap<u16, Box<str>>,
 }
 
@@ -121,7 +121,7 @@ pub(super) struct Will {
     pub delay_ms: u64,
 }
 
-/// See the module.
+/// The state machine of one MQTT client connection.
 pub struct Connection {
     pub(super) client: Client,
     pub(super) hub: Arc<Hub>,
@@ -136,11 +136,11 @@ pub struct Connection {
     pub(super) subscribing: Option<Box<Subscribing>>,
     /// The session has consumers.
     pub(super) has_consumers: bool,
-    /// One of them is for PUBREL packets, and its deliveries arrive.
+    /// The connection is subscribed to the deliveries of the session's PUBREL consumer.
     pub(super) has_releases: bool,
-    /// Some subscription does not want the client's own messages.
+    /// At least one subscription has the No Local option.
     pub(super) has_no_local: bool,
-    /// JetStream's confirmations when they were last looked at; `None` if nobody looks.
+    /// The count of JetStream confirmations at the last timer check; `None` if the timer is not armed.
     confirmed: Option<u32>,
     pub(super) trace: bool,
 }
@@ -175,7 +175,7 @@ impl Connection {
         }
     }
 
-    /// What it has in common with other clients.
+    /// The state that it shares with other kinds of client.
     pub fn client(&mut self) -> &mut Client {
         &mut self.client
     }
@@ -188,13 +188,13 @@ impl Connection {
         self.peer.as_ref().map_or(Version::V311, |peer| peer.version)
     }
 
-    /// Does something with the client, and then what follows from it for this protocol.
+    /// Runs `act` on the client, then applies the consequences for MQTT.
     pub fn with_client(&mut self, io: &mut Io<'_>, act: impl FnOnce(&mut Client, &mut Io<'_>)) {
         act(&mut self.client, io);
         self.follow(io);
     }
 
-    /// The login may have been decided, or the end of the connection.
+    /// Reacts if the client has just logged in or begun to close.
     fn follow(&mut self, io: &mut Io<'_>) {
         match (self.client.standing(), self.stage) {
             (Standing::Ends(reason), _) => self.say_end(io, reason_of(reason)),
@@ -203,7 +203,7 @@ impl Connection {
         }
     }
 
-    /// Tells the client why the connection ends, as far as its version has words for it.
+    /// Sends the client the reason for closing, if its protocol version has a packet for that.
     fn say_end(&mut self, io: &mut Io<'_>, reason: Reason) {
         let stage = std::mem::replace(&mut self.stage, Stage::Ends);
         let version = self.version();
@@ -225,7 +225,7 @@ impl Connection {
         io.reply().extend_from_slice(&connack_v311(present, code));
     }
 
-    /// Ends the connection after telling the client and the log why.
+    /// Logs an error, sends the reason to the client and closes the connection.
     pub(super) fn fail(&mut self, io: &mut Io<'_>, state: ClosedState, reason: Reason, text: &str) {
         self.shared().error(format_args!("{text}"));
         self.say_end(io, reason);
@@ -239,7 +239,7 @@ impl Connection {
         self.fail(io, ClosedState::ProtocolViolation, error.reason, &text);
     }
 
-    /// The longest packet that is taken.
+    /// The size limit for incoming packets.
     fn max_packet_bytes(&self) -> Option<usize> {
         let payload = usize::try_from(self.client.max_payload()).ok()?;
         match self.stage {
@@ -248,13 +248,13 @@ impl Connection {
         }
     }
 
-    /// Whether packets have to wait for something else.
+    /// Whether packet handling is suspended.
     fn is_waiting(&self) -> bool {
         !matches!(self.stage, Stage::Greets | Stage::Open)
             || self.subscribing.as_ref().is_some_and(|subscribing| subscribing.holds_packets())
     }
 
-    /// Bytes arrived: takes the packets out of them.
+    /// Parses and handles the packets in the received bytes.
     pub fn input(
         &mut self,
         tools: &mut Tools<'_>,
@@ -294,7 +294,7 @@ impl Connection {
             match frame(rest, self.max_packet_bytes()) {
                 Ok(Framing::Complete(packet)) => {
                     if self.subscribing.is_some() && Subscribing::has_to_wait(packet.first) {
-                        // One after the other.
+                        // Only one SUBSCRIBE or UNSUBSCRIBE is handled at a time.
                         self.wait_for_retained(io);
                         break;
                     }
@@ -335,7 +335,7 @@ impl Connection {
         }
     }
 
-    /// A message or packet is larger than it may be.
+    /// Closes the connection because a message or packet exceeds the maximum payload.
     #[cold]
     pub(super) fn too_large(&mut self, io: &mut Io<'_>, len: usize) {
         let max = self.client.max_payload();
@@ -371,7 +371,7 @@ impl Connection {
                     self.shared().trace_op(Direction::Inbound, "PINGREQ", None);
                     self.shared().trace_op(Direction::Outbound, "PINGRESP", None);
                 }
-                // As with PONG, all that was published before is on its way.
+                // As with PONG, everything published earlier is handed over before the response.
                 io.hand_over_others();
                 io.reply().extend_from_slice(&PINGRESP);
             }
@@ -435,7 +435,7 @@ impl Connection {
 
     #[cold]
     fn refuse_connect(&mut self, io: &mut Io<'_>, frame: Frame<'_>, error: &PacketError) {
-        // The level stands behind the protocol's name.
+        // The protocol level follows the protocol name.
         let speaks_v5 = frame.body.get(..7) == Some(b"\0\x04MQTT\x05");
         match error.connack {
             _ if speaks_v5 => encode::connack(io.reply(), false, error.reason as u8, &[]),
@@ -450,7 +450,7 @@ impl Connection {
         let server = self.shared().server.clone();
         let account = self.client.account().clone();
         let Some(peer) = &mut self.peer else { return };
-        // By now it is known in which account.
+        // The account is known only after the login.
         peer.names = self.hub.names(&server.options(), &account);
         let connect = sessions::Connect {
             client_id: peer.client_id.clone(),
@@ -464,7 +464,7 @@ impl Connection {
         }
     }
 
-    /// Asks the sessions of the account for something. `false` if nobody answers.
+    /// Sends an order to the account's session engine. Returns `false` if its thread has stopped.
     pub(super) fn order(&self, work: Work) -> bool {
         let Some(peer) = &self.peer else { return false };
         let connection = self.shared().cid;
@@ -478,7 +478,7 @@ impl Connection {
         self.fail(io, ClosedState::ProtocolViolation, reason, &text);
     }
 
-    /// Something that the connection has waited for.
+    /// Handles an event from another thread.
     pub fn event(&mut self, tools: &mut Tools<'_>, io: &mut Io<'_>, event: Event) {
         if matches!(self.client.standing(), Standing::Ends(_)) {
             return;
@@ -499,7 +499,7 @@ impl Connection {
         match outcome {
             Outcome::Connected { present, restored } => {
                 self.connected(io, present);
-                // Other threads write to the client as soon as it has subscriptions.
+                // Send CONNACK first: other threads write to the client as soon as it has subscriptions.
                 io.hand_over_now();
                 self.restore(restored);
                 io.resume();
@@ -562,7 +562,7 @@ impl Connection {
         self.shared().debug(format_args!("Client connected"));
     }
 
-    // ---- the end ----
+    // ---- closing ----
 
     fn disconnect(&mut self, io: &mut Io<'_>, disconnect: &Disconnect<'_>) {
         if self.trace {
@@ -590,7 +590,7 @@ impl Connection {
         self.client.close(io, ClosedState::ClientClosed);
     }
 
-    /// A timer came due.
+    /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
             TIMER_KEEP_ALIVE => self.keep_alive_timer(io),
@@ -607,7 +607,7 @@ impl Connection {
             _ => return,
         };
         if self.client.take_was_throttled() {
-            // Its packets are there, and wait for a rate limit.
+            // The client is not idle: a rate limit is delaying its packets.
             self.last_input = io.now;
         }
         let idle = io.now.saturating_sub(self.last_input);
@@ -619,7 +619,8 @@ impl Connection {
         }
         self.shared().debug(format_args!("Keep alive: nothing received for {idle} ms"));
         self.say_end(io, Reason::KeepAliveTimeout);
-        // The reference's read has timed out; a client of MQTT 5 is told before the end.
+        // The reference records a read timeout. That state skips the flush, but an MQTT 5 client must get its
+        // DISCONNECT.
         let state = match self.version() {
             Version::V311 => ClosedState::ReadError,
             Version::V5 => ClosedState::StaleConnection,
@@ -627,7 +628,7 @@ impl Connection {
         self.client.close(io, state);
     }
 
-    /// The client has published something that JetStream has to confirm in time.
+    /// Arms the timeout for JetStream's confirmation of a publish, unless it is already armed.
     pub(super) fn await_confirmation(&mut self, io: &mut Io<'_>) {
         if let Some(session) = &self.session
             && self.confirmed.is_none()
@@ -655,14 +656,14 @@ impl Connection {
 
     /// The client has hung up while the connection is paused.
     pub fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8], gone: bool) {
-        // What it has sent and did not wait for counts.
+        // If packets that the client sent before it hung up remain, handle them first.
         if left.is_empty() || gone {
             self.stage = Stage::Ends;
             self.client.close(io, ClosedState::ClientClosed);
         }
     }
 
-    /// The options have changed.
+    /// Applies reloaded options.
     pub fn reloaded(&mut self, io: &mut Io<'_>, reloaded: &Reloaded) {
         if let (Some(session), Some(peer)) = (&self.session, &self.peer) {
             let limit = peer.receive_maximum.min(self.hub.max_ack_pending());
@@ -671,7 +672,7 @@ impl Connection {
         self.with_client(io, |client, io| client.reloaded(io, reloaded));
     }
 
-    /// The connection goes down.
+    /// Cleans up after the connection has closed: publishes the will and releases the session.
     pub fn closed(mut self, tools: &mut Tools<'_>, io: &mut Io<'_>, cause: &Cause) {
         let account = self.client.account().clone();
         let shared = self.shared().clone();
@@ -685,7 +686,7 @@ impl Connection {
             }
             leave.has_consumers = self.has_consumers;
             leave.has_staged = self.staged.is_used;
-            // In 3.1.1 the will of a client that comes back is not sent, as the reference has it.
+            // As in the reference, a 3.1.1 client's will is not sent when a new connection replaces it.
             if !(replaced && session.version == Version::V311) {
                 leave.will = self.send_will(tools, io);
             }
@@ -695,7 +696,8 @@ impl Connection {
         let hub = self.hub.clone();
         self.client.closed(io, cause);
         if let Some(session) = session.filter(|_| !leave.ends) {
-            // Its subscriptions are gone: JetStream keeps the messages until the client is back.
+            // NAK the unacknowledged messages. The subscriptions are gone, so JetStream keeps them until the client
+            // is back.
             for ack in session.deliveries().give_back() {
                 super::publishing::send(tools, io, &account, &ack, b"", b"", b"-NAK");
             }
@@ -704,7 +706,7 @@ impl Connection {
         if let Some(peer) = peer {
             let work = Work::Leave(leave);
             let order = Order { connection: shared.cid, session: peer.hash, work };
-            // At shutdown nobody takes it any more.
+            // This fails only at shutdown, when the thread has stopped.
             let _ = hub.order(&account, order);
         }
     }
@@ -726,7 +728,7 @@ impl Peer {
             start_clean: connect.clean,
             ends: connect.clean || is_v5,
             expiry: None,
-            // Half as much again.
+            // MQTT allows one and a half times the keep-alive interval.
             keep_alive_ms: u64::from(connect.keep_alive) * 1500,
             will,
             receive_maximum: u16::MAX,
@@ -748,14 +750,14 @@ impl Peer {
         peer
     }
 
-    /// How long the session lasts without a connection; the largest number is for ever.
+    /// Sets the session expiry interval; `u32::MAX` means that the session never expires.
     fn set_expiry(&mut self, seconds: u32) {
         self.ends = seconds == 0;
         self.expiry = Some(seconds).filter(|seconds| !matches!(*seconds, 0 | u32::MAX));
     }
 }
 
-/// What a client of MQTT 5 is told when its connection ends for that reason.
+/// Maps a close reason to the reason code sent to an MQTT 5 client.
 fn reason_of(state: ClosedState) -> Reason {
     match state {
         ClosedState::AuthenticationViolation

@@ -1,24 +1,23 @@
 //! What a session has sent and its client has not acknowledged yet (spec 09 §21).
 //!
-//! An engine without sockets: JetStream's thread offers messages, the connection's reactor tells what the
-//! client has answered. It lasts as long as the connection. What is open then is given back to JetStream,
-//! which delivers it again when the client is back; nothing has to be kept for sessions without a client.
+//! An engine without sockets: JetStream's thread offers messages, and the connection's reactor reports the client's
+//! acknowledgements. It lives as long as the connection. Messages still unacknowledged at the end are returned to
+//! JetStream, which redelivers them when the client is back, so an offline session needs no state here.
 //!
-//! The packet id of a message follows from its place in the stream. So a message that is sent again after a
-//! restart, or on another server of this kind, has the id with which the client knows it, and a client that
-//! has taken a message with QoS 2 already recognises it.
+//! The packet id of a message is derived from its consumer and stream sequence. A message that is resent after a
+//! restart, or by another server of this implementation, therefore keeps its id, and a client that has already
+//! received it with QoS 2 recognises the duplicate.
 //!
-//! Invariants: an id stands for one packet at a time; what waits because the client has enough unanswered
-//! packets goes out in order, as soon as it answers.
+//! Invariants: an id belongs to one packet at a time; packets queued because the client's in-flight window is full
+//! are sent in order as it acknowledges.
 
 use parser::mqtt::PacketId;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Packets that wait for room may take this much. Beyond it a message is not taken, and JetStream delivers
-/// it again after `ack_wait`.
+/// Size limit of the queued packets. A message beyond it is dropped, and JetStream redelivers it after `ack_wait`.
 const MAX_WAITING_BYTES: usize = 1024 * 1024;
 
-/// A message as JetStream delivers it: which consumer, and the sequence in the stream.
+/// Identifies a JetStream delivery by consumer and stream sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Source {
     /// A hash of the consumer's name.
@@ -28,83 +27,82 @@ pub struct Source {
 }
 
 impl Source {
-    /// The packet id that the message has unless that one is taken.
+    /// The message's preferred packet id, used unless it is taken.
     fn first_id(self) -> u16 {
         let place = self.consumer.wrapping_add(self.sequence) % u64::from(u16::MAX);
-        // Below 65,535, so that the next number is an id.
+        // `place` is below 65,535, so adding 1 gives a valid id.
         u16::try_from(place).unwrap_or(0) + 1
     }
 }
 
-/// A PUBLISH that the client has not answered.
+/// A PUBLISH that the client has not acknowledged.
 struct Sent {
-    /// Retained messages come from no consumer.
+    /// `None` for a retained message, which comes from no consumer.
     source: Option<Source>,
-    /// Where JetStream wants its acknowledgement; empty if it wants none.
+    /// The JetStream ack subject; empty if no ack is needed.
     ack: Box<[u8]>,
     /// Its subscription has ended.
     abandoned: bool,
 }
 
-/// A message with QoS 2 that the client has taken, until it has forgotten the packet id.
+/// A QoS 2 message between the client's PUBREC and its PUBCOMP.
 #[derive(Default)]
 struct Releasing {
     source: Option<Source>,
-    /// Where the PUBREL is acknowledged, once JetStream has delivered that.
+    /// The ack subject of the stored PUBREL, once JetStream has delivered it.
     ack: Box<[u8]>,
 }
 
-/// A whole PUBLISH packet that waits for room.
+/// An encoded PUBLISH packet that waits for room in the in-flight window.
 struct Waiting {
     source: Source,
     ack: Box<[u8]>,
     packet: Vec<u8>,
-    /// Where the packet id stands in it.
+    /// The offset of the packet id in `packet`.
     id_at: usize,
 }
 
-/// What is to be done with an offered message.
+/// What the caller must do with an offered message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Offer {
-    /// It goes out with this id.
+    /// Send it with this id.
     Send(PacketId),
-    /// The client has to answer first: the packet is to be given to [`Deliveries::wait`].
+    /// The window is full: pass the packet to [`Deliveries::wait`].
     Wait,
-    /// The client has it, or it waits already.
+    /// Nothing: the client already has it, or it is already queued.
     Known,
 }
 
-/// See the module.
+/// The unacknowledged and queued packets of one connection.
 #[derive(Default)]
 pub struct Deliveries {
     sent: BTreeMap<PacketId, Sent>,
-    /// Those of them whose subscription has ended.
+    /// The number of entries in `sent` whose subscription has ended.
     abandoned: usize,
     releasing: BTreeMap<PacketId, Releasing>,
     waiting: VecDeque<Waiting>,
     waiting_bytes: usize,
-    /// Unanswered packets that the client takes.
+    /// The most unacknowledged packets that the client accepts.
     limit: usize,
-    /// MQTT 5: a packet counts until the last answer, and is sent once a connection.
+    /// MQTT 5 rules: a packet counts until its final acknowledgement, and is sent only once per connection.
     strict: bool,
-    /// Packets that had to wait are on their way to the socket: later ones must not overtake them.
+    /// Queued packets are being handed over to the socket; later ones must not overtake them.
     catching_up: bool,
     last_own: u16,
 }
 
 impl Deliveries {
-    /// Nothing is on its way. The client takes `limit` unanswered packets; `strict` says that it speaks
-    /// MQTT 5.
+    /// Creates an empty state for a client that accepts `limit` unacknowledged packets. `strict` selects MQTT 5 rules.
     pub fn new(limit: u16, strict: bool) -> Deliveries {
         Deliveries { limit: usize::from(limit).max(1), strict, ..Deliveries::default() }
     }
 
-    /// The configured limit has changed.
+    /// Changes the limit of unacknowledged packets.
     pub fn set_limit(&mut self, limit: u16) {
         self.limit = usize::from(limit).max(1);
     }
 
-    /// Whether the client has to answer before it gets more.
+    /// Whether the client must acknowledge a packet before it is sent more.
     fn is_full(&self) -> bool {
         let open = if self.strict {
             self.sent.len() + self.releasing.len()
@@ -124,7 +122,8 @@ impl Deliveries {
         ids.filter_map(PacketId::new).find(|id| self.is_free(*id))
     }
 
-    /// JetStream delivers a message for the `deliveries`th time, and wants its acknowledgement at `ack`.
+    /// Decides what to do with a message that JetStream delivers for the `deliveries`th time, with the ack subject
+    /// `ack`.
     pub fn offer(&mut self, source: Source, deliveries: u64, ack: &[u8]) -> Offer {
         if deliveries > 1 {
             let known = self.sent.iter_mut().find(|(_, sent)| sent.source == Some(source));
@@ -157,7 +156,7 @@ impl Deliveries {
         self.check_invariants();
     }
 
-    /// Keeps a packet for which [`Offer::Wait`] was the answer. `id_at` is where its id is to be written.
+    /// Queues a packet after [`Offer::Wait`]. `id_at` is the offset at which its id will be written.
     pub fn wait(&mut self, source: Source, ack: &[u8], packet: Vec<u8>, id_at: usize) {
         if self.waiting_bytes + packet.len() > MAX_WAITING_BYTES && !self.waiting.is_empty() {
             return;
@@ -167,8 +166,8 @@ impl Deliveries {
         self.check_invariants();
     }
 
-    /// Appends the packets that the client has room for by now. To be called again when these were handed
-    /// over, until it returns `false`: others wait behind them for so long.
+    /// Appends the queued packets that now fit the window. Hand them over and call again until it returns `false`;
+    /// until then, new messages queue behind them.
     pub fn take_waiting(&mut self, out: &mut Vec<u8>) -> bool {
         let before = out.len();
         while !self.is_full()
@@ -190,8 +189,7 @@ impl Deliveries {
         self.catching_up
     }
 
-    /// An id for a retained message, which comes from no consumer; `None` if the client has to answer
-    /// first.
+    /// Allocates an id for a retained message, which comes from no consumer. Returns `None` if the window is full.
     pub fn send_own(&mut self) -> Option<PacketId> {
         if self.is_full() {
             return None;
@@ -203,8 +201,8 @@ impl Deliveries {
         Some(id)
     }
 
-    /// The client has answered a PUBLISH with PUBACK, or refused it. Where JetStream wants to know it, if
-    /// it does; `None` for an id that is not in use.
+    /// Handles a PUBACK, or the client's refusal of a PUBLISH. Returns the JetStream ack subject, which may be
+    /// empty, or `None` for an id that is not in use.
     pub fn acked(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         let sent = self.sent.remove(&id)?;
         self.abandoned -= usize::from(sent.abandoned);
@@ -212,8 +210,7 @@ impl Deliveries {
         Some(sent.ack)
     }
 
-    /// The client has taken a message with QoS 2. Where JetStream wants to know it; `None` for an id that
-    /// is not in use.
+    /// Handles a PUBREC. Returns the JetStream ack subject, or `None` for an id that is not in use.
     pub fn received(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         let sent = self.sent.remove(&id);
         self.abandoned -= usize::from(sent.as_ref().is_some_and(|sent| sent.abandoned));
@@ -223,20 +220,19 @@ impl Deliveries {
         ack
     }
 
-    /// JetStream delivers the PUBREL of a packet, which is to be sent.
+    /// Records the ack subject of a PUBREL that JetStream has delivered for sending.
     pub fn release(&mut self, id: PacketId, ack: &[u8]) {
         self.releasing.entry(id).or_default().ack = ack.into();
         self.check_invariants();
     }
 
-    /// The client has forgotten a packet id. Where JetStream wants to know it; `None` for an id that is not
-    /// being released.
+    /// Handles a PUBCOMP. Returns the JetStream ack subject, or `None` for an id that is not being released.
     pub fn completed(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         Some(self.releasing.remove(&id)?.ack)
     }
 
-    /// A subscription has ended: its messages do not come again, and nobody waits for their
-    /// acknowledgements. Their ids stay in use until the client answers.
+    /// Abandons a consumer's messages after its subscription has ended: they are neither resent nor acknowledged to
+    /// JetStream. Their ids stay in use until the client acknowledges them.
     pub fn abandon(&mut self, consumer: u64) {
         let is_its = |source: &Option<Source>| source.is_some_and(|s| s.consumer == consumer);
         for sent in self.sent.values_mut().filter(|sent| is_its(&sent.source) && !sent.abandoned) {
@@ -249,8 +245,8 @@ impl Deliveries {
         self.check_invariants();
     }
 
-    /// The client has gone: the acknowledgement subjects of everything that it is to get again, in the
-    /// order of the stream.
+    /// Resets the state after a disconnect. Returns the ack subjects of everything to redeliver: PUBREL packets
+    /// first, then messages in stream order.
     pub fn give_back(&mut self) -> Vec<Box<[u8]>> {
         let sent = std::mem::take(&mut self.sent)
             .into_values()
@@ -266,7 +262,7 @@ impl Deliveries {
         all
     }
 
-    /// Panics if the state makes no sense; only in debug builds.
+    /// Panics if the state is inconsistent; only in debug builds.
     pub fn check_invariants(&self) {
         if cfg!(debug_assertions) && self.sent.len() < 64 {
             let abandoned = self.sent.values().filter(|sent| sent.abandoned).count();

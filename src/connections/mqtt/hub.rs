@@ -1,9 +1,9 @@
-//! Everything about MQTT that connections share: the port, and the thread `mqtt`, which runs the engine
-//! [`Sessions`] of each account with a client of MQTT.
+//! The state that all MQTT connections share: the port, and the `mqtt` thread, which runs one [`Sessions`] engine
+//! for each account with MQTT clients.
 //!
-//! Connections leave [`Order`]s and do not wait: they are not read until a
-//! [`Message::Mqtt`](crate::connections::worker::Message::Mqtt) brings the outcome. That bounds the orders to one a
-//! connection.
+//! A connection queues an [`Order`] without blocking, and is not read until a
+//! [`Message::Mqtt`](crate::connections::worker::Message::Mqtt) brings the outcome. That bounds the queue to one
+//! order per connection.
 
 use super::connection::Event;
 use super::message::Extra;
@@ -41,39 +41,39 @@ const ACK_WAIT: Duration = Duration::from_secs(30);
 const MAX_ACK_PENDING: u16 = 1024;
 const API_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Tags of the hub's subscriptions: the account's id, and this.
+/// The low bit of a hub subscription's tag; the other bits hold the account id.
 const ANSWERS: u64 = 0;
 const NOTICES: u64 = 1;
 
-/// What the thread is told.
+/// A task for the `mqtt` thread.
 enum Task {
-    /// A connection of that account wants something.
+    /// An order from a connection of that account.
     Order(Arc<Account>, Order),
     /// The configuration has changed.
     Consumers(ConsumerSettings),
-    /// What users may do has changed.
+    /// User permissions have changed.
     Review,
 }
 
-/// How an account's connections reach JetStream.
+/// The subject prefixes that an account's connections use for JetStream requests.
 pub struct Names {
-    /// What reply subjects begin with.
+    /// The prefix of reply subjects.
     pub replies: String,
-    /// What subjects of the API begin with.
+    /// The prefix of API subjects.
     pub api: String,
 }
 
-/// See the module.
+/// The MQTT port's settings and the handle to the `mqtt` thread.
 pub struct Hub {
     /// For messages to connections.
     pub reactors: Arc<Reactors>,
     /// The hash of the server's name.
     pub server_hash: String,
-    /// Whose publishes JetStream answers.
+    /// The sessions that JetStream's responses to publishes are routed to.
     pub publishers: Arc<Publishers>,
     /// How long JetStream may take to answer, in milliseconds.
     pub api_timeout_ms: u64,
-    /// Messages with QoS 2 are not taken.
+    /// Publishes with QoS 2 are rejected.
     pub reject_qos2_publish: bool,
     /// Subscriptions with QoS 2 get QoS 1.
     pub downgrade_qos2_subscribe: bool,
@@ -81,7 +81,7 @@ pub struct Hub {
     address: OnceLock<SocketAddr>,
     tls: RwLock<Option<Arc<ServerTls>>>,
     mail: Mail<Task>,
-    /// Taken by the thread.
+    /// The consumer settings, read by the `mqtt` thread.
     consumers: Mutex<ConsumerSettings>,
     names: Mutex<HashMap<u32, Arc<Names>>>,
     requests: AtomicU64,
@@ -103,7 +103,7 @@ fn consumers(o: &Options) -> ConsumerSettings {
 }
 
 impl Hub {
-    /// For the port that the options ask for, if they do. `name` is the server's.
+    /// Creates the hub, or returns `None` if no MQTT port is configured. `name` is the server's name.
     pub fn new(
         o: &Options,
         name: &str,
@@ -141,9 +141,9 @@ impl Hub {
         Ok(())
     }
 
-    /// The port listens there.
+    /// Records the address that the port listens on.
     pub(crate) fn listens(&self, address: SocketAddr) {
-        // It is opened once.
+        // The port is opened only once, so this cannot fail.
         let _ = self.address.set(address);
     }
 
@@ -152,38 +152,38 @@ impl Hub {
         self.address.get().copied()
     }
 
-    /// TLS for handshakes to come, if the port does TLS.
+    /// The TLS configuration for new handshakes, if the port uses TLS.
     pub fn tls(&self) -> Option<Arc<ServerTls>> {
         self.tls.read().clone()
     }
 
-    /// Takes over what a reload may change.
+    /// Applies the reloadable options.
     pub(crate) fn reconfigure(&self, o: &Options, tls: Option<Arc<ServerTls>>) {
         *self.tls.write() = tls;
         let consumers = consumers(o);
         *self.consumers.lock() = consumers;
         self.max_ack_pending.store(consumers.max_ack_pending, Ordering::Relaxed);
-        // A thread that has ended makes no consumers.
+        // This fails only if the thread has stopped, and then it creates no more consumers.
         let _ = self.mail.send(Task::Consumers(consumers));
     }
 
-    /// What users may do has changed: their retained messages are looked at.
+    /// Has the thread recheck retained messages after user permissions changed.
     pub(crate) fn review(&self) {
-        // A thread that has ended sends no retained messages.
+        // This fails only if the thread has stopped, and then it sends no more retained messages.
         let _ = self.mail.send(Task::Review);
     }
 
-    /// Unacknowledged messages of a session.
+    /// The limit of unacknowledged messages per session.
     pub fn max_ack_pending(&self) -> u16 {
         self.max_ack_pending.load(Ordering::Relaxed)
     }
 
-    /// Has the thread do something for a connection. `false` if it has ended.
+    /// Queues a connection's order for the thread. Returns `false` if the thread has stopped.
     pub(crate) fn order(&self, account: &Arc<Account>, order: Order) -> bool {
         self.mail.send(Task::Order(account.clone(), order)).is_ok()
     }
 
-    /// How connections of an account reach JetStream.
+    /// Returns the subject prefixes for an account's JetStream requests.
     pub(crate) fn names(&self, options: &Options, account: &Account) -> Arc<Names> {
         let mut names = self.names.lock();
         let make = || {
@@ -196,7 +196,8 @@ impl Hub {
         names.entry(account.id).or_insert_with(make).clone()
     }
 
-    /// A reply subject for the removal of a retained message: its marker is deleted when it is stored.
+    /// Returns a reply subject for the removal of a retained message. The response on it triggers the deletion of
+    /// the stored removal marker.
     pub(crate) fn removal_reply(&self, names: &Names) -> String {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
         format!("{}RM.{number}", names.replies)
@@ -238,17 +239,17 @@ struct Entry {
     names: Arc<Names>,
     /// The header of requests.
     info: Vec<u8>,
-    /// Subscriptions that last as long as the thread.
+    /// Subscriptions that live as long as the thread.
     _interests: Vec<Interest>,
 }
 
-/// The thread.
+/// The state of the `mqtt` thread.
 struct Driver {
     hub: Arc<Hub>,
     context: Context,
     accounts: HashMap<u32, Entry>,
     started: Instant,
-    /// When it was started, in milliseconds since the epoch: the engines' time goes on from there.
+    /// The start time in milliseconds since the epoch. The engines' clock advances monotonically from it.
     from: u64,
 }
 
@@ -313,8 +314,8 @@ impl Driver {
         }
     }
 
-    /// Looks for retained messages whose publishers may not publish them any more. Only configured users are
-    /// known by name: others are not judged.
+    /// Removes retained messages whose publishers no longer have permission to publish them. Only users in the
+    /// configuration can be looked up by name; others are not checked.
     fn review(&mut self, now: u64) {
         let authenticator = self.context.server().authenticator();
         if !authenticator.has_users() || authenticator.operators().is_some() {
@@ -331,7 +332,7 @@ impl Driver {
         accounts.into_iter().for_each(|id| self.carry_out(id));
     }
 
-    /// The sessions of an account, which begin with its first client.
+    /// Returns the sessions of an account, creating them for its first client.
     fn entry(&mut self, account: &Arc<Account>) -> Option<&mut Entry> {
         if !self.accounts.contains_key(&account.id) {
             let entry = self.open(account);
@@ -398,7 +399,7 @@ impl Driver {
         if kind == b"RM" {
             remove_marker(&mut self.context, entry, message.body);
         } else if is_own {
-            // Records of sessions are answered to both subscriptions.
+            // Responses for session records arrive on both subscriptions; the engine ignores the duplicate.
             if let Some(number) = number {
                 entry.sessions.answered(number, message.body, now);
             }
@@ -478,7 +479,7 @@ impl Driver {
     }
 }
 
-/// Publishes as the account. Whether anybody gets it.
+/// Publishes in the account. Returns whether any subscriber received the message.
 fn publish(
     context: &mut Context,
     entry: &Entry,
@@ -502,7 +503,7 @@ fn publish(
     context.publisher.publish(&entry.client, &message)
 }
 
-/// The marker of a retained message that was removed is stored: nobody needs it on this server any more.
+/// Deletes the removal marker of a retained message once it is stored; this server no longer needs it.
 fn remove_marker(context: &mut Context, entry: &Entry, answer: &[u8]) {
     let answer = super::api::Answer::read(answer);
     let Some(sequence) = answer.ok().and_then(|answer| answer.seq) else { return };

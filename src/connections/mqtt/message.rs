@@ -1,4 +1,4 @@
-//! Messages of MQTT as they are in NATS: what their headers say (spec 09 §18 and §32).
+//! The NATS headers that carry an MQTT message's QoS, flags and properties (spec 09 §18 and §32).
 //!
 //! ```text
 //! NATS/1.0 CR LF
@@ -9,8 +9,8 @@
 //! CR LF
 //! ```
 //!
-//! A user property is a header of its own, so that applications of NATS see it as they expect. One that
-//! cannot be a header as it is, or would mean something to a server, stands in `Nmqtt-User-Property`.
+//! A user property becomes a header of its own, as NATS applications expect. One that is not a valid header, or has
+//! a name reserved for servers, is encoded in `Nmqtt-User-Property`.
 
 pub use crate::core::peers::mqtt::{Published, published};
 
@@ -29,28 +29,28 @@ const CONTENT_TYPE: &[u8] = b"Nmqtt-Content-Type";
 const RESPONSE_TOPIC: &[u8] = b"Nmqtt-Response-Topic";
 const CORRELATION: &[u8] = b"Nmqtt-Correlation-Data";
 const USER_PROPERTY: &[u8] = b"Nmqtt-User-Property";
-/// Who has published a message that must not come back.
+/// Identifies the publisher, for No Local subscriptions.
 const PUBLISHER: &[u8] = b"Nmqtt-Publisher";
-/// Headers that are not for applications begin with one of these.
+/// Prefixes of header names that are reserved for servers.
 const RESERVED: [&[u8]; 2] = [b"Nmqtt-", b"Nats-"];
 /// Bytes of the header of a message that has nothing but its QoS.
 pub const PLAIN_HEADER_BYTES: usize = START.len() + 5;
 
-/// What a header says besides that.
+/// The header contents other than QoS and flags.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Extra<'a> {
     /// The properties of its PUBLISH.
     pub properties: Properties<'a>,
-    /// Whether a response topic is to be a header: in live messages it is the reply subject.
+    /// Whether to write the response topic as a header. Live messages carry it as the reply subject instead.
     pub response_topic: bool,
-    /// Who has published it, if that client does not want it back.
+    /// The hash of the publisher's client id if it has a No Local subscription, else empty.
     pub publisher: &'a [u8],
     /// Properties that are headers already, each with its line end.
     pub lines: &'a [u8],
 }
 
 impl Extra<'_> {
-    /// Whether there is anything.
+    /// Whether there is nothing to write.
     pub fn is_empty(&self) -> bool {
         self.properties.is_empty() && self.publisher.is_empty() && self.lines.is_empty()
     }
@@ -130,7 +130,7 @@ pub fn put_extra(out: &mut Vec<u8>, extra: &Extra<'_>) {
     }
 }
 
-/// A text that cannot end its line; one that would is left out.
+/// Appends a text header, unless the text contains a line break.
 fn put_text(out: &mut Vec<u8>, name: &[u8], text: &str) {
     if !text.contains(['\r', '\n']) {
         put(out, name, text.as_bytes());
@@ -153,7 +153,7 @@ fn put_user_property(out: &mut Vec<u8>, name: &str, value: &str) {
     put(out, USER_PROPERTY, encoded.as_bytes());
 }
 
-/// The subject that a staged message is for, and that before a mapping.
+/// Returns a staged message's subject, and its subject before mapping.
 pub fn staged_subjects(header: &[u8]) -> Option<(&[u8], &[u8])> {
     let subject = headers::get(header, SUBJECT).filter(|subject| !subject.is_empty())?;
     Some((subject, headers::get(header, MAPPED).unwrap_or_default()))
@@ -170,7 +170,7 @@ pub fn property_lines(header: &[u8]) -> Vec<u8> {
     lines
 }
 
-/// Whether the message was published by that client, which does not want it back.
+/// Whether the header names that client as the publisher, for No Local.
 pub fn is_published_by(header: &[u8], client: &[u8]) -> bool {
     header.len() > PLAIN_HEADER_BYTES && headers::get(header, PUBLISHER) == Some(client)
 }
@@ -183,13 +183,13 @@ pub fn release_header(id: u16) -> Vec<u8> {
     header
 }
 
-/// The packet that such a header is about; 0 if there is none.
+/// Returns the packet id in a PUBREL header, or 0 if there is none.
 pub fn released(header: &[u8]) -> u16 {
     let digits = headers::get(header, RELEASE).and_then(|value| std::str::from_utf8(value).ok());
     digits.and_then(|digits| digits.parse().ok()).unwrap_or(0)
 }
 
-/// Seconds that the message may wait from the time at which it was published; `None` for ever.
+/// The message expiry interval in seconds from publication; `None` if the message never expires.
 pub fn expiry(header: &[u8]) -> Option<u64> {
     if header.len() <= PLAIN_HEADER_BYTES {
         return None;
@@ -202,8 +202,7 @@ pub fn response_topic(header: &[u8]) -> Option<&str> {
     std::str::from_utf8(headers::get(header, RESPONSE_TOPIC)?).ok()
 }
 
-/// Calls `give` with the properties that a client of MQTT 5 gets with a message: those of its headers
-/// but for expiry and response topic.
+/// Calls `give` with each MQTT 5 property in the header, except expiry and response topic.
 pub fn properties(header: &[u8], mut give: impl FnMut(Property<'_>)) {
     if !header.starts_with(VERSION_LINE) || header.len() == PLAIN_HEADER_BYTES {
         return;

@@ -1,12 +1,12 @@
 //! MQTT 3.1.1 and 5 (spec 09, part B and C).
 //!
 //! * [`connection`]: a connection on its reactor; [`publishing`] and [`subscribing`] are parts of it;
-//! * [`receiver`]: how messages of NATS become packets, on whatever thread delivers them;
-//! * [`hub`]: the thread that drives [`sessions`], an engine: who has which session, and what JetStream has to
-//!   do for it;
-//! * [`session`] with [`deliveries`], an engine: what a client has not acknowledged yet;
-//! * [`record`], [`message`], [`retained`]: what is stored, in the reference's form;
-//! * [`api`], [`names`]: how JetStream is asked, and what everything is called there;
+//! * [`receiver`]: turns NATS messages into packets, on the delivering thread;
+//! * [`hub`]: the thread that drives the [`sessions`] engine, which tracks the owner of each session and issues its
+//!   JetStream requests;
+//! * [`session`] and the [`deliveries`] engine: packets that a client has not acknowledged yet;
+//! * [`record`], [`message`], [`retained`]: the stored formats, compatible with the reference;
+//! * [`api`], [`names`]: JetStream requests, and the names of streams, consumers and subjects;
 //! * [`sparkplug`]: births and deaths of Sparkplug B.
 
 pub mod api;

@@ -15,22 +15,22 @@ pub const SESSIONS: &str = "$MQTT_sess";
 pub const MESSAGES: &str = "$MQTT_msgs";
 /// The stream of messages with QoS 2 that their publishers have not released yet.
 pub const STAGED: &str = "$MQTT_qos2in";
-/// The stream of PUBREL packets that subscribers have not answered yet.
+/// The stream of PUBREL packets that subscribers have not acknowledged yet.
 pub const RELEASES: &str = "$MQTT_out";
 /// The stream of retained messages.
 pub const RETAINED: &str = "$MQTT_rmsgs";
 
-/// Every subject of MQTT's own begins with this.
+/// The prefix of all internal MQTT subjects.
 pub const PREFIX: &str = "$MQTT.";
-/// Before the subject of a message in [`RETAINED`].
+/// The prefix of subjects in [`RETAINED`].
 pub const RETAINED_PREFIX: &str = "$MQTT.rmsgs.";
-/// Before a subject that a consumer delivers to.
+/// The prefix of consumers' deliver subjects.
 pub const DELIVERY_PREFIX: &str = "$MQTT.sub.";
 
-/// Longest client id that is a part of subjects as it is.
+/// The longest client id that is used verbatim in subjects.
 const MAX_PLAIN_ID_BYTES: usize = 1024;
 
-/// What a client id is known by in subjects and names of consumers.
+/// The hash of a client id, used in subjects and consumer names.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct IdHash([u8; 8]);
 
@@ -45,7 +45,7 @@ impl IdHash {
         &self.0
     }
 
-    /// The hash as it stands in a subject.
+    /// Parses a hash from a subject token.
     pub fn parse(token: &[u8]) -> Option<IdHash> {
         let bytes: [u8; 8] = token.try_into().ok()?;
         bytes.iter().all(u8::is_ascii_alphanumeric).then_some(IdHash(bytes))
@@ -56,12 +56,12 @@ impl IdHash {
         format!("$MQTT.out.pubrel.{self}")
     }
 
-    /// Where the consumer of these delivers to.
+    /// The deliver subject of the session's PUBREL consumer.
     pub fn release_delivery(self) -> String {
         format!("$MQTT.deliver.pubrel.{self}")
     }
 
-    /// What this consumer is called.
+    /// The name of the session's PUBREL consumer.
     pub fn release_consumer(self) -> String {
         format!("$MQTT_PUBREL_{self}")
     }
@@ -82,8 +82,8 @@ impl fmt::Debug for IdHash {
 
 /// The subject under which a message with QoS 2 waits for its PUBREL, without the packet id.
 ///
-/// The reference uses the client id itself and refuses those that cannot be a token. These are served
-/// here, under their hash and with one more token, so that no other id leads to the same subject.
+/// The reference uses the client id verbatim and rejects ids that are not valid tokens. We accept them and use
+/// their hash plus an extra token, so that no other id maps to the same subject.
 pub fn staging_prefix(client_id: &str) -> String {
     let is_token = client_id.len() <= MAX_PLAIN_ID_BYTES
         && !client_id.contains([' ', '\t', '\r', '\n', '\x0c', '.', '*', '>'])
@@ -95,7 +95,7 @@ pub fn staging_prefix(client_id: &str) -> String {
     format!("$MQTT.qos2.in.{digest}.id.")
 }
 
-/// The second sid and subject of a filter that ends in `.>`: it also matches the level above.
+/// Returns the second sid and subject for a filter that ends in `.>`, since MQTT's `#` also matches the parent level.
 pub fn level_above(filter: &str) -> Option<(String, &str)> {
     let above = parser::mqtt::topic::level_above(filter)?;
     Some((format!("{above} fwc"), above))
@@ -106,7 +106,7 @@ pub fn begins_with_wildcard(filter: &str) -> bool {
     matches!(filter, ">" | "*") || filter.starts_with("*.")
 }
 
-/// The header with which the reference tells JetStream for whom it asks.
+/// Builds the `Nats-Request-Info` header that names the requesting account, as the reference does.
 pub fn request_info(account: &str) -> Vec<u8> {
     #[derive(Serialize)]
     struct Info<'a> {

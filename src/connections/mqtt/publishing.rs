@@ -1,9 +1,9 @@
-//! What a client publishes, and the acknowledgements in both directions (spec 09 §18, §21, §22, §24).
+//! Publishes from a client, and acknowledgements in both directions (spec 09 §18, §21, §22, §24).
 //!
-//! A message goes to subscribers at once. With QoS 1 it is also stored for sessions that want it, and PUBACK
-//! follows when JetStream has it; JetStream's thread writes that. With QoS 2 it waits in a stream for its
-//! PUBREL, is stored then, and only afterwards removed from there: should the server end in between, the
-//! client sends PUBREL again, and the copy that is stored already is recognised by its message id.
+//! A QoS 0 or 1 message goes to subscribers at once. With QoS 1 it is also stored for interested sessions, and
+//! JetStream's thread writes the PUBACK once it is stored. A QoS 2 message is staged in a stream until its PUBREL,
+//! then stored for subscribers, and only then removed from staging. If the server stops in between, the client
+//! resends PUBREL, and the message id prevents a second stored copy.
 
 use super::api::{self, Answer, code};
 use super::connection::{Connection, Tools, Will};
@@ -43,12 +43,12 @@ pub(super) struct Target {
     subject: Vec<u8>,
     /// The subject before a mapping, or empty.
     original: Vec<u8>,
-    /// Where messages with QoS 1 and 2 are stored.
+    /// The subject under which QoS 1 and 2 messages are stored.
     stored: Vec<u8>,
     mappings: Option<Arc<Mappings>>,
 }
 
-/// What only clients that publish need: it takes no memory before it is changed.
+/// State that only publishing clients need; it is allocated on the first write.
 pub(super) struct Lazy<T>(Option<Box<T>>);
 
 impl<T> Default for Lazy<T> {
@@ -57,9 +57,9 @@ impl<T> Default for Lazy<T> {
     }
 }
 
-/// What is there as long as nothing was changed.
+/// The value that a `Lazy` has before the first write.
 pub(super) trait Untouched: Default + 'static {
-    /// The same for all.
+    /// Returns the shared default value.
     fn untouched() -> &'static Self;
 }
 
@@ -106,14 +106,14 @@ impl<T: Untouched> DerefMut for Lazy<T> {
 }
 
 impl Lazy<Target> {
-    /// Looks up the account's mappings, which may have changed, if the client publishes.
+    /// Refreshes the account's mappings, if the client has ever published.
     pub fn look_again(&mut self, client: &Client) {
         if let Some(target) = &mut self.0 {
             target.look_at(client);
         }
     }
 
-    /// The client publishes.
+    /// Allocates the target and loads the mappings on the first publish.
     fn begin(&mut self, client: &Client) {
         if self.0.is_none() {
             self.look_at(client);
@@ -126,7 +126,7 @@ impl Target {
     fn look_at(&mut self, client: &Client) {
         let mappings = client.current_mappings();
         if mappings.is_some() || self.mappings.is_some() {
-            // They may choose at random.
+            // Weighted mappings choose at random, so the cached subject cannot be reused.
             self.topic.clear();
         }
         self.mappings = mappings;
@@ -162,7 +162,7 @@ impl Target {
         self.topic.push_str(topic);
     }
 
-    /// A subject that is known, such as that of a released message.
+    /// Creates a target for an already mapped subject, such as that of a released message.
     fn of_subject(subject: &[u8]) -> Target {
         let topic = from_subject(&String::from_utf8_lossy(subject)).into_owned();
         let mut target = Target { subject: subject.to_vec(), ..Target::default() };
@@ -171,20 +171,20 @@ impl Target {
     }
 }
 
-/// Messages with QoS 2 on their way.
+/// The state of QoS 2 messages in flight.
 #[derive(Default)]
 pub(super) struct Staged {
-    /// There may be messages of this connection that are not released.
+    /// This connection may have staged messages that are not yet released.
     pub is_used: bool,
     /// Released messages that are being stored: packet id, and sequence of the staged copy.
     released: Vec<(u16, u64)>,
-    /// Messages that the client has taken, until its PUBREL is stored: where JetStream wants to know it.
+    /// Packet id and JetStream ack subject of messages whose PUBREC has arrived and whose PUBREL is being stored.
     received: Vec<(u16, Box<[u8]>)>,
-    /// Whether answers find this connection.
+    /// Whether the session is registered in `Publishers`, so that JetStream's responses reach it.
     is_registered: bool,
 }
 
-/// A subject for an answer.
+/// A reply subject.
 type Reply = SmallVec<[u8; 64]>;
 
 /// A message that is to be delivered.
@@ -192,13 +192,13 @@ struct Publication<'a> {
     published: Published,
     payload: &'a [u8],
     extra: Extra<'a>,
-    /// Where an answer goes, or empty.
+    /// The reply subject, or empty.
     reply: &'a [u8],
-    /// What its stored copy is recognised by.
+    /// The `Nats-Msg-Id` that deduplicates its stored copy.
     message_id: Option<String>,
 }
 
-/// Publishes a message, or an acknowledgement for JetStream. Whether anybody gets it.
+/// Publishes a message or a JetStream ack. Returns whether any subscriber received it.
 pub(super) fn send(
     tools: &mut Tools<'_>,
     io: &mut Io<'_>,
@@ -242,7 +242,7 @@ fn emit(
 }
 
 impl Connection {
-    /// Where JetStream answers a message of this connection.
+    /// Builds the reply subject for a JetStream request of this connection, and starts waiting for the response.
     fn reply(&mut self, io: &mut Io<'_>, what: u8, id: u16) -> Reply {
         if !std::mem::replace(&mut self.staged.is_registered, true)
             && let Some(session) = &self.session
@@ -277,7 +277,7 @@ impl Connection {
         encode::ack(io.reply(), packet, id, if is_v5 { reason } else { 0 }, &[]);
     }
 
-    /// The topic of a message, which an alias may stand for.
+    /// Returns the topic of a PUBLISH, resolving or recording its topic alias.
     fn topic_of<'a>(&mut self, packet: &Publish<'a>) -> Result<Cow<'a, str>, PacketError> {
         let alias = packet.properties.iter().find_map(|property| match property {
             Property::TopicAlias(alias) => Some(alias),
@@ -300,8 +300,8 @@ impl Connection {
         }
     }
 
-    /// Whether a packet may be handled now; see [`Client::within_rate`]. One that is malformed may, so
-    /// that it gets its error.
+    /// Whether the rate limit allows a packet now; see [`Client::within_rate`]. A malformed packet passes, so that
+    /// it gets its error.
     pub(super) fn within_rate(&mut self, io: &mut Io<'_>, frame: Frame<'_>) -> bool {
         let Ok(Packet::Publish(packet)) = decode(frame, self.version(), false) else { return true };
         let Ok(topic) = self.topic_of(&packet) else { return true };
@@ -311,7 +311,7 @@ impl Connection {
         self.client.within_rate(io, subject.as_bytes(), bytes)
     }
 
-    /// PUBLISH.
+    /// Handles a PUBLISH.
     pub(super) fn publish(
         &mut self,
         tools: &mut Tools<'_>,
@@ -358,8 +358,8 @@ impl Connection {
         }
     }
 
-    /// Delivers a message on the target's subject, and stores it if it has to be. Whether the client may
-    /// publish there.
+    /// Delivers a message on the target's subject, and stores it if necessary. Returns `false` if the client may
+    /// not publish there.
     fn deliver(
         &mut self,
         tools: &mut Tools<'_>,
@@ -402,7 +402,7 @@ impl Connection {
             if twice && what == STORED {
                 what = STORED_TWICE;
             }
-            // The buffer was needed for that.
+            // `retain` has overwritten the buffer, so rebuild the message.
             let message = &mut *tools.message;
             message.clear();
             message::put_header(message, *published, extra);
@@ -443,7 +443,7 @@ impl Connection {
         self.fail(io, ClosedState::ProtocolViolation, Reason::ServerUnavailable, &text);
     }
 
-    /// Stores a message for those who subscribe later. Whether its PUBACK has to wait for that.
+    /// Stores a retained message. Returns whether the PUBACK must also wait for this copy.
     fn retain(
         &mut self,
         tools: &mut Tools<'_>,
@@ -456,7 +456,7 @@ impl Connection {
         let is_birth = sparkplug::certificate(&target.subject) == Some(Certificate::Birth);
         let Publication { published, payload, extra, .. } = publication;
         if is_birth && published.retain {
-            // Sparkplug does not allow it.
+            // Sparkplug forbids the retain flag on a birth message.
             return false;
         }
         let subject = String::from_utf8_lossy(&target.subject);
@@ -489,7 +489,7 @@ impl Connection {
         if waits && let Some(session) = &self.session {
             session.await_both(packet);
         }
-        // A will's sender is not there any more.
+        // A will requests no response, since its connection is gone.
         let reply =
             match self.session.is_some() && (id.is_some() || published.qos == QoS::AtMostOnce) {
                 true => self.reply(io, RETAINED, packet),
@@ -537,7 +537,7 @@ impl Connection {
         }
     }
 
-    /// Asks JetStream's API; the answer comes to [`Connection::answered`].
+    /// Sends a JetStream API request; the response arrives at [`Connection::answered`].
     fn ask(
         &mut self,
         tools: &mut Tools<'_>,
@@ -566,7 +566,7 @@ impl Connection {
         }
     }
 
-    /// PUBREL: the client will not send that message again.
+    /// Handles a PUBREL: loads the staged message in order to deliver it.
     pub(super) fn publish_released(
         &mut self,
         tools: &mut Tools<'_>,
@@ -581,7 +581,7 @@ impl Connection {
         self.ask(tools, io, RELEASED, ack.packet_id, &request);
     }
 
-    /// JetStream has answered something that has to go on.
+    /// Handles a JetStream response that needs a next step.
     pub(super) fn answered(
         &mut self,
         tools: &mut Tools<'_>,
@@ -613,7 +613,7 @@ impl Connection {
             }
             (RELEASED_STORED, Ok(_)) => self.unstage(tools, io, id),
             (UNSTAGED, _) => self.acknowledge(io, packet_type::PUBCOMP, id, 0),
-            // A packet that comes again is stored already.
+            // A retransmitted packet is already staged.
             (STAGED, Err(failure)) if failure.is(code::STORE_FAILED) => {
                 self.acknowledge(io, packet_type::PUBREC, id, 0);
             }
@@ -666,7 +666,7 @@ impl Connection {
         }
     }
 
-    /// The released message is stored, or not wanted: its staged copy is removed.
+    /// Deletes the staged copy of a released message, once the message is stored or denied.
     fn unstage(&mut self, tools: &mut Tools<'_>, io: &mut Io<'_>, id: PacketId) {
         let released = &mut self.staged.released;
         let at = released.iter().position(|(packet, _)| *packet == id.get());
@@ -678,7 +678,7 @@ impl Connection {
 
     // ---- acknowledgements of the client ----
 
-    /// Tells JetStream that a message has arrived.
+    /// Acknowledges a delivery to JetStream.
     fn acked(&mut self, tools: &mut Tools<'_>, io: &mut Io<'_>, ack: &[u8]) {
         if !ack.is_empty() {
             let account = self.client.account().clone();
@@ -686,7 +686,7 @@ impl Connection {
         }
     }
 
-    /// Sends what had to wait until the client answers.
+    /// Sends the packets that were waiting for room in the in-flight window.
     pub(super) fn catch_up(&mut self, io: &mut Io<'_>) {
         let Some(session) = self.session.clone() else { return };
         while session.has_deliveries() && session.deliveries().take_waiting(io.reply()) {
@@ -694,7 +694,7 @@ impl Connection {
         }
     }
 
-    /// PUBACK.
+    /// Handles a PUBACK.
     pub(super) fn publish_acked(&mut self, tools: &mut Tools<'_>, io: &mut Io<'_>, ack: &Ack<'_>) {
         if self.trace {
             trace::received(self.shared(), "PUBACK", ack.packet_id);
@@ -707,7 +707,7 @@ impl Connection {
         self.catch_up(io);
     }
 
-    /// PUBREC: the client has taken a message with QoS 2, or refused it.
+    /// Handles a PUBREC: the client has received or refused a QoS 2 message.
     pub(super) fn publish_received(
         &mut self,
         tools: &mut Tools<'_>,
@@ -726,7 +726,7 @@ impl Connection {
         let is_known = known.is_some();
         let to = known.unwrap_or_default();
         if !self.has_releases {
-            // Nothing with QoS 2 comes from JetStream: there is nobody who would send it again.
+            // Without a PUBREL consumer, a stored PUBREL would never be delivered, so send it directly.
             self.acked(tools, io, &to);
             let reason = if is_known { 0 } else { Reason::PacketIdentifierNotFound as u8 };
             return self.acknowledge(io, packet_type::PUBREL, id, reason);
@@ -741,7 +741,7 @@ impl Connection {
         }
     }
 
-    /// PUBCOMP: the client has forgotten a packet id.
+    /// Handles a PUBCOMP, which frees the packet id.
     pub(super) fn publish_completed(
         &mut self,
         tools: &mut Tools<'_>,
@@ -761,7 +761,7 @@ impl Connection {
 
     // ---- the will ----
 
-    /// The will of a CONNECT, checked.
+    /// Validates and returns the will of a CONNECT.
     pub(super) fn will(&self, connect: &Connect<'_>) -> Result<Option<Box<Will>>, PacketError> {
         let Some(will) = &connect.will else { return Ok(None) };
         to_subject(will.topic)?;
@@ -787,8 +787,7 @@ impl Connection {
         })))
     }
 
-    /// The connection has ended without a DISCONNECT: publishes the will, or says what is to be published
-    /// later.
+    /// Publishes the will of a closed connection, or returns it if it has a delay.
     pub(super) fn send_will(
         &mut self,
         tools: &mut Tools<'_>,
@@ -813,7 +812,7 @@ impl Connection {
             message_id: None,
         };
         let mut own = TrafficBatch::default();
-        // No answer is waited for: the connection is gone.
+        // Do not request a response: the connection is gone.
         self.deliver(tools, &mut own, io, &publication, STORED, None);
         None
     }

@@ -1,5 +1,4 @@
-//! Where messages of NATS become packets of MQTT: the destinations of an MQTT client's subscriptions
-//! (spec 09 §21).
+//! The destinations of an MQTT client's subscriptions, which turn NATS messages into MQTT packets (spec 09 §21).
 //!
 //! All of this runs on the thread that delivers, which writes the packet into the client's stage: a reactor for
 //! messages with QoS 0, JetStream's thread for the others and for acknowledgements.
@@ -32,21 +31,21 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 
-/// What a client's message was, as the last token of its reply subject begins: QoS 1, stored once;
+/// Request kind: a QoS 1 message is stored. The kind is the first byte of the reply subject's last token.
 pub(super) const STORED: u8 = b'a';
-/// QoS 1, stored with another copy that is retained;
+/// Request kind: a QoS 1 message is stored, and a retained copy as well.
 pub(super) const STORED_TWICE: u8 = b'b';
-/// that copy;
+/// Request kind: a retained copy is stored.
 pub(super) const RETAINED: u8 = b't';
-/// QoS 2, waits for its PUBREL;
+/// Request kind: a QoS 2 message is staged until its PUBREL.
 pub(super) const STAGED: u8 = b'r';
-/// the question for a message that is released;
+/// Request kind: a staged message is loaded after its PUBREL.
 pub(super) const RELEASED: u8 = b'g';
-/// the same, stored for subscribers;
+/// Request kind: a released message is stored for subscribers.
 pub(super) const RELEASED_STORED: u8 = b'c';
-/// its staged copy is deleted;
+/// Request kind: the staged copy of a released message is deleted.
 pub(super) const UNSTAGED: u8 = b'd';
-/// a PUBREL for the client, stored until it is answered.
+/// Request kind: a PUBREL for the client is stored until its PUBCOMP.
 pub(super) const RELEASING: u8 = b'l';
 
 /// Bits of [`Filter::options`].
@@ -54,15 +53,15 @@ const QOS: u8 = 3;
 const NO_LOCAL: u8 = 4;
 const RETAIN_AS_PUBLISHED: u8 = 8;
 
-/// What a client wants of the messages of a filter. It may change while messages are delivered.
+/// The subscription options of a topic filter. They may change during delivery.
 #[derive(Debug, Default)]
 pub struct Filter {
     options: AtomicU8,
     /// Subscription identifier; 0 for none.
     identifier: AtomicU32,
-    /// Subjects that begin with `$` are not for it.
+    /// The filter does not match subjects that begin with `$`.
     reserved: bool,
-    /// Its retained messages come first.
+    /// Its retained messages are not sent yet, so live messages are held back.
     is_new: AtomicBool,
 }
 
@@ -80,17 +79,17 @@ impl Filter {
         self.identifier.store(identifier, Ordering::Relaxed);
     }
 
-    /// Whether its retained messages are still to come.
+    /// Sets whether its retained messages are still to be sent.
     pub fn set_new(&self, is_new: bool) {
         self.is_new.store(is_new, Ordering::Release);
     }
 
-    /// The most that the client wants.
+    /// The maximum QoS of the subscription.
     pub fn qos(&self) -> QoS {
         QoS::from_number(self.options.load(Ordering::Relaxed) & QOS).unwrap_or(QoS::AtMostOnce)
     }
 
-    /// Comes with every message; 0 for none.
+    /// The subscription identifier sent with every message; 0 for none.
     pub fn identifier(&self) -> u32 {
         self.identifier.load(Ordering::Relaxed)
     }
@@ -100,22 +99,22 @@ impl Filter {
     }
 }
 
-/// What a subscription of MQTT is for.
+/// The destination of an MQTT subscription.
 pub enum Receiver {
-    /// Messages as they are published.
+    /// Live messages, delivered with QoS 0.
     Live(Arc<Session>, Arc<Filter>),
     /// Messages with QoS 1 and 2 from the consumer with this hash.
     Consumer(Arc<Session>, Arc<Filter>, u64),
-    /// PUBREL packets that were not answered.
+    /// Stored PUBREL packets that the client has not acknowledged.
     Releases(Arc<Session>),
     /// JetStream's answers to clients that publish.
     Answers(Arc<Publishers>),
 }
 
-/// A topic on its way into a packet.
+/// A buffer for the topic of an outgoing packet.
 type Topic = SmallVec<[u8; 128]>;
 
-/// Appends the topic of a subject; `None` if that is no text, which no client would take.
+/// Appends the topic for a subject. Returns `None` if the subject is not UTF-8 or contains NUL, which MQTT forbids.
 fn put_topic(subject: &[u8], out: &mut Topic) -> Option<()> {
     let is_plain = |byte: &u8| !matches!(byte, b'/' | 0 | 0x80..);
     if subject.iter().all(is_plain) {
@@ -136,7 +135,7 @@ struct Outgoing<'a> {
     dup: bool,
     id: Option<PacketId>,
     header: &'a [u8],
-    /// Where an answer goes, or empty.
+    /// The reply subject, or empty.
     reply: &'a [u8],
     identifier: u32,
     /// Seconds since it was published.
@@ -144,8 +143,8 @@ struct Outgoing<'a> {
 }
 
 impl Outgoing<'_> {
-    /// Appends everything but the payload. `None` if the client does not take such a packet; else where the
-    /// packet id stands.
+    /// Appends everything but the payload and returns the offset of the packet id, or `None` if the packet is too
+    /// large or its topic invalid.
     fn put(&self, session: &Session, out: &mut Vec<u8>, payload_len: usize) -> Option<usize> {
         let start = out.len();
         let mut topic = Topic::new();
@@ -193,7 +192,7 @@ impl Outgoing<'_> {
         }
         let mut body = Vec::new();
         put_properties(&mut body, &own);
-        // One after the other, as those of the header do not outlive the call: their length comes last.
+        // Header properties do not outlive the callback, so encode them one by one and write the total length last.
         let mut all = body.split_off(length_bytes(&body));
         message::properties(self.header, |property| {
             let mut one = Vec::new();
@@ -205,7 +204,7 @@ impl Outgoing<'_> {
     }
 }
 
-/// Bytes of the length at the beginning.
+/// Returns the size of the variable-length integer at the start of `bytes`.
 fn length_bytes(bytes: &[u8]) -> usize {
     bytes.iter().take_while(|byte| **byte & 0x80 != 0).count() + 1
 }
@@ -283,7 +282,7 @@ impl Receiver {
     }
 }
 
-/// A message as it is published.
+/// Delivers a live message with QoS 0.
 #[expect(clippy::too_many_arguments)] // Those of all destinations.
 #[inline]
 fn live(
@@ -303,7 +302,7 @@ fn live(
     if filter.reserved && message.subject.first() == Some(&b'$') {
         return false;
     }
-    // Consumers of applications deliver to whom they are meant for.
+    // Deliveries of ordinary JetStream consumers are not meant for MQTT subscriptions.
     if origin.kind == Kind::JetStream && message.reply.starts_with(ACK_PREFIX) {
         return false;
     }
@@ -357,7 +356,7 @@ fn live(
     true
 }
 
-/// Appends a retained message for a new subscription. Whether the client takes it.
+/// Appends a retained message for a new subscription. Returns `false` if it is skipped.
 pub(super) fn put_retained(
     session: &Session,
     filter: &Filter,
@@ -397,7 +396,7 @@ pub(super) fn put_retained(
     true
 }
 
-/// Stages a PUBLISH packet. Whether the client takes it.
+/// Stages a PUBLISH packet. Returns `false` if it is too large for the client or its topic is invalid.
 #[inline]
 fn write(
     session: &Session,
@@ -485,7 +484,7 @@ impl Consumed<'_> {
             qos,
             retain: retain && filter.has(RETAIN_AS_PUBLISHED),
             dup: info.deliveries > 1,
-            // Any, until it is known.
+            // A placeholder until the id is assigned.
             id: Some(PacketId::MIN),
             header,
             reply: b"",
@@ -509,7 +508,7 @@ impl Consumed<'_> {
                 packet.id = Some(id);
                 let mut share = || share().slice(message.header_len..message.len());
                 if !write(session, fanout, stager, &packet, payload, &mut share) {
-                    // The client does not take packets of that length.
+                    // The packet exceeds the client's maximum packet size.
                     session.deliveries().acked(id);
                     acknowledge(fanout, stager, account, message.reply);
                 }
@@ -519,15 +518,15 @@ impl Consumed<'_> {
     }
 }
 
-/// Tells JetStream that a message need not come again.
+/// Acknowledges a delivery, so that JetStream does not redeliver it.
 fn acknowledge(fanout: &mut Fanout, stager: &mut Stager, account: &Account, reply: &[u8]) {
     let message = Message::plain(reply, b"\r\n");
     let origin = Origin::client(0, true);
     fanout.deliver(stager, account, &origin, &message, &mut || Bytes::from_static(b"\r\n"));
 }
 
-/// JetStream's answer to a message of a client. The last token of the subject tells what it was and its
-/// packet id, the one before the connection.
+/// Handles JetStream's response to a client's request. The subject's last token holds the request kind and the
+/// packet id; the token before it is the connection id.
 fn answer(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) {
     let mut tokens = message.subject.rsplit(|byte| *byte == b'.');
     let (Some(last), Some(connection)) = (tokens.next(), tokens.next()) else { return };
@@ -560,7 +559,7 @@ fn answer(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) {
     if is_done && !failed {
         return;
     }
-    // The connection has to go on with it.
+    // The next step runs on the connection's reactor.
     let client = &session.client;
     if let Some(reactor) = session.reactors.get(client.reactor) {
         let event = Event::Answer { what: *what, id, answer: payload.into() };

@@ -1,7 +1,7 @@
 //! The record of a session, in the reference's JSON (spec 09 §16.1).
 //!
-//! A server of the reference reads it and writes it again. What only MQTT 5 has stands in a member of its
-//! own, which such a server drops: clients of MQTT 5 cannot have been there.
+//! A reference server can read and rewrite the record. MQTT 5 state has a field of its own, which such a server
+//! drops; it does not serve MQTT 5 clients.
 
 use super::names::{DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, level_above};
 use crate::base::json;
@@ -9,18 +9,17 @@ use jetstream::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 
-/// What a session has at most unacknowledged, by the limits of all its consumers together: there are no
-/// more packet ids.
+/// The limit for the sum of `max_ack_pending` over a session's consumers: the number of packet ids.
 pub const MAX_ACK_PENDING_TOTAL: i64 = 65_535;
 
-/// How long the consumer of a group lasts when none of its members is connected, in nanoseconds: an hour.
+/// How long a shared subscription's consumer survives with no member connected, in nanoseconds: one hour.
 const SHARED_INACTIVE_THRESHOLD: i64 = 3_600_000_000_000;
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// `null` is as good as nothing.
+/// Deserializes `null` as the default value.
 fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {
@@ -58,10 +57,10 @@ pub struct Record {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mqtt5 {
-    /// Seconds for which it lasts without a connection; `None` for ever.
+    /// The session expiry interval in seconds; `None` if the session never expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expiry: Option<u32>,
-    /// When that time is over (seconds since the epoch), if there is no connection.
+    /// When the session expires, in seconds since the epoch; set only while the client is offline.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<i64>,
     /// Options of its subscriptions, by filter.
@@ -73,13 +72,13 @@ pub struct Mqtt5 {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoredOptions {
-    /// Its client's own messages do not come back.
+    /// The client does not receive its own messages.
     #[serde(skip_serializing_if = "is_default")]
     pub no_local: bool,
     /// Messages keep the flag with which they were published.
     #[serde(skip_serializing_if = "is_default")]
     pub retain_as_published: bool,
-    /// Comes with every message.
+    /// The subscription identifier sent with every message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub identifier: Option<u32>,
 }
@@ -93,16 +92,16 @@ fn consumers<'de, D: Deserializer<'de>>(
     Ok(all.filter_map(|(sid, consumer)| Some((sid, consumer?))).collect())
 }
 
-/// What the configuration says of new consumers.
+/// The configured settings for new consumers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConsumerSettings {
     /// Nanoseconds until an unacknowledged message is delivered again.
     pub ack_wait: i64,
-    /// Unacknowledged messages.
+    /// The limit of unacknowledged messages.
     pub max_ack_pending: u16,
     /// Whether their state is held in memory.
     pub memory: bool,
-    /// Nanoseconds that they last without a client; 0 for ever.
+    /// Nanoseconds that a consumer survives without a client; 0 for no limit.
     pub inactive_threshold: i64,
 }
 
@@ -129,8 +128,8 @@ impl ConsumerSettings {
         self.config(format!("{session}_{durable}"), format!("{DELIVERY_PREFIX}{delivery}"), filter)
     }
 
-    /// The consumers of a subscription that a group shares, for any server and session: they last as long as
-    /// somebody of the group comes back in time.
+    /// Returns the consumers of a shared subscription. Their names are the same on every server and for every
+    /// session, and they expire unless a group member returns in time.
     pub fn shared(&self, group: &str, filter: &str) -> Vec<ConsumerConfig> {
         let above = level_above(filter).map(|(_, subject)| subject);
         let make = |subject: &str| {
@@ -159,7 +158,7 @@ impl Record {
     /// Reads a stored record.
     ///
     /// # Errors
-    /// The text for the log when it is none.
+    /// Returns a message for the log if the record is invalid.
     pub fn decode(json: &[u8]) -> Result<Record, String> {
         if json.trim_ascii_start().starts_with(b"[") {
             return Err("record is no object".to_owned());
@@ -177,7 +176,7 @@ impl Record {
         json::to_vec(self).unwrap_or_default()
     }
 
-    /// What all its consumers together may leave unacknowledged.
+    /// The sum of `max_ack_pending` over all its consumers.
     pub fn max_ack_pending_total(&self) -> i64 {
         self.cons.values().chain(&self.pubrel).map(|consumer| consumer.max_ack_pending).sum()
     }

@@ -27,7 +27,7 @@ const SOURCE: &[u8] = b"Nmqtt-RSource";
 pub struct NewRetained<'a> {
     /// The topic it was published on.
     pub topic: &'a str,
-    /// How surely it is to arrive.
+    /// The QoS that it was published with.
     pub qos: QoS,
     /// The server's hash.
     pub origin: &'a str,
@@ -67,7 +67,7 @@ impl NewRetained<'_> {
 /// A retained message that was loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retained {
-    /// How surely it is to arrive.
+    /// The QoS that it was published with.
     pub qos: QoS,
     /// The server that has stored it.
     pub origin: String,
@@ -77,11 +77,11 @@ pub struct Retained {
     pub header: Vec<u8>,
     /// The payload; empty if it was removed.
     pub payload: Vec<u8>,
-    /// Seconds since it was stored, as far as that matters.
+    /// Seconds since it was stored; set only if the message expires.
     pub age: u64,
 }
 
-/// What older servers have stored.
+/// The JSON format of older servers.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Legacy {
@@ -92,7 +92,7 @@ struct Legacy {
     subject: Option<String>,
 }
 
-/// The subject of a message that a server has stored that had one subject for all.
+/// Extracts the subject from a message of an older server, which stored all retained messages under one subject.
 pub fn subject_of_older(payload: &[u8]) -> Option<String> {
     serde_json::from_slice::<Legacy>(payload).ok()?.subject
 }
@@ -101,7 +101,7 @@ impl Retained {
     /// Reads a stored message.
     ///
     /// # Errors
-    /// The text for the log when it is none.
+    /// Returns a message for the log if the stored message is invalid.
     pub fn decode(header: Vec<u8>, payload: Vec<u8>) -> Result<Retained, String> {
         let invalid = || "invalid retained message flags".to_owned();
         let text = |name| String::from_utf8_lossy(headers::get(&header, name).unwrap_or_default());

@@ -1,4 +1,4 @@
-//! What the threads that deliver to a client of MQTT share with its connection.
+//! The session state that an MQTT connection shares with the threads that deliver to it.
 
 use super::deliveries::Deliveries;
 use super::names::IdHash;
@@ -10,15 +10,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
 
-/// Messages that are held back for a new subscription take at most this much; beyond it they overtake its
-/// retained messages.
+/// Size limit for live messages held back for a new subscription. Beyond it, they overtake its retained messages.
 const MAX_HELD_BYTES: usize = 1024 * 1024;
 
-/// What is held back for new subscriptions.
+/// Live messages held back until the retained messages of new subscriptions are sent.
 #[derive(Default)]
 struct Held {
     packets: Vec<u8>,
-    /// Subjects of messages among them that are retained as well: they must not come twice.
+    /// The subjects of held messages that are also retained, whose retained copy must not be sent as well.
     retained: Vec<Box<[u8]>>,
 }
 
@@ -28,27 +27,27 @@ pub struct Session {
     pub client: Arc<ClientShared>,
     /// For messages to the connection on its reactor.
     pub reactors: Arc<Reactors>,
-    /// What it speaks.
+    /// The client's protocol version.
     pub version: Version,
-    /// What its client id is known by.
+    /// The hash of the client id.
     pub hash: IdHash,
-    /// The longest packet that it takes.
+    /// The largest packet that the client accepts.
     pub max_packet_bytes: usize,
-    /// Unanswered packets that it takes.
+    /// The most unacknowledged packets that the client accepts.
     limit: AtomicU16,
-    /// What it has not acknowledged. Made on first use: most sessions are idle or use QoS 0.
+    /// The unacknowledged packets. Allocated on first use: most sessions are idle or use QoS 0.
     deliveries: Mutex<Option<Box<Deliveries>>>,
     /// Packets for new subscriptions whose retained messages are not sent yet.
     held: Mutex<Option<Box<Held>>>,
-    /// Messages of the client that JetStream has not confirmed; see [`Session::sent`].
+    /// The number of requests sent that JetStream has to confirm; see [`Session::sent`].
     sent: AtomicU32,
     confirmed: AtomicU32,
-    /// Retained messages with QoS 1, each of which takes two confirmations.
+    /// The packet ids of retained QoS 1 messages, each of which needs two confirmations.
     doubly: Mutex<Vec<u16>>,
 }
 
 impl Session {
-    /// The session of a client that takes packets up to that length, and `limit` unanswered ones.
+    /// Creates the session of a client that accepts packets up to `max_packet_bytes`, and `limit` unacknowledged ones.
     pub fn new(
         client: Arc<ClientShared>,
         reactors: Arc<Reactors>,
@@ -72,7 +71,7 @@ impl Session {
         })
     }
 
-    /// What the client has not acknowledged.
+    /// Locks and returns the unacknowledged packets.
     pub fn deliveries(&self) -> MappedMutexGuard<'_, Deliveries> {
         let new = || {
             let limit = self.limit.load(Ordering::Relaxed);
@@ -83,12 +82,12 @@ impl Session {
         })
     }
 
-    /// Whether a packet that the client has to answer was ever sent.
+    /// Whether a packet that needs an acknowledgement was ever sent.
     pub fn has_deliveries(&self) -> bool {
         self.deliveries.lock().is_some()
     }
 
-    /// Changes the number of unanswered packets that the client takes.
+    /// Changes the limit of unacknowledged packets.
     pub fn set_limit(&self, limit: u16) {
         self.limit.store(limit, Ordering::Relaxed);
         if let Some(deliveries) = self.deliveries.lock().as_mut() {
@@ -96,13 +95,13 @@ impl Session {
         }
     }
 
-    /// Packets of new subscriptions are held back from now on.
+    /// Starts holding back live messages for new subscriptions.
     pub fn hold(&self) {
         self.held.lock().get_or_insert_default();
     }
 
-    /// Holds a packet back, if packets of new subscriptions still are and there is room. `retained` is the
-    /// subject of a message that is retained, too.
+    /// Holds a packet back and returns `true`, unless holding has ended or the buffer is full. `retained` is the
+    /// message's subject if it is also retained.
     pub fn held(&self, retained: Option<&[u8]>, put: impl FnOnce(&mut Vec<u8>)) -> bool {
         match &mut *self.held.lock() {
             Some(held) if held.packets.len() < MAX_HELD_BYTES => {
@@ -120,8 +119,7 @@ impl Session {
         held.as_ref().is_some_and(|held| held.retained.iter().any(|other| **other == *subject))
     }
 
-    /// Appends what was held back. To be called again when that was handed over, until it returns `false`:
-    /// then nothing is held back any more.
+    /// Appends the held packets. Hand them over and call again until it returns `false`, which ends the holding.
     pub fn take_held(&self, out: &mut Vec<u8>) -> bool {
         let mut held = self.held.lock();
         let Some(waiting) = held.as_mut().filter(|held| !held.packets.is_empty()) else {
@@ -132,28 +130,28 @@ impl Session {
         true
     }
 
-    /// The client has sent a message that JetStream has to confirm.
+    /// Counts a request that JetStream has to confirm.
     pub fn sent(&self) {
         self.sent.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// JetStream has confirmed one.
+    /// Counts a confirmation from JetStream.
     pub fn confirmed(&self) {
         self.confirmed.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How many were confirmed, and whether that is all.
+    /// Returns the number of confirmations, and whether all requests are confirmed.
     pub fn progress(&self) -> (u32, bool) {
         let confirmed = self.confirmed.load(Ordering::Relaxed);
         (confirmed, confirmed == self.sent.load(Ordering::Relaxed))
     }
 
-    /// That message is stored twice, and acknowledged when both are.
+    /// Notes that this packet is stored twice and may be acknowledged only after both confirmations.
     pub fn await_both(&self, id: u16) {
         self.doubly.lock().push(id);
     }
 
-    /// One of the two is. Whether it is the second one.
+    /// Counts one of the two confirmations of a packet. Returns `true` for the second.
     pub fn one_of_both(&self, id: u16) -> bool {
         let mut doubly = self.doubly.lock();
         match doubly.iter().position(|other| *other == id) {
@@ -166,8 +164,7 @@ impl Session {
     }
 }
 
-/// The sessions whose clients publish with QoS 1 or 2, by the connection's id: answers of JetStream find them
-/// here.
+/// The sessions of clients that publish with QoS 1 or 2, by connection id, for routing JetStream's responses.
 #[derive(Default)]
 pub struct Publishers(RwLock<HashMap<u64, Arc<Session>, ahash::RandomState>>);
 
@@ -177,12 +174,12 @@ impl Publishers {
         self.0.read().get(&cid).cloned()
     }
 
-    /// Its client publishes.
+    /// Registers the session of a publishing client.
     pub fn add(&self, session: &Arc<Session>) {
         self.0.write().insert(session.client.cid, session.clone());
     }
 
-    /// The connection has ended.
+    /// Removes the session of a closed connection.
     pub fn remove(&self, cid: u64) {
         self.0.write().remove(&cid);
     }

@@ -1,7 +1,7 @@
-//! What the server does for Sparkplug B: births are kept as certificates, deaths get the time at which
-//! they are delivered (spec 09 §25).
+//! Sparkplug B support: birth messages are retained as certificates, and death messages are stamped with their
+//! delivery time (spec 09 §25).
 
-/// What a topic is in Sparkplug.
+/// The Sparkplug message type of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Certificate {
     /// NBIRTH or DBIRTH.
@@ -12,14 +12,14 @@ pub enum Certificate {
     KeptBirth,
 }
 
-/// Where births are kept: topic and subject.
+/// The topic prefix under which birth certificates are retained.
 pub const KEPT_TOPIC: &str = "$sparkplug/certificates/";
 /// The same as a subject.
 pub const KEPT_SUBJECT: &str = "$sparkplug.certificates.";
 /// The namespace, `spBv1.0/` as a topic.
 const NAMESPACE: &[u8] = b"spBv1//0.";
 
-/// What messages of that subject are in Sparkplug; nothing for nearly all.
+/// Returns the Sparkplug message type of a subject, or `None` for any other subject.
 #[inline]
 pub fn certificate(subject: &[u8]) -> Option<Certificate> {
     match subject.first() {
@@ -47,7 +47,7 @@ fn parse(subject: &[u8], is_kept: bool) -> Option<Certificate> {
 /// The payload of a death with `now` (milliseconds since the epoch) as its time. A payload that is no
 /// Protocol Buffers message stays as it is.
 pub fn with_time(payload: &[u8], now: u64) -> Vec<u8> {
-    /// Field 1, a number.
+    /// The Protocol Buffers key of field 1 as a varint.
     const TIMESTAMP: u64 = 1 << 3;
     let mut out = Vec::with_capacity(payload.len() + 11);
     let put_time = |out: &mut Vec<u8>| {

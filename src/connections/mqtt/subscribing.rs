@@ -1,9 +1,8 @@
 //! SUBSCRIBE and UNSUBSCRIBE (spec 09 §20 and §32).
 //!
-//! A filter has one subscription for messages as they are published, and consumers for those with QoS 1 and 2.
-//! The first begins at once; its messages are held back until the retained ones are sent, so that an old state
-//! never follows a new one. The consumers keep their messages until somebody subscribes to what they deliver,
-//! which comes last.
+//! A filter has one subscription for live messages, and consumers for QoS 1 and 2 messages. The live subscription
+//! starts at once, but its messages are held back until the retained ones are sent, so that an old state never
+//! follows a new one. The consumers' deliver subjects are subscribed last; until then they keep their messages.
 
 use super::connection::{Connection, TIMER_RETAINED, type_of};
 use super::names::{begins_with_wildcard, level_above};
@@ -24,16 +23,16 @@ use parser::mqtt::{
 use parser::quote::quote;
 use std::sync::Arc;
 
-/// How often a client is looked at that takes retained messages slowly.
+/// The polling interval for a client that reads retained messages slowly.
 const LOOK_MS: u64 = 10;
-/// What a filter begins with whose messages a group shares, in MQTT 5.
+/// The filter prefix of an MQTT 5 shared subscription.
 const SHARED: &str = "$share/";
-/// A subject like those that consumers deliver to.
+/// A sample deliver subject, for permission checks.
 const ANY_DELIVERY: &[u8] = b"$MQTT.sub.any";
 /// The code of 3.1.1 for a filter that is refused.
 const REFUSED: u8 = 0x80;
 
-/// A filter that the sessions are asked about.
+/// A filter of the SUBSCRIBE that was sent to the session engine.
 struct Asked {
     /// Its place in the packet.
     at: usize,
@@ -45,30 +44,30 @@ struct Asked {
     consumers: Vec<Consumer>,
 }
 
-/// A SUBSCRIBE or UNSUBSCRIBE that is being dealt with.
+/// A SUBSCRIBE or UNSUBSCRIBE in progress.
 pub(super) struct Subscribing {
     packet_id: PacketId,
     codes: Vec<u8>,
     asked: Vec<Asked>,
-    /// It has been answered; retained messages are still coming.
+    /// SUBACK was sent; retained messages are still coming.
     is_answered: bool,
-    /// Another packet of this kind waits for its end.
+    /// Another SUBSCRIBE or UNSUBSCRIBE waits for this one to finish.
     is_awaited: bool,
 }
 
 impl Subscribing {
-    /// Whether no packets are taken meanwhile.
+    /// Whether packet handling is suspended meanwhile.
     pub fn holds_packets(&self) -> bool {
         !self.is_answered || self.is_awaited
     }
 
-    /// Whether a packet waits until the one before it is done with.
+    /// Whether a packet with this first byte must wait for the one in progress.
     pub fn has_to_wait(first: u8) -> bool {
         matches!(type_of(first), packet_type::SUBSCRIBE | packet_type::UNSUBSCRIBE)
     }
 }
 
-/// A filter as NATS knows it.
+/// A topic filter converted to a NATS subject and queue group.
 struct Parsed {
     subject: String,
     group: Option<String>,
@@ -107,7 +106,7 @@ impl Parsed {
 }
 
 impl Connection {
-    /// SUBSCRIBE.
+    /// Handles a SUBSCRIBE.
     pub(super) fn subscribe(&mut self, io: &mut Io<'_>, packet: &Subscribe<'_>) {
         if self.trace {
             trace::filters(self.shared(), "SUBSCRIBE", packet.filters, packet.packet_id);
@@ -213,7 +212,7 @@ impl Connection {
         }
     }
 
-    /// Subscribes to messages as they are published. Whether that is new.
+    /// Subscribes to live messages. Returns the filter and whether it is new.
     fn subscribe_live(&mut self, parsed: &Parsed) -> Result<(Arc<Filter>, bool), (bool, String)> {
         let Some(session) = self.session.clone() else { return Err((false, String::new())) };
         let parts = parsed.parts();
@@ -238,7 +237,7 @@ impl Connection {
         Ok((filter, true))
     }
 
-    /// The subscription for messages as they are published that has this sid.
+    /// Returns the live subscription with this sid.
     fn live(&self, sid: &str) -> Option<(Arc<Subscription>, Arc<Filter>)> {
         let sub = self.shared().subscription(sid.as_bytes())?;
         let Receiver::Live(_, filter) = Receiver::of(&sub)? else { return None };
@@ -246,7 +245,7 @@ impl Connection {
         Some((sub, filter))
     }
 
-    /// The sessions have done their part.
+    /// Sends SUBACK once the session engine has created the consumers.
     pub(super) fn subscribed(&mut self, io: &mut Io<'_>, granted: Vec<Granted>, more: bool) {
         let Some(mut subscribing) = self.subscribing.take() else { return };
         for (asked, granted) in subscribing.asked.iter_mut().zip(granted) {
@@ -289,14 +288,14 @@ impl Connection {
         }
     }
 
-    /// Messages of subscriptions that have ended make room for others.
+    /// Sends queued packets, since ended subscriptions may have freed room in the in-flight window.
     fn go_on_without_ended(&mut self, io: &mut Io<'_>) {
         if self.has_consumers {
             self.catch_up(io);
         }
     }
 
-    /// Retained messages for the new subscriptions.
+    /// Sends a batch of retained messages for the new subscriptions.
     pub(super) fn retained(
         &mut self,
         io: &mut Io<'_>,
@@ -340,7 +339,7 @@ impl Connection {
         self.order(Work::TookRetained);
     }
 
-    /// Another SUBSCRIBE or UNSUBSCRIBE waits for the end of this one.
+    /// Pauses the connection because another SUBSCRIBE or UNSUBSCRIBE must wait for this one.
     pub(super) fn wait_for_retained(&mut self, io: &mut Io<'_>) {
         if let Some(subscribing) = &mut self.subscribing {
             subscribing.is_awaited = true;
@@ -348,7 +347,7 @@ impl Connection {
         }
     }
 
-    /// Lets messages through that had to wait for the retained ones.
+    /// Releases the live messages that were held back, subscribes to the consumers and resumes reading.
     fn finish_subscribing(&mut self, io: &mut Io<'_>) {
         let Some(subscribing) = self.subscribing.take() else { return };
         let Some(session) = self.session.clone() else { return };
@@ -375,7 +374,7 @@ impl Connection {
     ) {
         let Some(session) = self.session.clone() else { return };
         if consumers.is_empty() {
-            // It may have had some.
+            // The filter may have had consumers before its QoS was lowered.
             return self.end_consumers(filter);
         }
         if filter.qos() == QoS::ExactlyOnce && !self.has_releases {
@@ -419,7 +418,7 @@ impl Connection {
         }
     }
 
-    /// Ends the subscriptions of a filter. Whether there were any.
+    /// Ends the subscriptions of a filter. Returns whether there were any.
     fn end_filter(&mut self, parsed: &Parsed) -> bool {
         let mut found = false;
         for (sid, _) in parsed.parts() {
@@ -432,7 +431,7 @@ impl Connection {
         found
     }
 
-    /// The subscriptions of a session that there was before go on.
+    /// Restores the subscriptions of a resumed session.
     pub(super) fn restore(&mut self, restored: Vec<Restored>) {
         let mut gone = Vec::new();
         for Restored { filter: subject, qos, options, consumers } in restored {
@@ -453,12 +452,12 @@ impl Connection {
             }
         }
         if !gone.is_empty() {
-            // Its consumers would keep messages for nobody.
+            // Otherwise their consumers would keep collecting messages that are never delivered.
             self.order(Work::Unsubscribe(gone));
         }
     }
 
-    /// UNSUBSCRIBE.
+    /// Handles an UNSUBSCRIBE.
     pub(super) fn unsubscribe(&mut self, io: &mut Io<'_>, packet: &Unsubscribe<'_>) {
         if self.trace {
             trace::filters(self.shared(), "UNSUBSCRIBE", packet.filters, packet.packet_id);
@@ -499,9 +498,9 @@ impl Connection {
         }
     }
 
-    /// The record of the session knows it.
+    /// Sends UNSUBACK once the session record is updated.
     pub(super) fn unsubscribed(&mut self, io: &mut Io<'_>) {
-        // Filters that a restored session may not have any more are nobody's packet.
+        // An unsubscribe ordered by `restore` has no packet to acknowledge.
         let Some(subscribing) = self.subscribing.take() else { return };
         let version = self.session.as_ref().map_or(Version::V311, |session| session.version);
         let Subscribing { packet_id: id, codes, .. } = *subscribing;
@@ -514,8 +513,7 @@ impl Connection {
     }
 }
 
-/// What a consumer is known by among the deliveries of a session: the same in every process, as packet ids
-/// follow from it.
+/// Hashes a consumer name. The seeds are fixed because packet ids derive from the hash and must survive a restart.
 fn hash(name: &str) -> u64 {
     RandomState::with_seeds(1, 2, 3, 4).hash_one(name)
 }

@@ -5,19 +5,19 @@ use crate::core::peers::ClientShared;
 use parser::mqtt::topic::from_subject;
 use parser::mqtt::{Connect, Filters, PacketId, Publish, QoS, topic};
 
-/// A packet of the server that is about a packet id.
+/// Traces a sent packet that carries a packet id.
 #[cold]
 pub fn sent(client: &ClientShared, packet: &str, id: u16) {
     client.trace_op(Direction::Outbound, packet, Some(format!("pi={id}").as_bytes()));
 }
 
-/// A packet of the client that is about a packet id.
+/// Traces a received packet that carries a packet id.
 #[cold]
 pub fn received(client: &ClientShared, packet: &str, id: PacketId) {
     client.trace_op(Direction::Inbound, packet, Some(format!("pi={id}").as_bytes()));
 }
 
-/// CONNECT.
+/// Traces a CONNECT.
 #[cold]
 pub fn connect(client: &ClientShared, connect: &Connect<'_>, client_id: &str) {
     let mut text = format!("clientID={client_id}");
@@ -41,14 +41,14 @@ pub fn connect(client: &ClientShared, connect: &Connect<'_>, client_id: &str) {
     client.trace_op(Direction::Inbound, "CONNECT", Some(text.as_bytes()));
 }
 
-/// CONNACK.
+/// Traces a CONNACK.
 #[cold]
 pub fn connack(client: &ClientShared, present: bool, code: u8) {
     let text = format!("sp={present} rc={code}");
     client.trace_op(Direction::Outbound, "CONNACK", Some(text.as_bytes()));
 }
 
-/// PUBLISH of the client.
+/// Traces a PUBLISH from the client.
 #[cold]
 pub fn publish(client: &ClientShared, packet: &Publish<'_>, topic: &str) {
     let id = packet.packet_id.map_or(0, PacketId::get);
@@ -57,7 +57,7 @@ pub fn publish(client: &ClientShared, packet: &Publish<'_>, topic: &str) {
     client.trace_payload(Direction::Inbound, packet.payload, 0);
 }
 
-/// PUBLISH to a client.
+/// Traces a PUBLISH to the client.
 #[cold]
 pub fn delivered(
     client: &ClientShared,
@@ -82,7 +82,7 @@ fn publication(topic: &str, dup: bool, qos: QoS, retain: bool, size: usize, id: 
     text
 }
 
-/// SUBSCRIBE and UNSUBSCRIBE.
+/// Traces a SUBSCRIBE or UNSUBSCRIBE.
 #[cold]
 pub fn filters(client: &ClientShared, packet: &str, filters: Filters<'_>, id: PacketId) {
     let shown: Vec<String> = filters

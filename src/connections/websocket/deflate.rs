@@ -4,12 +4,12 @@
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 use std::cell::RefCell;
 
-/// What ends each compressed message, and is not sent.
+/// The trailer of each compressed message, which is not sent.
 const TAIL: [u8; 4] = [0, 0, 0xff, 0xff];
-/// The same, and an empty last block: the end of the data for the inflater.
+/// The trailer plus an empty final block, which ends the inflater's input.
 const END: [u8; 9] = [0, 0, 0xff, 0xff, 1, 0, 0, 0xff, 0xff];
-/// Inflaters that a thread keeps; more are in use only while as many connections are held back in
-/// the middle of a message.
+/// The number of inflaters that a thread caches. More are in use only while more connections are paused in the
+/// middle of a message.
 const INFLATERS_KEPT: usize = 4;
 
 thread_local! {
@@ -27,11 +27,11 @@ pub fn compress<'a>(pieces: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
                 out.reserve(input.len() / 4 + 64);
                 let (before, room) = (compressor.total_in(), out.capacity() - out.len());
                 let written = compressor.total_out();
-                // With room to write and no wrong order of flushes there is nothing that fails.
+                // This cannot fail: there is room for output, and the flushes come in a valid order.
                 let _ = compressor.compress_vec(input, out, flush);
                 let used = usize::try_from(compressor.total_in() - before).unwrap_or(0);
                 input = input.get(used..).unwrap_or_default();
-                // Where room is left over, everything has been said.
+                // Unused output space means that the compressor has nothing more to write.
                 if input.is_empty() && compressor.total_out() - written < room as u64 {
                     return;
                 }
@@ -46,12 +46,12 @@ pub fn compress<'a>(pieces: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
     out.truncate(out.len().saturating_sub(TAIL.len()));
 }
 
-/// Why a compressed message cannot be read on.
+/// Why a compressed message cannot be inflated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InflateError {
-    /// It is longer than it may be.
+    /// It exceeds the size limit.
     TooLong,
-    /// It is damaged, seen at this byte of it.
+    /// It is corrupt; the error was detected at this input offset.
     Corrupt(u64),
 }
 
@@ -59,12 +59,12 @@ pub enum InflateError {
 pub struct Inflating {
     message: Vec<u8>,
     used: usize,
-    /// Always there; it goes back to the thread at the end.
+    /// Always `Some` until the drop returns it to the thread's cache.
     inflater: Option<Decompress>,
-    /// Bytes that may still come out of it.
+    /// The number of bytes that it may still produce.
     room: u64,
     ended: bool,
-    /// What is wrong behind the bytes given out so far.
+    /// An error to report after the bytes that preceded it were returned.
     error: Option<InflateError>,
 }
 
@@ -89,10 +89,10 @@ impl Inflating {
         self.ended
     }
 
-    /// Puts what comes next into `out`, as much as there is room for, and returns how much that is.
+    /// Inflates as much as fits into `out`, and returns the number of bytes written.
     ///
     /// # Errors
-    /// When the message is damaged or too long; all that came before has been given out.
+    /// The message is corrupt or too long. All bytes before the error were returned by earlier calls.
     pub fn read(&mut self, out: &mut [u8]) -> Result<usize, InflateError> {
         let Some(inflater) = &mut self.inflater else { return Ok(0) };
         let mut filled = 0;

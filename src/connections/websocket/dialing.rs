@@ -1,7 +1,7 @@
 //! The client's side of a WebSocket connection: leafnodes reach a hub that way (spec 05 §8.4).
 //!
-//! [`Dialing`] is the layer of such a connection from its first byte on. It sends the HTTP request, reads the
-//! answer, and exchanges frames from then on, also for what came right behind the answer.
+//! [`Dialing`] is the connection's layer from the first byte on. It sends the HTTP upgrade request, reads the
+//! response, and then exchanges frames, including any that arrived together with the response.
 
 use super::frames::{Frames, Framing};
 use super::upgrade::accept_key;
@@ -9,12 +9,12 @@ use data_encoding::BASE64;
 use eventloop::{Decoded, Farewell, Layer, Staged};
 use std::fmt::Write as _;
 
-/// Headers of an answer.
+/// The most headers in a response.
 const MAX_HEADERS: usize = 64;
-/// Largest head of an answer.
+/// Size limit for the head of a response.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
 
-/// What is asked of the server.
+/// The parameters of the upgrade request.
 #[derive(Clone, Debug, Default)]
 pub struct Request {
     /// `host:port` of the server.
@@ -23,26 +23,26 @@ pub struct Request {
     pub path: String,
     /// Messages may be compressed.
     pub compression: bool,
-    /// The server need not have frames masked.
+    /// Ask the server to accept unmasked frames.
     pub no_masking: bool,
     /// Largest compressed message, before and after it is inflated.
     pub max_message_bytes: u64,
 }
 
-/// See the module.
+/// The client-side WebSocket layer of one connection.
 pub struct Dialing {
     wanted: Request,
-    /// What the server has to answer to the key.
+    /// The expected `Sec-WebSocket-Accept` value.
     accept: String,
     /// The request, until it is sent.
     request: Vec<u8>,
-    /// The answer as far as it has come.
+    /// The part of the response received so far.
     head: Vec<u8>,
     frames: Option<Frames>,
 }
 
 impl Dialing {
-    /// A connection that asks for this; `key` is 16 random bytes.
+    /// Creates the layer and its upgrade request; `key` is 16 random bytes.
     pub fn new(wanted: Request, key: [u8; 16]) -> Dialing {
         let key = BASE64.encode(&key);
         let path = wanted.path.trim_matches('/');
@@ -69,7 +69,7 @@ impl Dialing {
         }
     }
 
-    /// Judges the answer: how frames are exchanged.
+    /// Validates the response and returns the negotiated framing.
     fn judge(&self, head: &[u8]) -> Result<Framing, String> {
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut response = httparse::Response::new(&mut headers);
@@ -134,7 +134,7 @@ impl Layer for Dialing {
         let rest = self.head.split_off(end);
         let framing = self.judge(&self.head)?;
         self.head = Vec::new();
-        // What is left is a part of what was just received.
+        // The remainder is part of what was just received, so it fits in the buffer.
         let Some(room) = buffer.get_mut(..rest.len()) else { return Ok(Decoded::default()) };
         room.copy_from_slice(&rest);
         self.frames.insert(Frames::new(framing, Vec::new())).decode(buffer, rest.len())

@@ -1,11 +1,11 @@
 //! The layer of WebSocket frames between a connection's socket and its protocol (spec 09 §7 to §9).
 //!
-//! What comes in is unmasked where it was read, and given on without the headers. Compressed
-//! messages are gathered and inflated piece by piece, as fast as the protocol takes them. What goes
-//! out keeps its buffers: headers stand between them.
+//! Input is unmasked in the read buffer and passed on without frame headers. Compressed messages are gathered, then
+//! inflated piece by piece as the protocol consumes them. Output is not copied: frame headers are inserted between
+//! its buffers.
 //!
-//! Bounds: a compressed message of [`Framing::max_message_bytes`], pongs of [`PONG_BYTES`], and what
-//! one read brought behind a compressed message. An idle connection keeps none of these.
+//! Bounds: one compressed message of [`Framing::max_message_bytes`], pongs of [`PONG_BYTES`], and the rest of the
+//! read that followed a compressed message. An idle connection keeps none of these.
 
 use super::deflate::{InflateError, Inflating, compress};
 use eventloop::{Chunk, Decoded, Farewell, Layer, SHORT_BYTES, Staged};
@@ -19,7 +19,7 @@ use std::ops::Range;
 const BROWSER_FRAME_BYTES: usize = 4096;
 /// A flush of this much or less is not worth compressing.
 const PLAIN_BYTES: usize = 64;
-/// Slices of shared payload from this size on are sent from where they are.
+/// Slices of a shared payload of at least this size are referenced instead of copied.
 const REFERENCE_BYTES: usize = 1024;
 /// Pongs that may wait for the socket. Beyond that only the last ping is answered, which is all that
 /// RFC 6455 asks for.
@@ -29,18 +29,18 @@ const MESSAGE_PAYLOADS: u64 = 8;
 const MAX_MESSAGE_BYTES: u64 = 64 * 1024 * 1024;
 const DEFAULT_PAYLOAD_BYTES: u64 = 1024 * 1024;
 
-/// How frames are exchanged with a peer, as the upgrade came to.
+/// The framing that the upgrade negotiated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Framing {
     /// The peer masks what it sends.
     pub masked: bool,
-    /// This side masks what it sends, as the one that has connected.
+    /// This side masks what it sends, because it is the client.
     pub masks: bool,
     /// Messages may be compressed.
     pub deflate: bool,
     /// The peer is a browser: it gets small frames.
     pub browser: bool,
-    /// The peer takes no compressed message in several frames.
+    /// The peer does not accept a compressed message that is split into several frames.
     pub whole_when_compressed: bool,
     /// Largest compressed message, before and after it is inflated.
     pub max_message_bytes: u64,
@@ -55,13 +55,13 @@ impl Framing {
     }
 }
 
-/// What was read behind a compressed message and waits until that is inflated and used.
+/// Input that followed a compressed message and waits until that message is inflated and consumed.
 struct Backlog {
     inflating: Option<Inflating>,
     input: Vec<u8>,
-    /// Frames from here on have not been looked at.
+    /// The offset of the first unparsed frame.
     at: usize,
-    /// Payload in `input` that found no room.
+    /// Payload in `input` that did not fit in the read buffer.
     payload: Range<usize>,
 }
 
@@ -69,30 +69,29 @@ struct Backlog {
 pub struct Frames {
     framing: Framing,
     decoder: Decoder,
-    /// What goes before the next messages: the answer to the upgrade, which is sent before anything
-    /// is read, and then pongs.
+    /// Bytes to send before the next messages: first the upgrade response, which is sent before anything is read,
+    /// and later pongs.
     urgent: Vec<u8>,
     /// The compressed message that is being gathered.
     message: Vec<u8>,
     backlog: Option<Box<Backlog>>,
-    /// The peer's mistake, told of when all before it was given on.
+    /// The peer's protocol error, reported once the bytes before it have been passed on.
     mistake: Option<Box<str>>,
-    /// The payload of the close frame that the peer gets, where the layer knows better than the
-    /// state machine what it should say.
+    /// The payload of the close frame, if this layer rather than the state machine determines it.
     goodbye: Option<Box<[u8]>>,
     closed: bool,
-    /// Makes the next mask.
+    /// The state of the mask generator.
     random: u64,
 }
 
-/// What one event came to.
+/// The result of handling one decoder event.
 enum Step {
     /// Payload of a message that is not compressed.
     Payload(usize),
     /// A compressed message is complete.
     Inflate(Inflating),
     Nothing,
-    /// The peer says goodbye.
+    /// The peer sent a close frame.
     End,
 }
 
@@ -172,7 +171,7 @@ impl Frames {
         }
     }
 
-    /// The peer made a mistake, with `filled` bytes before it still to be given on.
+    /// Handles a protocol error of the peer. It is deferred if `filled` bytes before it must still be passed on.
     fn fail(&mut self, fault: Fault, filled: usize) -> Result<Decoded, String> {
         let (code, text) = match fault {
             Fault::Frame(violation) => (close_code::PROTOCOL_ERROR, violation.to_string()),
@@ -191,7 +190,7 @@ impl Frames {
         Ok(Decoded { filled, more: true, answers: !self.urgent.is_empty(), ended: false })
     }
 
-    /// Goes on with what was read behind a compressed message; `filled` bytes of `buffer` are used.
+    /// Continues decoding the backlog; the first `filled` bytes of `buffer` are already used.
     fn work_off(&mut self, buffer: &mut [u8], mut filled: usize) -> Result<Decoded, String> {
         let mut ended = false;
         while let Some(mut backlog) = self.backlog.take() {
@@ -306,7 +305,7 @@ impl Layer for Frames {
                 Ok(Step::Nothing) => {}
                 Ok(Step::End) => ended = true,
                 Ok(Step::Inflate(inflating)) => {
-                    // It may become longer than what is left of the buffer.
+                    // The inflated message may not fit in the rest of the buffer.
                     let input = received.get(pos..).unwrap_or_default().to_vec();
                     let inflating = Some(inflating);
                     self.backlog =
@@ -356,11 +355,11 @@ impl Layer for Frames {
     }
 }
 
-/// Masks keep proxies from taking what is sent for something else; between servers nobody gains by guessing
-/// them.
+/// Seeds the mask generator. Masks only keep proxies from misreading the data; between servers they need not be
+/// unpredictable.
 fn random_seed() -> u64 {
     let mut seed = [0; 8];
-    // Without randomness of the system, masks are the same every time.
+    // If the system has no randomness, the masks are the same on every connection.
     let _ = getrandom::fill(&mut seed);
     u64::from_le_bytes(seed) | 1
 }
@@ -373,7 +372,7 @@ fn in_small_frames(
     recycle: &mut dyn FnMut(Vec<u8>),
 ) {
     let mut copied: Vec<u8> = Vec::new();
-    // Payload of the frame that is still to come.
+    // The payload bytes still missing from the current frame.
     let mut left = 0;
     for chunk in whole {
         let bytes = chunk.bytes();

@@ -1,13 +1,13 @@
 //! Clients over WebSocket (spec 09, part A).
 //!
-//! * [`upgrade`]: the HTTP request that a connection begins with, judged;
+//! * [`upgrade`]: validation of the HTTP upgrade request;
 //! * [`origin`]: which pages may connect;
-//! * [`opening`]: a connection from the accepted socket to the answer of that request;
+//! * [`opening`]: a connection from accept to the upgrade response;
 //! * [`frames`]: the layer between the socket and the protocol from then on;
 //! * [`deflate`]: compression of messages;
-//! * [`dialing`]: the other side, for leafnodes that connect to a hub.
+//! * [`dialing`]: the client side, for leafnodes that connect to a hub.
 //!
-//! Behind the upgrade such a connection is a [`Client`](crate::connections::client::Client) like any other.
+//! After the upgrade, the connection is a [`Client`](crate::connections::client::Client) like any other.
 
 pub mod deflate;
 pub mod dialing;
@@ -29,11 +29,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use upgrade::Rules;
 
-/// Time for handshake and upgrade where none is configured. The reference waits for ever, and
-/// whoever connects and says nothing keeps a socket of it.
+/// The default timeout for handshake and upgrade. The reference has none, so a silent peer holds a socket there
+/// forever.
 const DEFAULT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where the port really listens.
+/// The bound address of the port, and its connect URLs.
 struct Listening {
     address: SocketAddr,
     connect_urls: Vec<String>,
@@ -41,7 +41,7 @@ struct Listening {
 
 /// The server's WebSocket port.
 pub struct Port {
-    /// The host that it was told to listen on.
+    /// The configured listen host.
     pub host: String,
     advertise: String,
     listening: OnceLock<Listening>,
@@ -53,7 +53,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// The port that the options ask for, if they do. It does not listen yet.
+    /// Creates the port, or returns `None` if none is configured. It does not listen yet.
     pub fn new(o: &Options, tls: Option<Arc<ServerTls>>) -> Option<Arc<Port>> {
         let websocket = &o.websocket;
         if !websocket.port.is_set() {
@@ -73,14 +73,14 @@ impl Port {
         Some(Arc::new(port))
     }
 
-    /// It listens there.
+    /// Records the address that the port listens on.
     ///
     /// # Errors
-    /// When what is to be advertised is no address.
+    /// The advertised address is invalid.
     pub fn listens(&self, address: SocketAddr) -> Result<(), HostPortError> {
         let interfaces = host::interface_addresses();
         let urls = connect_urls(&self.advertise, &self.host, address.port(), &interfaces)?;
-        // A port is opened once.
+        // The port is opened only once, so this cannot fail.
         let _ = self.listening.set(Listening { address, connect_urls: urls.urls });
         Ok(())
     }
@@ -90,25 +90,25 @@ impl Port {
         self.listening.get().map(|listening| listening.address)
     }
 
-    /// Where clients reach this server over WebSocket, for servers that tell their own clients.
+    /// This server's WebSocket URLs, which other servers pass on to their clients.
     pub fn connect_urls(&self) -> &[String] {
         self.listening.get().map_or(&[], |listening| &listening.connect_urls)
     }
 
-    /// Takes over what a reload may change, for connections to come.
+    /// Applies the reloadable options to new connections.
     pub fn reconfigure(&self, o: &Options, tls: Option<Arc<ServerTls>>) {
         *self.tls.write() = tls;
         let limit = frames::Framing::message_limit(i64::from(o.max_payload));
         self.max_message_bytes.store(limit, Ordering::Relaxed);
     }
 
-    /// TLS for handshakes to come, if the port does TLS.
+    /// The TLS configuration for new handshakes, if the port uses TLS.
     pub fn tls(&self) -> Option<Arc<ServerTls>> {
         self.tls.read().clone()
     }
 }
 
-/// What the close frame of a connection says that ended for this reason (spec 09 §8).
+/// Maps a close reason to the status code of the close frame (spec 09 §8).
 pub fn close_code(reason: ClosedState) -> u16 {
     match reason {
         ClosedState::ClientClosed => code::NORMAL,

@@ -1,5 +1,5 @@
-//! A connection to the WebSocket port until its upgrade is answered: PROXY protocol header, TLS
-//! handshake, HTTP request, in this order (spec 09 §3 and §4). What follows is a client's.
+//! A connection to the WebSocket port until its upgrade is answered: PROXY protocol header, TLS handshake, HTTP
+//! request, in this order (spec 09 §3 and §4). After that it becomes a client or leafnode connection.
 
 use super::Port;
 use super::upgrade::{Protocol, Refusal, Upgrade};
@@ -18,23 +18,23 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Time for a PROXY protocol header, as on the client port.
+/// Timeout for a PROXY protocol header, as on the client port.
 const PROXY_TIMEOUT_MS: u64 = 5_000;
-/// Largest head of a request: one read block. Cookies are what makes them long.
+/// Size limit for the head of a request: one read block. Cookies can make heads long.
 const MAX_HEAD_BYTES: usize = 60 * 1024;
 
 enum Stage {
     Proxy(proxy::Decoder),
-    /// The first bytes tell whether the peer speaks TLS, as it should.
+    /// Waiting for the first bytes, to check that the peer speaks TLS.
     Sniff,
     Handshake,
-    /// This much of the request was searched for its end.
+    /// Reading the request; this many bytes were already searched for the end of its head.
     Request(usize),
     /// Answered and to be closed.
     Refused,
 }
 
-/// See the module.
+/// The state machine of a WebSocket connection before its upgrade.
 pub struct Opening {
     server: Arc<ServerConnections>,
     port: Arc<Port>,
@@ -42,9 +42,9 @@ pub struct Opening {
     reactor: usize,
     /// The socket's peer.
     pub peer: SocketAddr,
-    /// Where a proxy says that the client is.
+    /// The client's address according to the PROXY header.
     pub proxied: Option<SocketAddr>,
-    /// What the TLS handshake came to.
+    /// The result of the TLS handshake.
     pub tls: Option<TlsState>,
     stage: Stage,
     /// Tick at which the stage ends.
@@ -56,7 +56,7 @@ fn ticks(time: Duration) -> u64 {
 }
 
 fn taken(used: usize) -> Taken {
-    // Any further byte may complete what is waited for.
+    // Any further byte may complete the stage.
     Taken { used, wanted: 0, more: false, secure: false }
 }
 
@@ -90,17 +90,17 @@ impl Opening {
     fn enter(&mut self, io: &mut Io<'_>, stage: Stage, after_ms: u64) {
         self.stage = stage;
         self.deadline = io.now.saturating_add(after_ms);
-        // The client's first PING takes the place of this timer.
+        // Reuse the ping timer, which the client rearms after the upgrade.
         io.arm(TIMER_PING, after_ms);
     }
 
-    /// Waits for TLS or the request; the time is for both.
+    /// Waits for the TLS handshake or the request; one timeout covers both.
     fn greet(&mut self, io: &mut Io<'_>) {
         let stage = if self.port.tls().is_some() { Stage::Sniff } else { Stage::Request(0) };
         self.enter(io, stage, ticks(self.port.handshake_timeout));
     }
 
-    /// Logs behind the name that the reference's HTTP server has.
+    /// Logs an error with the prefix that the reference's HTTP server uses.
     fn report(&self, text: fmt::Arguments<'_>) {
         self.server.log.errorf(format_args!("websocket: {text}"));
     }
@@ -121,7 +121,7 @@ impl Opening {
         self.server.log.errorf(format_args!("{peer} - websocket handshake error: {reason}"));
     }
 
-    /// Bytes arrived. With an [`Upgrade`] the connection is a client's from now on.
+    /// Handles received bytes. Returns an [`Upgrade`] once the request is accepted.
     pub fn input(&mut self, io: &mut Io<'_>, bytes: &[u8]) -> (Taken, Option<Upgrade>) {
         let mut pos = 0;
         if let Stage::Proxy(decoder) = &mut self.stage {
@@ -154,7 +154,7 @@ impl Opening {
                 let upgrade = self.requested(io, rest, end);
                 (taken(bytes.len()), upgrade)
             }
-            // The handshake's bytes do not come here; those of a refused peer do not count.
+            // TLS handshake bytes never arrive here, and a refused peer's input is dropped.
             Stage::Proxy(_) | Stage::Handshake | Stage::Refused => (taken(bytes.len()), None),
         }
     }
@@ -200,13 +200,13 @@ impl Opening {
         }
     }
 
-    /// The TLS handshake has ended well.
+    /// Continues after a completed TLS handshake.
     pub fn secured(&mut self, session: &CommonState) {
         self.tls = Some(TlsState::of(session, false));
         self.stage = Stage::Request(0);
     }
 
-    /// A whole request is there, up to `end`.
+    /// Handles a complete request head, which ends at `end`.
     fn requested(&mut self, io: &mut Io<'_>, bytes: &[u8], end: usize) -> Option<Upgrade> {
         let (head, behind) = bytes.split_at_checked(end)?;
         let mut upgrade = match self.port.rules.judge(head) {
@@ -224,7 +224,7 @@ impl Opening {
         }
         let acceptor = self.server.leafnodes().and_then(|leafnodes| leafnodes.acceptor.as_ref());
         if upgrade.protocol == Protocol::Leafnode && acceptor.is_none() {
-            // Like the reference without such a port, which agrees before it looks.
+            // As the reference does, accept the upgrade and only then close for lack of a leafnode port.
             io.reply().extend_from_slice(&upgrade.response);
             self.server.log.errorf(format_args!("Not configured to accept leaf node connections"));
             self.stage = Stage::Refused;
@@ -235,7 +235,7 @@ impl Opening {
         Some(upgrade)
     }
 
-    /// The timer came due.
+    /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         if kind != TIMER_PING || matches!(self.stage, Stage::Refused) {
             return;
@@ -256,7 +256,7 @@ impl Opening {
         io.close(false);
     }
 
-    /// The connection ended before it was a client's.
+    /// Cleans up after the connection closed before its upgrade.
     pub fn closed(self, io: &Io<'_>, cause: &Cause) {
         if let (Stage::Proxy(decoder), Cause::Eof) = (&self.stage, cause) {
             self.warn_proxy(&decoder.eof_error());
@@ -276,8 +276,8 @@ impl Opening {
     }
 }
 
-/// The length of a request's head with its empty line, if it is all there. The first `searched`
-/// bytes had no end.
+/// Returns the length of a complete request head, including its empty line. The first `searched` bytes are known
+/// not to contain the end.
 fn head_end(bytes: &[u8], searched: usize) -> Option<usize> {
     const END: &[u8] = b"\r\n\r\n";
     let from = searched.saturating_sub(END.len() - 1);

@@ -1,9 +1,9 @@
-//! Which pages may connect (spec 09 §5): browsers say where a page comes from in `Origin`.
+//! Checks of the `Origin` header, in which browsers name the connecting page (spec 09 §5).
 
 use crate::base::config::options::websocket::WebsocketOptions;
 use crate::base::config::url::{Url, split_host_port};
 
-/// Where a page comes from, or a listener is.
+/// The scheme, host and port of a page or a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Place {
     scheme: String,
@@ -38,18 +38,18 @@ pub struct Origins {
 }
 
 impl Origins {
-    /// From validated options.
+    /// Builds the rules from validated options.
     pub fn new(o: &WebsocketOptions) -> Origins {
         let places = || o.allowed_origins.iter().filter_map(|origin| Place::of_url(origin).ok());
         let allowed = (!o.allowed_origins.is_empty()).then(|| places().collect());
         Origins { same: o.same_origin, allowed }
     }
 
-    /// Whether a page from `origin` may connect to the listener that it knows as `host`; `secure`
-    /// says whether that one does TLS. Other software than browsers names no origin.
+    /// Checks whether a page from `origin` may connect to the listener that it addresses as `host`; `secure` is
+    /// whether the listener uses TLS. Clients other than browsers send no origin and always pass.
     ///
     /// # Errors
-    /// Why it may not.
+    /// Returns the reason for the refusal.
     pub fn check(&self, origin: Option<&str>, host: &str, secure: bool) -> Result<(), String> {
         let Some(origin) = origin.filter(|origin| !origin.is_empty()) else { return Ok(()) };
         if !self.same && self.allowed.is_none() {

@@ -1,6 +1,6 @@
-//! The request that makes a WebSocket connection of an HTTP one, and its answer (spec 09 §4 to §6).
+//! The HTTP request that upgrades a connection to WebSocket, and its response (spec 09 §4 to §6).
 //!
-//! [`Rules::judge`] is given the head of the request and decides; it opens and waits for nothing.
+//! [`Rules::judge`] decides from the head of the request alone, without I/O.
 
 use super::frames::Framing;
 use super::origin::Origins;
@@ -11,19 +11,19 @@ use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use data_encoding::BASE64;
 use std::net::IpAddr;
 
-/// Headers of a request.
+/// The most headers in a request.
 const MAX_HEADERS: usize = 128;
 /// What RFC 6455 adds to the client's key.
 const ACCEPT_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const KEY_BYTES: usize = 16;
 const DEFLATE: &str = "permessage-deflate";
-/// Offers or accepts compression without memory of earlier messages.
+/// The header that offers or accepts compression without context takeover.
 pub(super) const TAKES_DEFLATE: &str = "Sec-WebSocket-Extensions: permessage-deflate; \
                              server_no_context_takeover; client_no_context_takeover\r\n";
 /// The header with which both sides agree that frames need no masks.
 pub(super) const NO_MASKING: &str = "Nats-No-Masking";
 
-/// What a client wants to speak, told by the end of the path.
+/// The protocol that a client selects by the end of the request path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     /// NATS, on any other path.
@@ -48,12 +48,12 @@ impl Refusal {
         Refusal { status, reason: reason.into() }
     }
 
-    /// The head is larger than it may be.
+    /// The request head exceeds the size limit.
     pub fn too_large() -> Refusal {
         Refusal::new("431 Request Header Fields Too Large", "request too large")
     }
 
-    /// The answer; the connection ends with it.
+    /// Builds the HTTP response, after which the connection is closed.
     pub fn response(&self) -> Vec<u8> {
         let phrase = self.status.split_once(' ').map_or("", |(_, phrase)| phrase);
         format!(
@@ -87,7 +87,7 @@ impl std::fmt::Debug for Cookies {
 }
 
 impl Cookies {
-    /// Adds them to a CONNECT where it does not say anything itself.
+    /// Fills empty credentials of a CONNECT from the cookies.
     pub fn fill_in(&self, options: &mut ConnectOptions) {
         for (field, cookie) in [
             (&mut options.jwt, &self.jwt),
@@ -105,14 +105,13 @@ impl Cookies {
 /// A request that is accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Upgrade {
-    /// What the client wants to speak.
+    /// The protocol that the client selected.
     pub protocol: Protocol,
-    /// The answer.
+    /// The HTTP response.
     pub response: Vec<u8>,
     /// How frames are exchanged.
     pub framing: Framing,
-    /// Where an HTTP proxy says that the client is. Good for the log and nothing else: anybody can
-    /// say so.
+    /// The client's address from `X-Forwarded-For`. Use it only for logging: any client can forge it.
     pub forwarded_for: Option<IpAddr>,
     /// Credentials, if there are any.
     pub cookies: Option<Box<Cookies>>,
@@ -128,11 +127,11 @@ pub struct Rules {
     mqtt: bool,
     /// Names of cookies: of the user JWT, the user, the password, the token.
     cookies: [String; 4],
-    /// Configured headers of the answer, each with its line end.
+    /// The configured response headers, each with its line end.
     headers: String,
 }
 
-/// What a server answers to a client's key.
+/// Computes the `Sec-WebSocket-Accept` value for a client's key.
 pub(super) fn accept_key(key: &str) -> String {
     let accept = digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{ACCEPT_GUID}").as_bytes());
     BASE64.encode(accept.as_ref())
@@ -151,7 +150,7 @@ impl<'a> Headers<'a> {
         self.all(name).next()
     }
 
-    /// Whether a list has that word.
+    /// Whether a comma-separated header contains that word.
     fn lists(&self, name: &'static str, word: &str) -> bool {
         let words = self.all(name).flat_map(|value| value.split(','));
         words.map(str::trim).any(|found| found.eq_ignore_ascii_case(word))
@@ -159,7 +158,7 @@ impl<'a> Headers<'a> {
 }
 
 impl Rules {
-    /// From validated options.
+    /// Builds the rules from validated options.
     pub fn new(o: &Options) -> Rules {
         let WebsocketOptions { jwt_cookie, user_cookie, pass_cookie, token_cookie, .. } =
             &o.websocket;
@@ -174,10 +173,10 @@ impl Rules {
         }
     }
 
-    /// Decides about a request; `head` is all of it, up to the empty line.
+    /// Validates an upgrade request; `head` is its complete head, up to the empty line.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// Returns the status and the reason if the request is refused.
     pub fn judge(&self, head: &[u8]) -> Result<Upgrade, Refusal> {
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut request = httparse::Request::new(&mut headers);
@@ -253,7 +252,7 @@ impl Rules {
         response.push_str("\r\n");
         let agent = headers.get("User-Agent").unwrap_or_default();
         let browser = protocol != Protocol::Leafnode && agent.starts_with("Mozilla/");
-        // Others claim to be Safari too, but have no version of their own.
+        // Other browsers also name Safari in their user agent, but without `Version/`.
         let safari = browser && agent.contains("Version/") && agent.contains("Safari/");
         Upgrade {
             protocol,
@@ -290,7 +289,7 @@ impl Rules {
     }
 }
 
-/// The value without the quotes it may have; `None` if it has a character that none may have.
+/// Returns the value without its optional quotes, or `None` if it has an invalid character.
 fn cookie_value(value: &str) -> Option<&str> {
     let bare = value.strip_prefix('"').and_then(|value| value.strip_suffix('"')).unwrap_or(value);
     let valid = |b: u8| (0x20..0x7f).contains(&b) && !matches!(b, b'"' | b';' | b'\\');

@@ -1,11 +1,11 @@
-//! The side of a leafnode connection that was connected to: it logs the other one in (spec 05 §8.5).
+//! The accepting side of a leafnode connection, which authenticates the peer (spec 05 §8.5).
 
 use super::*;
 use crate::base::tls::dn::DistinguishedName;
 use crate::core::server::Notice;
 
 impl Leaf {
-    /// An INFO of a peer that has connected: it wants compression.
+    /// Handles an INFO from an accepted peer, which asks for compression.
     pub(super) fn accepted_info(&mut self, io: &mut Io<'_>, info: &Info) {
         // Only the first one counts.
         if self.stage != Stage::AwaitsConnect || self.info.is_some() {
@@ -31,7 +31,7 @@ impl Leaf {
         }
     }
 
-    /// The peer says who it is.
+    /// Handles the peer's CONNECT and starts authentication.
     pub(super) fn connect(&mut self, io: &mut Io<'_>, connect: LeafConnect) {
         if self.stage != Stage::AwaitsConnect || self.connect.is_some() {
             return self.common.close(io, ClosedState::ProtocolViolation);
@@ -134,7 +134,7 @@ impl Leaf {
         }
     }
 
-    /// The password that was waited for has been checked.
+    /// Resumes the login with the result of the password check.
     pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
         if let Some(account) = self.checking.take() {
             io.resume();
@@ -146,7 +146,7 @@ impl Leaf {
         }
     }
 
-    /// The account of the login that was waited for is there, or the reason why it is not.
+    /// Resumes the login with the fetched account, or the error of the fetch.
     pub fn account_fetched(&mut self, io: &mut Io<'_>, fetched: Fetched) {
         if let Some(step) = self.login.account_fetched(&self.shared, fetched) {
             io.resume();
@@ -154,7 +154,7 @@ impl Leaf {
         }
     }
 
-    /// The authorization service has answered, or not in time.
+    /// Resumes the login after the auth callout responded or timed out.
     pub fn callout_answered(&mut self, io: &mut Io<'_>, outcome: Outcome) {
         if let Some(step) = self.login.callout_answered(&self.shared, outcome) {
             io.resume();
@@ -203,11 +203,11 @@ impl Leaf {
         self.common.close(io, denial.reason);
     }
 
-    /// The credentials are right: looks at the rest of what the peer has said, and binds it to the account.
+    /// After successful authentication, validates the rest of the CONNECT and binds the peer to the account.
     pub(super) fn granted(&mut self, io: &mut Io<'_>, account: Arc<Account>, user: Option<&User>) {
         let permissions = user.and_then(|user| user.permissions.clone());
         let Some(connect) = self.connect.take() else {
-            // It was let in before. With other rights it begins anew.
+            // The peer was already logged in. If its account or permissions changed, it must reconnect.
             let rights =
                 |of: &Option<Arc<Permissions>>| of.as_ref().map(|p| p.configured().clone());
             let same = rights(&permissions) == rights(&self.permissions)
@@ -275,7 +275,7 @@ impl Leaf {
         }
     }
 
-    /// A leafnode that has come back takes the place of the connection that it had.
+    /// Closes older connections of the same leafnode after it has reconnected.
     pub(super) fn replace_others(&self) {
         let Some(own) = &self.common.link else { return };
         let server = &self.common.server;

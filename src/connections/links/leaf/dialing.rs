@@ -1,9 +1,9 @@
-//! The side of a leafnode connection that has connected: it says who it is, and is bound to an account by its
-//! configuration (spec 05 §8.3).
+//! The dialing side of a leafnode connection: it sends CONNECT, and its configuration binds it to an account (spec
+//! 05 §8.3).
 
 use super::*;
 
-/// The token and the seed in a file of credentials.
+/// Extracts the JWT and the seed from a credentials file.
 fn credentials(content: &str) -> Option<(&str, &str)> {
     let mut found = content.lines().scan(false, |behind_title, line| {
         let was =
@@ -17,7 +17,7 @@ fn credentials(content: &str) -> Option<(&str, &str)> {
 }
 
 impl Leaf {
-    /// Waits for what the server says first; over WebSocket, that is asked for.
+    /// Waits for the remote server's first INFO; over WebSocket, requests the upgrade first.
     pub(super) fn await_info(&mut self, io: &mut Io<'_>) {
         let Some(dialed) = &self.dialed else { return };
         let options = &dialed.remote.options;
@@ -26,7 +26,7 @@ impl Leaf {
         io.arm(TIMER_INFO, millis(patience.unwrap_or(FIRST_INFO)));
         let Some(url) = dialed.remote.websocket() else { return };
         let mut key = [0; 16];
-        // The key only shows that the answer is one to this request.
+        // The key only ties the response to this request, so a failure to randomize it is harmless.
         let _ = getrandom::fill(&mut key);
         let max_payload = self.common.server.options().max_payload;
         let request = Request {
@@ -39,7 +39,7 @@ impl Leaf {
         io.add_layer(Box::new(Dialing::new(request, key)));
     }
 
-    /// An INFO of the server that was dialed.
+    /// Handles an INFO from the dialed server.
     pub(super) fn dialed_info(&mut self, io: &mut Io<'_>, info: Info) {
         let Some(dialed) = &self.dialed else { return };
         let place = dialed.remote.place;
@@ -86,10 +86,10 @@ impl Leaf {
         }
     }
 
-    /// Agrees on compression, then says who this is.
+    /// Negotiates compression, then sends CONNECT.
     pub(super) fn agree(&mut self, io: &mut Io<'_>, info: Info) {
         let configured = self.configured_compression();
-        // A hub that deflates WebSocket messages offers nothing else.
+        // A hub that deflates WebSocket messages offers no S2 compression.
         let deflates = self.dialed.as_ref().is_some_and(|d| d.remote.options.websocket_compression)
             && self.websocket.is_some()
             && info.compression.is_empty();
@@ -114,7 +114,7 @@ impl Leaf {
         self.common.compress(io, agreed, thresholds);
     }
 
-    /// Says who this is.
+    /// Sends CONNECT.
     pub(super) fn present(&mut self, io: &mut Io<'_>, info: Info) {
         let Some(dialed) = &self.dialed else { return };
         let (server, options) = (&self.common.server, &dialed.remote.options);
@@ -201,7 +201,7 @@ impl Leaf {
         Ok(())
     }
 
-    /// The server that was dialed has let this one in.
+    /// Binds the connection to the local account once the dialed server has accepted the login.
     pub(super) fn welcome(&mut self, io: &mut Io<'_>, welcome: &Info) {
         let (Some(dialed), Some(first)) = (&self.dialed, &self.info) else { return };
         let (server, options) = (&self.common.server, &dialed.remote.options);
@@ -210,7 +210,7 @@ impl Leaf {
             let text =
                 format_args!("Unable to lookup account {name} for solicited leafnode connection");
             self.common.log(Level::Error, text);
-            // Where accounts are fetched, it is there for the next attempt.
+            // With an account resolver, this makes the account available for the next attempt.
             server.fetch_account(name.clone(), self.shared.clone());
             return self.common.close(io, ClosedState::MissingAccount);
         };

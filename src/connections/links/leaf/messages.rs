@@ -1,4 +1,4 @@
-//! What a peer has subscribed to, and its messages (spec 05 §8.8 to §8.10).
+//! Subscriptions and messages received from a leafnode peer (spec 05 §8.8 to §8.10).
 
 use super::*;
 use crate::connections::links::gateways::Leads;
@@ -14,7 +14,7 @@ impl Leaf {
             );
         };
         if *what.subject == *in_use.mark {
-            // Messages would go round for ever.
+            // Our own loop detection subject came back: messages would circulate forever.
             let text = loop_text(&in_use.account.name);
             self.delay = delay_after(&text);
             return self.common.refuse(io, &text, ClosedState::ProtocolViolation);
@@ -60,7 +60,7 @@ impl Leaf {
         received.in_bytes += message.payload.len() as i64;
         let Some(in_use) = &self.in_use else { return };
         self.interest.flush();
-        // The hub has judged a routed reply by the subject that it had there.
+        // The hub has already checked a routed reply under its original subject.
         let is_routed_reply = !in_use.link.hub && way_back(message.subject).is_some();
         if !is_routed_reply && !in_use.rules.taken.allow_message(message.subject) {
             let answers = in_use.link.answers.as_ref();
@@ -124,7 +124,7 @@ impl Leaf {
         if let Some(gateways) = server.gateways()
             && let Some(way) = way_back(message.routed_by())
         {
-            // The answer to a request of another cluster, or of another server of this one.
+            // A reply to a request from another cluster, or from another server of this one.
             match gateways.leads(server, message.routed_by()) {
                 Leads::Here(subject) => {
                     message = message.routed_to(subject);
@@ -143,7 +143,7 @@ impl Leaf {
             }
         }
         if may_be_traced(&message) {
-            // It is the peer that has the traces published, or its user.
+            // The peer's publish permissions apply to the trace destination.
             let may_publish = |to: &[u8]| in_use.rules.taken.allow_message(to);
             self.common.deliver_traced(
                 fanout,

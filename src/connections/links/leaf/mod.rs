@@ -1,9 +1,9 @@
 //! One leafnode connection on its reactor (spec 05 §8.3 to §8.10).
 //!
-//! The side that was connected to logs the other one in like a client, with rules of its own first, and binds
-//! it to an account; the side that has connected is bound to an account by its configuration. From then on
-//! both do the same: the peer's subscriptions stand in the account ([`RemoteInterest`]), it is told of those
-//! here ([`LeafTeller`]), and messages are taken as from a client.
+//! The accepting side authenticates the peer like a client, trying the leafnode block's own credentials first, and
+//! binds it to an account. The dialing side is bound to an account by its configuration. After that both sides
+//! behave alike: they add the peer's subscriptions to the account ([`RemoteInterest`]), send it the local interest
+//! ([`LeafTeller`]), and handle its messages like a client's.
 
 mod accepting;
 mod dialing;
@@ -73,32 +73,32 @@ use std::time::{Duration, Instant};
 
 /// The timer that ends the wait for a peer which may begin with TLS.
 const TIMER_GREET: u8 = 4;
-/// The time of the peer's user is over.
+/// The JWT of the peer's user expires.
 const TIMER_EXPIRY: u8 = 5;
 
-/// The server that was dialed has to have said who it is.
+/// The dialed server's first INFO is overdue.
 const TIMER_INFO: u8 = 6;
-/// Time for that, where none is configured.
+/// The default timeout for the first INFO.
 const FIRST_INFO: Duration = Duration::from_secs(1);
 
-/// How far the handshake is.
+/// The progress of the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// TLS comes first, or may.
+    /// Waiting for a TLS handshake that comes, or may come, before INFO.
     Securing,
-    /// The peer is to say who it is.
+    /// Waiting for the peer's CONNECT.
     AwaitsConnect,
-    /// The server that was dialed is to say who it is.
+    /// Waiting for the dialed server's first INFO.
     AwaitsInfo,
-    /// It is to do so once more, compressed.
+    /// Waiting for its second INFO, which is compressed.
     AwaitsCompressed,
-    /// It is to say that this server is welcome.
+    /// Waiting for the INFO that confirms the login.
     AwaitsWelcome,
-    /// Messages may cross.
+    /// Bound to an account; messages flow.
     InUse,
 }
 
-/// What a connection is once it is bound to an account.
+/// The state of a connection that is bound to an account.
 struct InUse {
     link: Arc<Link>,
     account: Arc<Account>,
@@ -106,17 +106,17 @@ struct InUse {
     rules: rules::Rules,
     teller: LeafTeller,
     telling: Telling,
-    /// By which this server knows that the connection leads back to it.
+    /// This server's loop detection subject for the account.
     mark: Arc<[u8]>,
-    /// The origin of the peer's subscriptions, as routes are told it.
+    /// The origin cluster of the peer's subscriptions, as sent to routes.
     origin: Box<[u8]>,
 }
 
-/// What is known of a peer that is bound to an account.
+/// The results of the handshake, needed to bind a peer to an account.
 struct Bound {
     account: Arc<Account>,
     rules: rules::Rules,
-    /// Replies that it may answer although its user may not publish there.
+    /// The user's permissions, if they allow responses to subjects that it may not otherwise publish to.
     answers: Option<Arc<Permissions>>,
     hub: bool,
     isolated: bool,
@@ -129,7 +129,7 @@ struct Bound {
     remote_account: String,
 }
 
-/// See the module.
+/// The state machine of one accepted or dialed leafnode connection.
 pub struct Leaf {
     common: Common,
     leafnodes: Arc<Leafnodes>,
@@ -137,27 +137,27 @@ pub struct Leaf {
     stage: Stage,
     parser: Parser,
     rules: Rules,
-    /// The connection as services see who asks.
+    /// The connection as a client, by which services identify the requester.
     shared: Arc<ClientShared>,
     login: Login,
-    /// What the peer has said in its CONNECT.
+    /// The peer's CONNECT, until it is authenticated.
     connect: Option<Box<LeafConnect>>,
-    /// What the user of a peer may do that has connected.
+    /// The permissions of an accepted peer's user.
     permissions: Option<Arc<Permissions>>,
-    /// The account that the password is for which is being checked, if the leafnode port has it.
+    /// The account to bind to if the pending check of a password from the leafnode block succeeds.
     checking: Option<Arc<Account>>,
-    /// What the server that was dialed has said first.
+    /// The dialed server's first INFO.
     info: Option<Box<Info>>,
     interest: RemoteInterest,
     traffic: AccountTraffic,
     in_use: Option<Box<InUse>>,
-    /// How long to wait before the next attempt, if the peer gave reason to.
+    /// The reconnect delay, if an error calls for a special one.
     delay: Option<Duration>,
-    /// Set where frames of WebSocket are exchanged.
+    /// Set if the connection runs over WebSocket.
     websocket: Option<OverWebsocket>,
-    /// What this side was configured with when it last looked, and what both have agreed on.
+    /// This side's compression options as last seen, and the negotiated mode.
     compression: (CompressionOptions, Option<Mode>),
-    /// Stands for the addresses of hubs that the peer was told last.
+    /// A hash of the hub URLs that were last sent to the peer.
     told_urls: u64,
 }
 
@@ -165,20 +165,20 @@ pub struct Leaf {
 pub struct Upgraded {
     /// Messages may be compressed.
     pub deflates: bool,
-    /// What the TLS handshake came to.
+    /// The result of the TLS handshake.
     pub tls: Option<TlsState>,
-    /// Where a proxy says that the peer is.
+    /// The peer's address according to the PROXY header.
     pub proxied: Option<SocketAddr>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OverWebsocket {
-    /// Messages are compressed one by one, so that the connection need not be.
+    /// WebSocket messages are deflated, so the connection needs no S2 compression.
     Deflated,
     Plain,
 }
 
-/// What an INFO and the rules of a connection say of a user's permission.
+/// Converts a user's permission to the allow and deny lists used in INFO and in the connection's rules.
 fn lists(permission: Option<&SubjectPermission>, none_is_nothing: bool) -> Option<SubjectLists> {
     let permission = permission?;
     let mut lists = SubjectLists {
@@ -191,7 +191,7 @@ fn lists(permission: Option<&SubjectPermission>, none_is_nothing: bool) -> Optio
     Some(lists)
 }
 
-/// The cluster that this server is one of, which none of its leafnodes may be of; empty without one.
+/// This server's cluster name, which none of its leafnodes may share; empty if it has none.
 fn named_cluster(server: &ServerConnections) -> String {
     match server.cluster() {
         Some(_) => server.info().cluster.clone(),
@@ -199,7 +199,7 @@ fn named_cluster(server: &ServerConnections) -> String {
     }
 }
 
-/// The cluster that this server is one of for leafnodes: a server by itself goes by its own name.
+/// The cluster name that this server sends as a leafnode. A server without one uses its server name.
 fn own_cluster(server: &ServerConnections) -> String {
     let options = server.options();
     if server.cluster().is_some() {
@@ -294,7 +294,7 @@ impl Leaf {
         if let Some(dialed) = &leaf.dialed
             && !leaf.leafnodes.place(&dialed.remote, reactor, io.egress().token())
         {
-            // The configuration has changed meanwhile.
+            // A reload removed or changed the remote during the dial.
             leaf.common.close(io, ClosedState::ClientClosed);
             return leaf;
         }
@@ -302,7 +302,7 @@ impl Leaf {
         leaf
     }
 
-    /// Greets, unless TLS comes first.
+    /// Starts the handshake: with TLS if that comes first, otherwise with INFO.
     fn begin(&mut self, io: &mut Io<'_>) {
         match &self.dialed {
             Some(dialed) => {
@@ -315,7 +315,7 @@ impl Leaf {
                 }
                 self.await_info(io);
             }
-            // The port of WebSocket has TLS of its own.
+            // The WebSocket port has its own TLS.
             None if self.websocket.is_some() => self.greet(io),
             None => match self.acceptor_tls() {
                 Some((tls, true, fallback)) if fallback.is_zero() => {
@@ -327,7 +327,7 @@ impl Leaf {
         }
     }
 
-    /// TLS of the port, whether it comes first, and until when.
+    /// Returns the leafnode port's TLS configuration, its `handshake_first` flag and the fallback delay.
     fn acceptor_tls(&self) -> Option<(Arc<LinkTls>, bool, Duration)> {
         let tls = self.leafnodes.tls().accepted.clone()?;
         let options = self.common.server.options();
@@ -335,7 +335,7 @@ impl Leaf {
         Some((tls, configured.handshake_first, configured.handshake_first_fallback))
     }
 
-    /// Sends the first INFO; the handshake follows where there is TLS that has not begun.
+    /// Sends the first INFO, then starts TLS if it is configured and not yet established.
     fn greet(&mut self, io: &mut Io<'_>) {
         self.stage = Stage::AwaitsConnect;
         let mut info = self.own_info();
@@ -365,7 +365,7 @@ impl Leaf {
         mode(&self.compression.0, Mode::Auto)
     }
 
-    /// What this server tells leafnodes of itself.
+    /// Builds the INFO that this server sends to leafnodes.
     fn own_info(&self) -> Info {
         let server = &self.common.server;
         let (own, options) = (server.info(), server.options());
@@ -398,7 +398,7 @@ impl Leaf {
         }
     }
 
-    /// The TLS handshake has ended well.
+    /// Continues after a completed TLS handshake.
     pub fn secured(&mut self, io: &mut Io<'_>, session: &CommonState) {
         if !self.common.tls_ended(io, session) {
             return;
@@ -414,10 +414,10 @@ impl Leaf {
         }
     }
 
-    // ---- as both ----
+    // ---- both sides ----
 
-    /// Servers of one domain that share the system account have one JetStream. On all other connections the
-    /// requests of each side stay there (spec 05, JetStream over leafnodes).
+    /// Servers of one domain that share the system account form one JetStream. On all other connections, JetStream
+    /// requests stay on their own side (spec 05, JetStream over leafnodes).
     fn join_or_separate_jetstream(
         &self,
         rules: &mut rules::Rules,
@@ -475,7 +475,7 @@ impl Leaf {
         }
     }
 
-    /// The connection is for that account from now on.
+    /// Binds the connection to an account and registers it.
     fn bind(&mut self, io: &mut Io<'_>, bound: Bound, domain: &str) -> bool {
         let server = self.common.server.clone();
         let Bound { account, mut rules, hub, .. } = bound;
@@ -511,7 +511,7 @@ impl Leaf {
         self.shared.set_takes_headers(bound.headers);
         account.leafnodes.fetch_add(1, Ordering::Relaxed);
         if let Some(events) = server.events() {
-            // Those that the leafnode port itself lets in are no users.
+            // A peer authenticated by the leafnode block's own credentials is not a user and gets no connect event.
             if self.dialed.is_some() || self.login.has_begun() {
                 events.connected(&self.shared, &account);
             }
@@ -540,8 +540,8 @@ impl Leaf {
         true
     }
 
-    /// Takes over the mappings and the payload limit of the account, and tells the peer of what there is in it
-    /// besides subscriptions.
+    /// Applies the account's mappings and payload limit, and sends the peer the interest that is not a
+    /// subscription: service imports, mapping sources and the loop detection subject.
     fn apply_account(&mut self, io: &mut Io<'_>) {
         let Some(in_use) = &mut self.in_use else { return };
         let account = &in_use.account;
@@ -557,13 +557,13 @@ impl Leaf {
             services.chain(mapped.map(|mapping| mapping.source().to_vec())).collect();
         also.insert(in_use.mark.to_vec());
         if self.common.server.gateways().is_some() {
-            // Answers to other clusters, which this server passes on.
+            // Replies to other clusters, which this server forwards.
             also.extend([b"_GR_.>".to_vec(), b"$GR.*.>".to_vec()]);
         }
         in_use.teller.also(io.reply(), also);
     }
 
-    /// The account has changed.
+    /// Rechecks the login and reapplies the account after the account changed.
     pub fn account_changed(&mut self, io: &mut Io<'_>) {
         let Some(in_use) = &self.in_use else { return };
         if in_use.account.is_expired() {
@@ -581,7 +581,7 @@ impl Leaf {
         self.apply_account(io);
     }
 
-    /// Accounts have come or gone.
+    /// Closes the connection if its account was removed or replaced.
     pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
         let Some(in_use) = &self.in_use else { return };
         let now = self.common.server.account(&in_use.account.name);
@@ -590,7 +590,7 @@ impl Leaf {
         }
     }
 
-    /// Tells the peer what is new.
+    /// Sends pending interest changes to the peer.
     pub fn tell(&mut self, io: &mut Io<'_>) {
         let Some(in_use) = &mut self.in_use else { return };
         let InUse { teller, telling, link, .. } = &mut **in_use;
@@ -611,12 +611,12 @@ impl Leaf {
         self.common.close(io, reason);
     }
 
-    /// The same, after telling the peer why.
+    /// Sends the peer an error, then closes the connection.
     pub fn expel(&mut self, io: &mut Io<'_>, reason: ClosedState, text: &str) {
         self.common.refuse(io, text, reason);
     }
 
-    /// A timer came due.
+    /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
             TIMER_HANDSHAKE => self.common.handshake_overdue(io, self.rules.connect_pending),
@@ -637,7 +637,7 @@ impl Leaf {
         }
     }
 
-    /// Bytes arrived: takes the commands out of them.
+    /// Parses and handles the commands in the received bytes.
     pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
         let bytes = input.bytes();
         let taken = |used| Taken { used, wanted: 1, more: false, secure: false };
@@ -645,7 +645,7 @@ impl Leaf {
             return taken(bytes.len());
         }
         if self.stage == Stage::Securing {
-            // Who speaks before it was greeted begins with TLS.
+            // A peer that sends before our INFO is starting a TLS handshake.
             if let Some((tls, ..)) = self.acceptor_tls() {
                 self.common.start_tls(io, tls, None);
             }
@@ -726,23 +726,23 @@ impl Leaf {
                 Ok(info) => self.accepted_info(io, &info),
                 Err(e) => self.common.bad_json(io, &e),
             },
-            // Those about accounts are for gateways.
+            // `A+` and `A-` apply only to gateways.
             Op::Ok | Op::Message(_) | Op::AccountInterest(_) | Op::NoAccountInterest(_) => {}
         }
     }
 
-    /// The write deadline passed.
+    /// Decides whether to retry or close after the write deadline passed.
     pub fn write_deadline(&self, bytes: usize, chunks: usize, progress: bool) -> DeadlineAction {
         let configured = self.common.server.options().leafnode.write_timeout;
         self.common.write_deadline(bytes, chunks, progress, configured)
     }
 
-    /// Kept past its write deadline, it has caught up.
+    /// Logs that a slow consumer has caught up.
     pub fn recovered(&self, recovery: Recovery) {
         self.common.recovered(recovery);
     }
 
-    /// The connection goes down.
+    /// Cleans up after the connection has closed.
     pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
         self.interest.forget_all();
         let server = self.common.server.clone();

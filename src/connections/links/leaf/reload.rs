@@ -1,5 +1,5 @@
-//! What changes for a leafnode connection while it is in use: the options, the hubs of the cluster, and the
-//! permissions that a hub announces.
+//! Changes to an established leafnode connection: reloaded options, the cluster's hub URLs, and the permissions
+//! that a hub announces.
 
 use super::Leaf;
 use crate::base::closed::ClosedState;
@@ -10,7 +10,7 @@ use eventloop::Io;
 use parser::link::Info;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// Stands for the addresses of hubs in an INFO.
+/// Hashes the hub URLs in an INFO.
 pub(super) fn urls_hash(info: &Info) -> u64 {
     let mut hasher = DefaultHasher::new();
     (&info.leafnode_urls, &info.ws_connect_urls).hash(&mut hasher);
@@ -18,7 +18,7 @@ pub(super) fn urls_hash(info: &Info) -> u64 {
 }
 
 impl Leaf {
-    /// The configuration has changed: the peer is judged again.
+    /// Applies reloaded options and authenticates the peer again.
     pub fn reloaded(&mut self, io: &mut Io<'_>) {
         if self.in_use.is_none() {
             return;
@@ -30,7 +30,7 @@ impl Leaf {
                 (tls, self.common.server.options().leafnode.compression.clone())
             }
             Some(dialed) => {
-                // The connection of a remote that is gone is being closed.
+                // The remote was removed, and its connection is already being closed.
                 let Some(remote) = self.leafnodes.remote(dialed.remote.place) else { return };
                 (remote.tls.clone(), remote.options.compression.clone())
             }
@@ -59,7 +59,7 @@ impl Leaf {
         }
     }
 
-    /// Servers of this cluster have come or gone: a leafnode that has connected hears of their addresses.
+    /// Sends a new INFO to an accepted leafnode if this cluster's URLs have changed.
     pub fn peers_changed(&mut self, io: &mut Io<'_>) {
         if self.in_use.is_some() && self.dialed.is_none() {
             let info = self.own_info();
@@ -69,7 +69,7 @@ impl Leaf {
         }
     }
 
-    /// The server that was dialed announces other permissions (spec 05 §8.9).
+    /// Applies new permissions announced by the dialed server (spec 05 §8.9).
     pub(super) fn change_permissions(&mut self, io: &mut Io<'_>, info: &Info) {
         let Some(in_use) = &mut self.in_use else { return };
         let rules = &mut in_use.rules;

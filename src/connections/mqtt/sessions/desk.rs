@@ -1,36 +1,36 @@
-//! Requests of sessions to JetStream: which are unanswered, until when, and which wait.
+//! Tracks the sessions' JetStream requests: those in flight, their deadlines, and the backlog.
 
 use super::{Effect, Failure, IdHash, Outcome, Request, Settings};
 use ahash::RandomState;
 use std::collections::{HashMap, VecDeque};
 
-/// Requests that wait for an answer at a time. JetStream drops what exceeds its own queue.
+/// The most requests in flight. JetStream drops requests that overflow its own queue.
 pub const MAX_ASKED: usize = 256;
 
 /// What a request is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// Whatever comes of it.
+    /// The response is ignored.
     Nothing,
-    /// The streams: which one, and whether it is to be created.
+    /// A stream lookup or creation: the stream's index, and `true` for a creation.
     Stream(usize, bool),
-    /// What older servers have left.
+    /// A step of the migration from older servers.
     TakeOver,
-    /// The record of the session.
+    /// Loading the session record.
     Load,
-    /// The same is stored.
+    /// Storing the session record.
     Save,
-    /// Something of the session's past is removed.
+    /// Removing the consumers or messages of a previous session.
     Remove,
-    /// A consumer, by its place among those that are wanted.
+    /// Creating a consumer, by its index among the needed ones.
     Create(usize),
-    /// Subjects of retained messages for a filter.
+    /// Listing the subjects of retained messages for a filter.
     List(usize),
-    /// A retained message for a filter.
+    /// Loading a retained message for a filter.
     Retained(usize),
-    /// Subjects that are looked through, from there on.
+    /// Listing subjects for a sweep, from that offset.
     SweptList(u64),
-    /// A message that is looked at.
+    /// Loading a message for a sweep.
     Swept,
 }
 
@@ -41,14 +41,14 @@ struct Asked {
     subject: String,
 }
 
-/// What all sessions of an account work with.
+/// The settings, effects and JetStream requests that all sessions of an account share.
 pub(super) struct Desk {
     pub settings: Settings,
     pub effects: VecDeque<Effect>,
-    /// Milliseconds.
+    /// The current time in milliseconds.
     pub now: u64,
     asked: HashMap<u64, Asked, RandomState>,
-    /// When an answer is late, in the order of the requests.
+    /// The deadline and id of each request in flight, in request order.
     deadlines: VecDeque<(u64, u64)>,
     /// No request is late before this time: the timeout starts again whenever JetStream answers the
     /// oldest request. On a slow disk, [`MAX_ASKED`] new consumers take longer than one timeout.
@@ -84,7 +84,7 @@ impl Desk {
         self.effect(Effect::Tell(connection, outcome));
     }
 
-    /// A unique id as other servers make them.
+    /// Generates a unique id in the format that other servers use.
     pub fn name(&mut self) -> String {
         const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
         let mut digit = || {
@@ -119,7 +119,7 @@ impl Desk {
         }
     }
 
-    /// Whom an answer is for, if it is awaited.
+    /// Completes a request and returns its session and purpose, or `None` if it is not in flight.
     pub fn answered(&mut self, id: u64) -> Option<(Option<IdHash>, Purpose)> {
         if self.deadlines.front().is_some_and(|(_, oldest)| *oldest == id) {
             self.patient_until = self.now + self.settings.timeout_ms;
@@ -143,7 +143,7 @@ impl Desk {
         self.deadlines.front().map(|(at, _)| self.patient_until.max(*at))
     }
 
-    /// The next request whose answer did not come in time.
+    /// Removes and returns the next request that has timed out.
     pub fn next_late(&mut self) -> Option<(Option<IdHash>, Purpose, Failure)> {
         while let Some((at, id)) = self.deadlines.front().copied()
             && at.max(self.patient_until) <= self.now

@@ -1,7 +1,7 @@
-//! One job for a session, from its first request to JetStream to what its connection is told.
+//! One job for a session, from its first JetStream request to the outcome sent to its connection.
 //!
-//! A [`Flow`] is called again whenever all its requests are answered. Every job that changes something loads
-//! the record first and stores it at the end, expecting the one it has loaded.
+//! A [`Flow`] takes its next step whenever all its requests are answered. A job that changes the session loads the
+//! record first and stores it last, on the condition that the stored record is still the one it loaded.
 
 use super::desk::{Desk, Purpose};
 use super::retaining::Retaining;
@@ -15,12 +15,12 @@ use crate::connections::mqtt::names::{
 };
 use crate::connections::mqtt::record::{MAX_ACK_PENDING_TOTAL, Mqtt5, Record};
 
-/// Where a job is.
+/// The progress of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Begin,
     Load,
-    /// The record is there, or it is known that there is none.
+    /// The record is loaded, or known not to exist.
     Loaded,
     /// Consumers are created, and what is not needed any more is removed.
     Prepared,
@@ -32,14 +32,14 @@ enum Stage {
 struct Needed {
     /// The filter's number; `None` for the consumer of PUBREL packets.
     filter: Option<usize>,
-    /// By what the record knows it; empty for those of groups, which no record has.
+    /// Its key in the record; empty for shared subscriptions, which are not recorded.
     sid: String,
     config: ConsumerConfig,
     is_new: bool,
     refused: Option<String>,
 }
 
-/// See the module.
+/// The state of one running job.
 pub(super) struct Flow {
     pub job: Job,
     stage: Stage,
@@ -87,7 +87,7 @@ impl Flow {
         !self.is_ready
     }
 
-    /// What it has waited for has happened.
+    /// Marks the flow as ready for its next step.
     pub fn go_on(&mut self) {
         self.is_ready = true;
     }
@@ -105,7 +105,7 @@ impl Flow {
         desk.ask(Some(hash), purpose, request);
     }
 
-    /// An answer has come, or will not.
+    /// Handles the response to a request, or its failure.
     pub fn answered(&mut self, purpose: Purpose, answer: Result<Answer, Failure>, desk: &mut Desk) {
         match purpose {
             Purpose::Nothing
@@ -212,7 +212,7 @@ impl Flow {
         step
     }
 
-    /// The first step; none if the record is to be loaded, or is not needed.
+    /// Takes the first step. Returns `None` if the job continues at once, with or without loading the record.
     fn begin(&mut self, hash: IdHash, session: &mut Session, desk: &mut Desk) -> Option<Step> {
         let connection = self.job.connection;
         self.stage = Stage::Load;
@@ -223,7 +223,7 @@ impl Flow {
                 self.is_ready = false;
                 return Some(Step::Evict(old, connection));
             }
-            // What a connection wants that has lost its session is of no interest.
+            // Ignore orders from a connection that has lost its session.
             Task::Subscribe(_) | Task::Unsubscribe(_) if session.connection != Some(connection) => {
                 return Some(Step::Done);
             }
@@ -291,7 +291,7 @@ impl Flow {
                 if let Some(will) = session.will.take()
                     && !self.present
                 {
-                    // The session that it belonged to has ended.
+                    // The will's session has ended, so the will is due now.
                     desk.effect(Effect::Publish(will));
                 }
                 let restored = self.restored();
@@ -301,7 +301,7 @@ impl Flow {
         }
     }
 
-    /// Takes over the session that there is, or begins a new one.
+    /// Resumes the existing session, or starts a new one.
     fn prepare(&mut self, connect: &Connect, hash: IdHash, desk: &mut Desk) {
         let seconds = i64::try_from(desk.now / 1000).unwrap_or(i64::MAX);
         let goes_on = |record: &Record| {
@@ -312,7 +312,7 @@ impl Flow {
             Some(record) if goes_on(&record) => {
                 self.present = true;
                 for (_, consumer) in record.cons.iter().filter(|(_, c)| c.inactive_threshold > 0) {
-                    // It may have gone while nobody was connected.
+                    // The consumer may have expired while the client was offline.
                     self.need(hash, desk, None, String::new(), consumer.clone(), MESSAGES);
                 }
                 record
@@ -371,7 +371,7 @@ impl Flow {
 
     // ---- SUBSCRIBE ----
 
-    /// Creates a consumer, or takes the one that is there.
+    /// Requests the creation of a consumer; an existing one is reused.
     fn need(
         &mut self,
         hash: IdHash,
@@ -513,7 +513,7 @@ impl Flow {
         self.record = Some(record);
     }
 
-    /// Writes to the record what came of the subscriptions. Whether it has to be stored.
+    /// Writes the results of the subscriptions to the record. Returns whether the record changed.
     fn note_subscriptions(&mut self, filters: &[Wanted], hash: IdHash, desk: &mut Desk) -> bool {
         let Some(mut record) = self.record.take() else { return false };
         let before = record.clone();
@@ -546,7 +546,7 @@ impl Flow {
                     record.cons.insert(sid, config);
                 }
             } else if is_new && refused.is_none() {
-                // The other half of its filter was refused.
+                // The filter's other consumer was refused.
                 let request = api::delete_consumer(MESSAGES, &config.durable_name);
                 self.ask(hash, desk, Purpose::Nothing, request);
             }
@@ -569,7 +569,7 @@ impl Flow {
     fn retain(&mut self, hash: IdHash, session: &mut Session, desk: &mut Desk) -> Step {
         let connection = self.job.connection;
         if session.connection != Some(connection) {
-            // Nobody wants them any more.
+            // The connection has lost the session, so stop loading retained messages.
             self.retaining = Retaining::default();
             return if self.open == 0 { Step::Done } else { Step::Goes };
         }
@@ -659,7 +659,7 @@ impl Flow {
             (Stage::Loaded, None) => Step::Done,
             _ => {
                 session.sequence = 0;
-                // A second later, as the record has whole seconds.
+                // Add a second, because the record stores whole seconds.
                 Step::Rests(ms + 1000)
             }
         }

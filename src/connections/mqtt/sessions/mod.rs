@@ -5,13 +5,12 @@
 //! at [`Sessions::next_deadline`]), and carries out the [`Effect`]s ([`Sessions::poll_effect`]) after each
 //! call.
 //!
-//! What a session consists of is in JetStream; here is only who is connected. So a session without a
-//! connection takes no memory, and every change begins with loading the record. The work for one client id is
-//! done one job at a time. At most [`MAX_ASKED`] requests are unanswered; the others wait for their turn, so
-//! that thousands of devices that connect at once are all served.
+//! Session state is stored in JetStream; the engine only knows who is connected. An offline session therefore takes
+//! no memory, and every change begins by loading the record. Jobs for one client id run one at a time. At most
+//! [`MAX_ASKED`] requests are in flight and the rest are queued, so that thousands of devices can connect at once.
 //!
-//! Invariants: a connection is told that it is connected only when the one before has left; a session is
-//! never worked on by two jobs.
+//! Invariants: a connection gets its session only after the previous connection has left; two jobs never work on
+//! one session at the same time.
 
 mod desk;
 mod flow;
@@ -37,54 +36,53 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use streams::Streams;
 use sweeping::Sweep;
 
-/// How long a client waits that comes back right after it was thrown out by another of the same id, and for
-/// how long that is remembered.
+/// How long after a takeover a client id counts as flapping, and how long a flapping client waits for its rejection.
 const JAIL_MS: u64 = 1_000;
 /// How long a new connection waits for the old one of the same client id to leave.
 const EVICTION_MS: u64 = 5_000;
 
-/// What the configuration says.
+/// The configuration of an account's sessions.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The account.
     pub account: String,
     /// The hash of the server's name.
     pub server: String,
-    /// The domain in which JetStream is asked, if it is another than its own.
+    /// The JetStream domain to send requests to, if it is not the server's own.
     pub domain: Option<String>,
-    /// The domain that is a part of the subjects of session records, with a dot behind it, or nothing.
+    /// The domain token in the subjects of session records, with a trailing dot, or empty.
     pub session_domain: String,
-    /// Servers that have a copy of each stream.
+    /// The number of replicas of each stream.
     pub replicas: usize,
     /// Whether that number is configured.
     pub replicas_configured: bool,
-    /// How consumers are made.
+    /// The settings for new consumers.
     pub consumers: ConsumerSettings,
-    /// How long an answer may take.
+    /// The timeout of JetStream requests.
     pub timeout_ms: u64,
 }
 
 /// What a connection asks for.
 #[derive(Clone, Debug)]
 pub struct Order {
-    /// Who asks: the connection's id.
+    /// The id of the requesting connection.
     pub connection: u64,
     /// Its session.
     pub session: IdHash,
-    /// What it wants.
+    /// The requested work.
     pub work: Work,
 }
 
 /// See [`Order`].
 #[derive(Clone, Debug)]
 pub enum Work {
-    /// A client that was let in wants its session. Answered by [`Outcome::Connected`] or a refusal.
+    /// An authenticated client requests its session. Answered by [`Outcome::Connected`] or a refusal.
     Connect(Connect),
     /// It subscribes. Answered by [`Outcome::Subscribed`], then [`Outcome::Retained`] if that was wanted.
     Subscribe(Subscribe),
     /// It unsubscribes from these filters. Answered by [`Outcome::Unsubscribed`].
     Unsubscribe(Vec<String>),
-    /// It has taken a part of the retained messages, and wants more.
+    /// The connection has sent a batch of retained messages and is ready for more.
     TookRetained,
     /// The connection has ended. Not answered.
     Leave(Leave),
@@ -95,20 +93,20 @@ pub enum Work {
 pub struct Connect {
     /// The client id.
     pub client_id: Box<str>,
-    /// What was before does not count.
+    /// Discard any existing session.
     pub start_clean: bool,
     /// The session ends with the connection.
     pub ends: bool,
-    /// Seconds for which it lasts otherwise; `None` for ever.
+    /// Otherwise, the session expiry interval in seconds; `None` if it never expires.
     pub expiry: Option<u32>,
 }
 
 /// A SUBSCRIBE.
 #[derive(Clone, Debug)]
 pub struct Subscribe {
-    /// What it is about.
+    /// The requested filters.
     pub filters: Vec<Wanted>,
-    /// Whether the record has to know: not if the session ends with its connection and has no consumers.
+    /// Whether the record must be updated. It need not be if the session ends with its connection and has no consumers.
     pub recorded: bool,
 }
 
@@ -123,7 +121,7 @@ pub struct Wanted {
     pub options: StoredOptions,
     /// Whether retained messages are wanted.
     pub retained: bool,
-    /// The members of this group share the messages.
+    /// The group name of a shared subscription.
     pub group: Option<String>,
 }
 
@@ -132,7 +130,7 @@ pub struct Wanted {
 pub struct Leave {
     /// The session ends with it.
     pub ends: bool,
-    /// Seconds for which it lasts otherwise; `None` for ever.
+    /// Otherwise, the session expiry interval in seconds; `None` if it never expires.
     pub expiry: Option<u32>,
     /// The session has consumers, or may have.
     pub has_consumers: bool,
@@ -142,10 +140,10 @@ pub struct Leave {
     pub will: Option<DelayedWill>,
 }
 
-/// A will that waits.
+/// A will with a delay interval.
 #[derive(Clone, Debug)]
 pub struct DelayedWill {
-    /// For how long.
+    /// The delay.
     pub after_ms: u64,
     /// What is to be published then, in this order.
     pub messages: Vec<Prepared>,
@@ -162,25 +160,25 @@ pub struct Prepared {
     pub payload: Vec<u8>,
 }
 
-/// What a connection is told.
+/// The result of an order, sent to the connection.
 #[derive(Clone, Debug)]
 pub enum Outcome {
-    /// The session is the client's.
+    /// The client now owns the session.
     Connected {
-        /// There was one before, whose subscriptions go on.
+        /// An existing session was resumed.
         present: bool,
-        /// These subscriptions.
+        /// The subscriptions of the resumed session.
         restored: Vec<Restored>,
     },
     /// The session of another client id has the same hash.
     Collision(String),
     /// It cannot be connected, or a subscription cannot be stored: the connection ends.
     Failed(String),
-    /// The client comes and goes: the connection ends.
+    /// The client id is flapping between connections: the connection ends.
     Flapping,
-    /// One for each filter, in order. `more` says that retained messages follow.
+    /// The result of a SUBSCRIBE.
     Subscribed {
-        /// What came of each filter.
+        /// The result for each filter, in order.
         granted: Vec<Granted>,
         /// Whether [`Outcome::Retained`] follows.
         more: bool,
@@ -196,7 +194,7 @@ pub enum Outcome {
     Unsubscribed(Vec<bool>),
 }
 
-/// A subscription that is there again.
+/// A subscription of a resumed session.
 #[derive(Clone, Debug)]
 pub struct Restored {
     /// The filter.
@@ -209,12 +207,12 @@ pub struct Restored {
     pub consumers: Vec<Consumer>,
 }
 
-/// What came of a filter.
+/// The result of subscribing to one filter.
 #[derive(Clone, Debug, Default)]
 pub struct Granted {
     /// Why it was refused.
     pub refused: Option<String>,
-    /// Its consumers; those that were there before too.
+    /// Its consumers, including those that already existed.
     pub consumers: Vec<Consumer>,
 }
 
@@ -223,7 +221,7 @@ pub struct Granted {
 pub struct Consumer {
     /// Its name.
     pub name: String,
-    /// Where it delivers.
+    /// Its deliver subject.
     pub delivery: String,
 }
 
@@ -233,26 +231,26 @@ impl Consumer {
     }
 }
 
-/// How much a line of the log matters.
+/// A log level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
-    /// As usual.
+    /// Normal operation.
     Notice,
-    /// To be looked at.
+    /// Needs the operator's attention.
     Warn,
 }
 
 /// What the driver has to do.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Ask JetStream; the number comes back with the answer.
+    /// Send a request to JetStream; pass the id back with the response.
     Ask(u64, Request),
-    /// Tell a connection.
+    /// Send an outcome to a connection.
     Tell(u64, Outcome),
-    /// End a connection: another one has its client id. The text is for the log of the old connection, if
+    /// Close a connection because another one has taken its client id. The text is logged for the old connection if
     /// the new one is on another server.
     Expel(u64, Option<String>),
-    /// Write to the log of a connection that it takes over from another one.
+    /// Log that a connection replaces another one.
     TellReplaced {
         /// The new connection.
         by: u64,
@@ -261,18 +259,18 @@ pub enum Effect {
     },
     /// Remove the retained message of a subject.
     Forget(String),
-    /// Publish a will whose time has come.
+    /// Publish a will that is due.
     Publish(Vec<Prepared>),
     /// Write to the log.
     Log(Level, String),
 }
 
-/// What is known of a session.
+/// The in-memory state of a session.
 #[derive(Default)]
 struct Session {
-    /// Who has it.
+    /// The id of the connection that owns it.
     connection: Option<u64>,
-    /// Sequence of the record while somebody is connected.
+    /// The stream sequence of the record, while a client is connected.
     sequence: u64,
     /// A new connection waits for this one to leave.
     evicting: Option<u64>,
@@ -291,25 +289,25 @@ enum Task {
     Connect(Connect),
     Subscribe(Subscribe),
     Unsubscribe(Vec<String>),
-    /// The connection has left, which came before it had its session.
+    /// The connection closed before it got its session.
     Left(Box<Leave>),
-    /// What is left of a session that has ended is to be removed.
+    /// Remove the stored state of a session that has ended.
     End {
         has_consumers: bool,
         has_staged: bool,
     },
-    /// The session lasts for a while.
+    /// Start the expiry interval of an offline session.
     Rest {
         expiry: u32,
     },
-    /// That while is over.
+    /// The expiry interval has passed.
     Expire,
 }
 
-/// What comes due at some time.
+/// A timer event.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Due {
-    /// A flapping client is told.
+    /// Reject a flapping client.
     Jailed(u64),
     /// A session may have expired.
     Expiry(IdHash),
@@ -319,22 +317,22 @@ enum Due {
     Eviction(IdHash, u64),
 }
 
-/// See the module.
+/// The engine that manages the MQTT sessions of one account.
 pub struct Sessions {
     desk: Desk,
     streams: Streams,
-    /// What is to be taken over from older servers, and how often the first step was tried.
+    /// The remaining steps of the migration from older servers, each with its number of attempts.
     older: VecDeque<(older::Step, u8)>,
     sessions: HashMap<IdHash, Box<Session>, RandomState>,
-    /// Clients that were thrown out by another one of their id, and when.
+    /// Client ids whose connection was recently taken over, with the time of the takeover.
     flappers: HashMap<IdHash, u64, RandomState>,
     due: BTreeSet<(u64, Due)>,
-    /// What is looked through, one after the other.
+    /// The queued sweeps, which run one at a time.
     sweeps: VecDeque<Sweep>,
 }
 
 impl Sessions {
-    /// No sessions yet. `seed` makes names.
+    /// Creates an engine without sessions. `seed` seeds the generator of consumer names.
     pub fn new(settings: Settings, seed: u64) -> Sessions {
         Sessions {
             desk: Desk::new(settings, seed),
@@ -347,7 +345,7 @@ impl Sessions {
         }
     }
 
-    /// What the configuration says now: for consumers to come.
+    /// Sets the settings for consumers created from now on.
     pub fn set_consumers(&mut self, consumers: ConsumerSettings) {
         self.desk.settings.consumers = consumers;
     }
@@ -363,7 +361,7 @@ impl Sessions {
         &self.desk.settings
     }
 
-    /// What is to be done next.
+    /// Takes the next effect.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         self.desk.effects.pop_front()
     }
@@ -374,7 +372,7 @@ impl Sessions {
         due.into_iter().chain(self.desk.next_deadline()).min()
     }
 
-    /// A connection wants something.
+    /// Handles an order from a connection.
     pub fn order(&mut self, order: Order, now: u64) {
         self.desk.now = now;
         let Order { connection, session: hash, work } = order;
@@ -402,7 +400,7 @@ impl Sessions {
         self.advance(hash);
     }
 
-    /// Whether a client came back too soon after it was thrown out.
+    /// Whether a client id reconnects too soon after a takeover.
     fn is_jailed(&mut self, hash: IdHash, now: u64) -> bool {
         let recent = self.flappers.get(&hash).is_some_and(|at| now.saturating_sub(*at) < JAIL_MS);
         if !recent {
@@ -414,13 +412,13 @@ impl Sessions {
     fn leave(&mut self, hash: IdHash, connection: u64, leave: Box<Leave>) {
         let jailed = self.due.iter().find(|(_, due)| *due == Due::Jailed(connection)).copied();
         if let Some(jailed) = jailed {
-            // It has not waited for its end.
+            // The flapping client disconnected before its rejection.
             self.due.remove(&jailed);
             return;
         }
         let Some(session) = self.sessions.get_mut(&hash) else { return };
         if session.evicting == Some(connection) {
-            // The new connection sees to what becomes of the session.
+            // The new connection decides what becomes of the session.
             session.will = leave.will.map(|will| will.messages);
             session.evicted();
         } else if session.connection == Some(connection) {
@@ -449,11 +447,11 @@ impl Sessions {
         } else {
             return;
         };
-        // Before those who wait for the session.
+        // This runs before the jobs of connections that wait for the session.
         session.jobs.push_front(Job { connection, work });
     }
 
-    /// JetStream has answered a request.
+    /// Handles JetStream's response to a request.
     pub fn answered(&mut self, id: u64, json: &[u8], now: u64) {
         self.desk.now = now;
         if let Some((hash, purpose)) = self.desk.answered(id) {
@@ -461,7 +459,7 @@ impl Sessions {
         }
     }
 
-    /// A request has reached nobody.
+    /// Fails a request that had no responders.
     pub fn unheard(&mut self, id: u64, now: u64) {
         self.desk.now = now;
         if let Some((hash, purpose)) = self.desk.answered(id) {
@@ -484,7 +482,7 @@ impl Sessions {
             None => self.swept(purpose, answer),
             Some(hash) => {
                 if answer.as_ref().is_err_and(|failure| failure.is(code::STREAM_NOT_FOUND)) {
-                    // Somebody has deleted it: it is created again before the next job.
+                    // The stream was deleted: recreate it before the next job.
                     self.streams = Streams::Unknown;
                 }
                 let session = self.sessions.get_mut(&hash);
@@ -517,7 +515,7 @@ impl Sessions {
         self.advance(hash);
     }
 
-    /// Time has passed.
+    /// Handles the timeouts and timers that are due at `now`.
     pub fn tick(&mut self, now: u64) {
         self.desk.now = now;
         while let Some(late) = self.desk.next_late() {
@@ -576,7 +574,7 @@ impl Sessions {
                         if session.connection.is_none() && session.will.is_none() {
                             self.sessions.remove(&hash);
                         } else {
-                            // Thousands have nothing to do for hours.
+                            // Free the queue: thousands of sessions may be idle for hours.
                             session.jobs = VecDeque::new();
                         }
                         return;
@@ -598,7 +596,7 @@ impl Sessions {
                     self.due.insert((self.desk.now + EVICTION_MS, Due::Eviction(hash, old)));
                 }
                 Step::Left(connection, leave) => {
-                    // Unless it was refused.
+                    // A connection that was refused never owned the session.
                     if self.sessions.get(&hash).is_some_and(|s| s.connection == Some(connection)) {
                         self.left(hash, connection, &leave);
                     }
@@ -611,7 +609,7 @@ impl Sessions {
         }
     }
 
-    /// Panics if the state makes no sense; only in debug builds.
+    /// Panics if the state is inconsistent; only in debug builds.
     pub fn check_invariants(&self) {
         if cfg!(debug_assertions) {
             self.desk.check_invariants();
@@ -628,7 +626,7 @@ impl Sessions {
     }
 }
 
-/// How a flow goes on.
+/// The result of one step of a flow.
 enum Step {
     /// It waits, or is to be called again.
     Goes,
@@ -638,19 +636,19 @@ enum Step {
     Evict(u64, u64),
     /// The connection has left meanwhile.
     Left(u64, Box<Leave>),
-    /// It is done, and the session lasts this many milliseconds.
+    /// It is done, and the session expires after this many milliseconds.
     Rests(u64),
 }
 
 impl Session {
-    /// Whether there is work for that connection, which has the session afterwards.
+    /// Whether that connection has a CONNECT job queued or running.
     fn is_awaited_by(&self, connection: u64) -> bool {
         let connects =
             |job: &Job| job.connection == connection && matches!(job.work, Task::Connect(_));
         self.flow.as_ref().is_some_and(|flow| connects(&flow.job)) || self.jobs.iter().any(connects)
     }
 
-    /// The connection that had it has left, or is not waited for any longer.
+    /// Resumes the waiting flow after the old connection has left or the wait has timed out.
     fn evicted(&mut self) {
         self.evicting = None;
         self.connection = None;

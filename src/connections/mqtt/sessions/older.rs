@@ -1,6 +1,6 @@
-//! What servers before 2.10 have left: a stream for each session, and all retained messages under one subject
-//! (spec 09 §19 and §22). It is taken over when the streams of today are made, before clients are served.
-//! A stream without a session stays where it is.
+//! Migration from servers before 2.10, which kept one stream per session and all retained messages under one
+//! subject (spec 09 §19 and §22). It runs when the current streams are set up, before clients are served. An old
+//! stream without a session record is left alone.
 
 use super::desk::Purpose;
 use super::streams::Streams;
@@ -12,33 +12,33 @@ use crate::connections::mqtt::retained::subject_of_older;
 use ::sublist::subject::is_valid_literal_subject;
 use serde_json::{Value, json};
 
-/// What the streams of single sessions begin with.
+/// The name prefix of the old per-session streams.
 const SESSION_PREFIX: &str = "$MQTT_sess_";
 /// The one subject of retained messages.
 const RETAINED_SUBJECT: &str = "$MQTT.rmsgs";
-/// A step whose answer does not come is tried so often.
+/// The number of attempts for a step that gets no response.
 const ATTEMPTS: u8 = 3;
 
 /// One request; its answer may lead to more.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
-    /// Which streams there are, from that one on.
+    /// List the streams, from that offset.
     List(u64),
-    /// The record in this stream.
+    /// Load the session record from this stream.
     Load(String),
-    /// It is stored where it is today; then that stream goes.
+    /// Store the record in the current sessions stream; the old stream is deleted next.
     Store(String, IdHash, Vec<u8>),
     Remove(String),
-    /// The stream of retained messages is changed.
+    /// Update the stream of retained messages.
     Configure(Value),
-    /// The next retained message from that sequence on.
+    /// Load the next retained message from that sequence on.
     Next(u64),
-    /// It is stored under its subject, and the one with that sequence goes.
+    /// Store the message under its own subject; the old copy with that sequence is deleted next.
     Retain(u64, String, Vec<u8>),
     Forget(u64),
 }
 
-/// What there is to do with a stream of retained messages that has this configuration.
+/// Returns the migration steps for a retained messages stream with this configuration.
 pub(super) fn steps_for_retained(config: &Value) -> Vec<Step> {
     let subjects = json!([format!("{RETAINED_PREFIX}>")]);
     let one_each = json!(1);
@@ -57,7 +57,7 @@ pub(super) fn steps_for_retained(config: &Value) -> Vec<Step> {
     if let Some(last) = last.as_object_mut() {
         last.insert("max_msgs_per_subject".to_owned(), one_each);
     }
-    // One a subject would leave one in all, as long as they are under one subject.
+    // Set the per-subject limit last: while all messages share one subject, it would keep only one of them.
     vec![Step::Configure(first), Step::Next(0), Step::Configure(last)]
 }
 
@@ -75,7 +75,7 @@ impl Step {
         }
     }
 
-    /// What follows.
+    /// Returns the steps that follow from the response.
     fn next(self, answer: Result<Answer, Failure>) -> Result<Vec<Step>, String> {
         let answer = match answer {
             Ok(answer) => answer,
@@ -88,7 +88,7 @@ impl Step {
                 let next = offset + names.len() as u64;
                 let more = (next < answer.total && !names.is_empty()).then_some(Step::List(next));
                 let old = names.into_iter().filter(|name| name.starts_with(SESSION_PREFIX));
-                // The list is looked through to its end before streams are removed from it.
+                // Finish listing before deleting streams, which would shift the offsets.
                 more.into_iter().chain(old.map(Step::Load)).collect()
             }
             Step::Load(stream) => {
@@ -117,7 +117,7 @@ impl Step {
 }
 
 impl Sessions {
-    /// Goes on with what is left of older servers; clients are served afterwards.
+    /// Runs the next migration step, or starts serving clients if none is left.
     pub(super) fn take_over(&mut self) {
         let Some((step, _)) = self.older.front() else { return self.streams_are_ready() };
         self.streams = Streams::TakesOver;
@@ -125,7 +125,7 @@ impl Sessions {
         self.desk.ask(None, Purpose::TakeOver, request);
     }
 
-    /// The answer to the first step.
+    /// Handles the response to the current migration step.
     pub(super) fn took_over(&mut self, answer: Result<Answer, Failure>) {
         let Some((step, attempts)) = self.older.pop_front() else { return };
         if let Err(Failure::Other(_)) = answer
@@ -144,7 +144,7 @@ impl Sessions {
         self.take_over();
     }
 
-    /// The stream of sessions is new: older servers may have had one for each.
+    /// Queues a search for old per-session streams if the sessions stream was just created.
     pub(super) fn look_for_older(&mut self, created: &str) {
         if created == SESSIONS {
             self.older.push_back((Step::List(0), 0));

@@ -1,8 +1,8 @@
 //! Loading the retained messages for new subscriptions.
 //!
-//! JetStream is asked each time: it always has the last state, of all servers and also after restarts. A
-//! filter without wildcards takes one request, another one a list of the subjects that match first. Messages
-//! go to the connection in parts, as fast as it takes them.
+//! Each subscription queries JetStream, which has the latest state across servers and restarts. A literal filter
+//! takes one request; a wildcard filter first lists the matching subjects. Messages go to the connection in
+//! batches, as fast as it accepts them.
 
 use super::desk::{Desk, Purpose};
 use super::{Answer, Failure};
@@ -13,11 +13,11 @@ use crate::connections::mqtt::retained::Retained;
 use ::sublist::subject::subject_has_wildcard;
 use std::collections::VecDeque;
 
-/// Requests of one subscription that are unanswered at a time.
+/// The most requests in flight for one SUBSCRIBE.
 const MAX_OPEN: usize = 64;
-/// Messages of this size are given to the connection together.
+/// The size at which a batch of messages is passed to the connection.
 const BATCH_BYTES: usize = 64 * 1024;
-/// Parts that the connection has not taken yet.
+/// The most batches that the connection may have outstanding.
 const MAX_BATCHES: usize = 8;
 
 /// Seconds since a message was stored. `now` is in milliseconds.
@@ -29,10 +29,10 @@ fn age(time: &str, now: u64) -> u64 {
 /// A message for the filter of that number.
 pub(super) type Found = (usize, String, Retained);
 
-/// See the module.
+/// The progress of loading retained messages for one SUBSCRIBE.
 #[derive(Default)]
 pub(super) struct Retaining {
-    /// Filters of which the subjects are to be listed, from where.
+    /// Filters whose subjects are still to be listed, each with its offset.
     lists: VecDeque<(usize, String, u64)>,
     /// Those that are being listed.
     listing: Vec<(usize, String, u64)>,
@@ -40,9 +40,9 @@ pub(super) struct Retaining {
     subjects: VecDeque<(usize, String)>,
     ready: Vec<Found>,
     ready_bytes: usize,
-    /// Parts that the connection has not taken yet.
+    /// The number of batches that the connection has not taken yet.
     batches: usize,
-    /// Markers of this server for messages that were removed, by sequence: nobody needs them any more.
+    /// The sequences of this server's leftover removal markers, to be deleted.
     markers: Vec<u64>,
 }
 
@@ -67,7 +67,7 @@ impl Retaining {
         self.lists.is_empty() && self.subjects.is_empty()
     }
 
-    /// The next request, unless enough are unanswered.
+    /// Returns the next request, unless too many requests or batches are outstanding.
     pub fn next_request(&mut self, open: usize) -> Option<(Purpose, Request)> {
         if open >= MAX_OPEN || self.batches >= MAX_BATCHES {
             return None;
@@ -81,7 +81,7 @@ impl Retaining {
         Some((Purpose::List(at), request))
     }
 
-    /// The subjects that match a filter have come.
+    /// Handles the list of subjects that match a filter.
     pub fn listed(&mut self, at: usize, answer: Result<Answer, Failure>) {
         let place = self.listing.iter().position(|(filter, ..)| *filter == at);
         let Some((_, filter, offset)) = place.map(|place| self.listing.remove(place)) else {
@@ -97,7 +97,7 @@ impl Retaining {
         self.subjects.extend(subjects.into_keys().map(|subject| (at, subject)));
     }
 
-    /// A message has come. Returns what the log has to say of it.
+    /// Handles a loaded message. Returns a warning to log if that fails.
     pub fn loaded(
         &mut self,
         at: usize,
@@ -112,7 +112,7 @@ impl Retaining {
         let subject = stored.subject.strip_prefix(RETAINED_PREFIX)?.to_owned();
         match Retained::decode(stored.header(), stored.payload()) {
             Ok(retained) if retained.payload.is_empty() => {
-                // It was copied from another stream, or its server has ended before it could remove it.
+                // A removal marker that was copied from another stream, or whose server stopped before deleting it.
                 if retained.origin == desk.settings.server {
                     self.markers.push(stored.seq);
                 }
@@ -140,12 +140,12 @@ impl Retaining {
         self.markers.pop()
     }
 
-    /// The connection has taken a part.
+    /// Records that the connection has taken a batch.
     pub fn took(&mut self) {
         self.batches = self.batches.saturating_sub(1);
     }
 
-    /// The next part, with whether it is the last one.
+    /// Returns the next batch, and whether it is the last one.
     pub fn take_batch(&mut self, open: usize) -> Option<(Vec<Found>, bool)> {
         let done = open == 0 && self.is_done();
         if !done && self.ready_bytes < BATCH_BYTES {

@@ -1,5 +1,5 @@
-//! The streams that the sessions of an account need: they are looked for with the first client, and created
-//! if they are not there (spec 09 §19).
+//! The streams that an account's sessions need. They are looked up for the first client, and created if missing
+//! (spec 09 §19).
 
 use super::desk::Purpose;
 use super::older::steps_for_retained;
@@ -8,19 +8,19 @@ use crate::connections::mqtt::api::{self, code};
 use crate::connections::mqtt::names::{MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED};
 use jetstream::config::{DiscardPolicy, RetentionPolicy, StorageType, StreamConfig};
 
-/// What is known of the streams.
+/// The setup state of the streams.
 pub(super) enum Streams {
-    /// Nobody has asked.
+    /// Not looked up yet.
     Unknown,
     /// This many answers are awaited; the first failure, if there was one.
     Asked(usize, Option<String>),
-    /// They are there, and what older servers have left is brought to them.
+    /// The streams exist, and the data of older servers is being migrated to them.
     TakesOver,
-    /// They are there.
+    /// The streams exist.
     Ready,
 }
 
-/// Names, and what texts call them.
+/// The name of each stream, and its description for messages.
 const ALL: [(&str, &str); 5] = [
     (SESSIONS, "sessions"),
     (MESSAGES, "messages"),
@@ -71,7 +71,7 @@ impl Sessions {
         matches!(self.streams, Streams::Ready)
     }
 
-    /// Whether the streams are there; asks for them unless that is under way.
+    /// Returns whether the streams are ready, and starts the lookup if it has not begun.
     pub(super) fn streams_ready(&mut self) -> bool {
         match self.streams {
             Streams::Ready => true,
@@ -150,7 +150,7 @@ impl Sessions {
         }
     }
 
-    /// Clients are served from now on.
+    /// Marks the streams as ready and runs the waiting jobs.
     pub(super) fn streams_are_ready(&mut self) {
         self.streams = Streams::Ready;
         let waiting: Vec<IdHash> = self.sessions.keys().copied().collect();
@@ -158,7 +158,7 @@ impl Sessions {
         self.sweep_sessions();
     }
 
-    /// Looks at a stream that is there.
+    /// Warns if an existing stream has a different number of replicas than configured.
     fn compare(&mut self, name: &str, text: &str, answer: &Answer) {
         let settings = &self.desk.settings;
         let (current, wanted) = (answer.replicas(), settings.replicas);

@@ -1,5 +1,5 @@
-//! Looking through everything that is stored for an account, in the background: sessions that should have
-//! ended while the server did not run, and retained messages whose publishers may not publish them any more.
+//! Background sweeps over an account's streams. They remove sessions that should have ended while the server was
+//! down, and retained messages whose publishers have lost the permission to publish them.
 
 use super::desk::Purpose;
 use super::{Answer, Effect, Failure, IdHash, Job, Sessions, Task};
@@ -9,10 +9,10 @@ use crate::connections::mqtt::record::Record;
 use crate::connections::mqtt::retained::Retained;
 use std::collections::VecDeque;
 
-/// Requests that are unanswered at a time: clients come first.
+/// The most sweep requests in flight; low, so that clients come first.
 const MAX_OPEN: usize = 16;
 
-/// Whether a user (the first) may publish to a subject.
+/// Returns whether a user (first argument) may publish to a subject (second).
 pub type Judge = Box<dyn Fn(&str, &str) -> bool + Send>;
 
 /// What is looked for.
@@ -23,10 +23,10 @@ enum Aim {
     Forbidden(Judge),
 }
 
-/// One look through a stream.
+/// One pass over a stream.
 pub(super) struct Sweep {
     aim: Aim,
-    /// Where the next list of subjects begins, unless that was the last one.
+    /// The offset of the next page of subjects; `None` after the last page.
     offset: Option<u64>,
     subjects: VecDeque<String>,
     open: usize,
@@ -90,7 +90,7 @@ impl Sessions {
         }
     }
 
-    /// An answer for the first sweep.
+    /// Handles a response for the running sweep.
     pub(super) fn swept(&mut self, purpose: Purpose, answer: Result<Answer, Failure>) {
         let Some(sweep) = self.sweeps.front_mut() else { return };
         sweep.open -= 1;
@@ -122,7 +122,7 @@ impl Sessions {
         self.sweep();
     }
 
-    /// Ends a session that nobody has, and that should not be there.
+    /// Ends a session without a connection that has expired, or is a clean session left behind by this server.
     fn end_if_left(&mut self, message: &api::StoredMessage) {
         let Ok(record) = Record::decode(&message.payload()) else { return };
         let seconds = i64::try_from(self.desk.now / 1000).unwrap_or(i64::MAX);
