@@ -38,7 +38,7 @@ const MEASURED_REPLY_BYTES: usize = 15;
 /// Entries of a reactor's match cache; a power of two.
 const CACHE_ENTRIES: usize = 4096;
 
-/// What kind of connection (or part of the server) a message comes from or goes to.
+/// The kind of connection or internal client that a message comes from or goes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// An application.
@@ -58,7 +58,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Whether it has a socket, from which reading can pause.
+    /// Whether it is a network connection, whose reads can be paused.
     pub fn is_connection(self) -> bool {
         match self {
             Kind::Client | Kind::Router | Kind::Gateway | Kind::Leaf => true,
@@ -82,17 +82,17 @@ pub struct Origin<'a> {
     pub cluster: &'a [u8],
     /// The queue groups chosen by the server that sent it; only for links.
     pub queues: &'a [&'a [u8]],
-    /// It is an answer that was given its real subject on this server: all queue groups count, whatever
-    /// was chosen, and it may cross one more route or gateway.
+    /// It is a routed reply whose prefix this server has stripped: all queue groups are eligible, whichever the
+    /// sender chose, and it may cross one more route or gateway.
     pub redirected: bool,
     /// A mapping has changed its subject, so the sender could not know of the queue groups.
     pub mapped: bool,
-    /// The client that sent it, if it was one: services of other accounts are told about it.
+    /// The client that sent it, if any; services of other accounts receive its details.
     pub client: Option<&'a Arc<ClientShared>>,
 }
 
 impl Origin<'_> {
-    /// The same, as the rules of forwarding see it.
+    /// The origin in the form that the forwarding rules take.
     fn source(&self) -> Source<'_> {
         let side = match self.kind {
             Kind::Client | Kind::System | Kind::JetStream | Kind::Account => Side::Local,
@@ -119,16 +119,15 @@ impl Origin<'_> {
     }
 }
 
-/// A message on its way.
+/// A message being delivered.
 pub struct Message<'a> {
     /// Subject shown to the receivers.
     pub subject: &'a [u8],
-    /// The subject that decides who gets it, where they are shown another one: consumers of streams
-    /// deliver that way.
+    /// The subject used for matching, if it differs from the one shown, as for JetStream deliveries.
     pub route: Option<&'a [u8]>,
     /// Reply subject, or empty.
     pub reply: &'a [u8],
-    /// The same as the other servers of the cluster are told it, where that is different.
+    /// The reply subject to send to other servers of the cluster, if it differs.
     pub far_reply: Option<&'a [u8]>,
     /// Bytes of headers at the start of the payload.
     pub header_len: usize,
@@ -143,14 +142,14 @@ pub struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// The subject that decides who gets it.
+    /// The subject used for matching.
     #[inline]
     pub fn routed_by(&self) -> &'a [u8] {
         self.route.unwrap_or(self.subject)
     }
 
-    /// The same message for those who would get one of that subject. They are shown it too, unless
-    /// they are shown another one in any case.
+    /// Returns the message rerouted to `subject`. Receivers see that subject too, unless the message already has a
+    /// separate shown subject.
     #[must_use]
     pub fn routed_to(&self, subject: &'a [u8]) -> Message<'a> {
         match self.route {
@@ -188,20 +187,20 @@ impl<'a> Message<'a> {
 /// Gives a refcounted slice of a message's payload and line end, so that it need not be copied.
 pub type Share<'a> = &'a mut dyn FnMut() -> Bytes;
 
-/// What came of a message.
+/// The result of a delivery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delivered {
     /// Whether anyone got it.
     pub any: bool,
 }
 
-/// Who holds a place of the match cache, looked at before anything else of it: a miss, which is what
-/// scattered subjects have, touches nothing larger. Tags are bits of the subject's hash; zero is none.
+/// The tags of one slot of the match cache. They are checked before the entry, so a miss, the usual case for
+/// scattered subjects, touches little memory. A tag is part of the subject's hash; zero means none.
 #[derive(Clone, Copy, Default)]
 struct Place {
     cached: u32,
-    /// The last one that found the place taken: a subject displaces another one only when it comes
-    /// twice, so that scattered subjects do not pay for storing results.
+    /// The tag of the last subject that found the slot taken. A subject evicts another only when it comes twice, so
+    /// that scattered subjects do not pay for storing results.
     knocked: u32,
 }
 
@@ -220,7 +219,7 @@ pub struct Fanout {
     scratch: Matches<Arc<Subscription>>,
     /// The services of other accounts that the message has come through.
     hops: Vec<imports::Hop>,
-    /// How often it has gone on from there to another account.
+    /// The number of further account crossings after its first service import.
     crossings: u32,
     /// It is a message of a stream that another account imports.
     is_imported: bool,
@@ -230,16 +229,16 @@ pub struct Fanout {
     pub trace: bool,
     /// The trace of the message being delivered, if it is traced.
     pub tracer: Option<Box<Tracer>>,
-    /// Delivered by this thread since it was last taken, in the accounts of the publishers.
+    /// Deliveries by this thread in the publishers' accounts, since the last `take_traffic`.
     traffic: TrafficBatch,
-    /// The same in other accounts, by way of services; they have counted it.
+    /// Deliveries in other accounts through service imports, which those accounts have already counted.
     elsewhere: TrafficBatch,
     /// Sent to other servers by this thread since it was last taken.
     forwarded: TrafficBatch,
 }
 
 impl Fanout {
-    /// A context; `seed` starts its choice of queue members.
+    /// Creates a context; `seed` seeds its choice of queue members.
     pub fn new(seed: u64, drop_when_gated: bool) -> Fanout {
         Fanout {
             places: vec![Place::default(); CACHE_ENTRIES],
@@ -281,7 +280,7 @@ impl Fanout {
     /// The cached matches of a subject, or its hash if it is not worth caching yet.
     #[inline]
     pub fn matches(&mut self, account: &Account, subject: &[u8]) -> Result<Matched, SubjectHash> {
-        // Sublists hash by keys of their own, so a subject has another place for every account.
+        // Each sublist has its own hash keys, so a subject has a different slot in every account.
         let hash = account.sublist().subject_hash(subject);
         let at = hash.bits() as usize & (CACHE_ENTRIES - 1);
         let tag = (hash.bits() >> 32) as u32 | 1;
@@ -421,7 +420,7 @@ impl Fanout {
                     }
                 }
                 Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => {
-                    // Counted anew for each message, without a message that stays here noticing.
+                    // Reset the count here, so that messages that stay in the account do not pay for it.
                     if !std::mem::replace(&mut crosses, true) && self.hops.is_empty() {
                         self.crossings = 0;
                     }
@@ -461,7 +460,7 @@ impl Fanout {
         links: &mut LinkTargets<'m>,
     ) -> bool {
         let from_link = matches!(origin.kind, Kind::Router | Kind::Gateway | Kind::Leaf);
-        // Who sent it has chosen groups of its own account, and for the subject that it had there.
+        // The sending server chose the queue groups in its own account, for the subject that the message had there.
         let chosen = from_link && !origin.redirected && self.hops.is_empty();
         let all_count = origin.mapped && origin.queues.is_empty();
         if chosen && !all_count && !origin.queues.contains(&group.name()) {
@@ -502,8 +501,7 @@ impl Fanout {
             Served::Here => true,
             Served::Nobody => false,
             Served::There(sub) => {
-                // Whether it goes out is known when the links are served; one that is in the sublist
-                // takes messages.
+                // The link is served later; assume that it accepts the message, since it is in the sublist.
                 add_link(links, sub, Some(group.name()));
                 true
             }
@@ -549,7 +547,7 @@ impl Fanout {
         self.traffic.out_bytes += bytes as i64;
     }
 
-    /// Stages the message for a part of this server.
+    /// Stages the message for an internal client.
     #[inline]
     fn serve_internal(
         &mut self,
@@ -675,8 +673,7 @@ impl Fanout {
         true
     }
 
-    /// The same for a message that is traced: notes what comes of it, and stages nothing if it is
-    /// only traced.
+    /// Like `serve_client` for a traced message: records the outcome, and stages nothing if the message is trace-only.
     #[allow(clippy::too_many_arguments)] // Those of the function it stands for.
     #[cold]
     fn serve_client_traced(
@@ -728,8 +725,8 @@ impl Fanout {
         std::mem::take(&mut self.forwarded)
     }
 
-    /// What was delivered since the last call: in the account of the publisher, and in others, which
-    /// have counted it.
+    /// Takes the deliveries since the last call: those in the publisher's account, and those in other accounts,
+    /// which have already counted them.
     pub fn take_traffic(&mut self) -> (TrafficBatch, TrafficBatch) {
         (std::mem::take(&mut self.traffic), std::mem::take(&mut self.elsewhere))
     }

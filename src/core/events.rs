@@ -37,7 +37,7 @@ pub trait Events: Send + Sync {
     /// The latency of a service was measured.
     fn measured(&self, report: Report);
 
-    /// One of the two servers that measure a service has done its part.
+    /// Reports one half of a latency measurement whose requestor and responder are on different servers.
     fn half_measured(&self, half: Half);
 
     /// The sequence number for the next [`ServerInfo`].

@@ -8,13 +8,13 @@ use crate::core::peers::{Link, Remote};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 
-/// Who a subscription delivers to.
+/// The destination of a subscription's messages.
 pub enum Destination {
     /// An application's connection.
     Client(Arc<ClientShared>),
     /// A client that speaks MQTT.
     Mqtt(Box<dyn MqttReceiver>),
-    /// A part of this server.
+    /// An internal client.
     Internal(Endpoint),
     /// A connection to another server: a route, gateway or leafnode.
     Link(Remote),
@@ -22,17 +22,17 @@ pub enum Destination {
     Shadow(Box<Shadow>),
     /// A service of another account.
     Service(Arc<ServiceImport>),
-    /// Accounts that wait for answers of this one's services.
+    /// The responses that this account's services owe to other accounts.
     Responses(Arc<Responses>),
 }
 
-/// A subscription of another account, as it stands in the account that exports to it.
+/// The stand-in, in an exporting account, for a subscription of the importing account.
 pub struct Shadow {
-    /// Which stream it is about.
+    /// The stream import.
     pub import: Arc<StreamImport>,
     /// The account that imports.
     pub importer: Arc<Account>,
-    /// The client's own subscription: its state is that of the shadow.
+    /// The importer's subscription, which holds the state for both.
     pub parent: Arc<Subscription>,
 }
 
@@ -45,18 +45,18 @@ impl Shadow {
 
 /// One subscription, shared by the sublist, its connection and the caches of all reactors.
 pub struct Subscription {
-    /// Subject, queue group and blank-framed id, one behind the other.
+    /// Subject, queue group and sid, concatenated; the sid has a blank on both sides.
     text: Box<[u8]>,
     subject_len: u32,
     /// Length of the queue group plus one; zero without one.
     queue_len: u32,
-    /// Who gets the messages.
+    /// The destination of its messages.
     pub to: Destination,
     delivered: AtomicI64,
     /// Deliveries after which the subscription ends; zero means never.
     max: AtomicI64,
     closed: AtomicBool,
-    /// The weight that it counts with for other servers, plus one; [`ENDED`] for ever after.
+    /// The weight that it is counted with in the account's interest, plus one; [`ENDED`] once it has ended.
     counted: AtomicU32,
 }
 
@@ -135,14 +135,14 @@ impl Subscription {
         self.delivered.fetch_add(messages, Ordering::Relaxed);
     }
 
-    /// Ends the subscription: nothing is delivered any more. Tells whether this call did it.
+    /// Ends the subscription, so that nothing more is delivered. Returns whether this call ended it.
     pub fn close(&self) -> bool {
         !self.closed.swap(true, Ordering::Relaxed)
     }
 
-    /// Other servers are told of it with that weight from now on; `None` is for ever. Returns the weight
-    /// before, or nothing if it has ended: its beginning and its end may be told in either order, by
-    /// different threads. Called under the lock of what counts.
+    /// Sets the weight that it is counted with in the account's interest; `None` ends it permanently. Returns the
+    /// previous weight, or `None` if it has already ended: different threads may count its start and its end in
+    /// either order. Call it under the account's interest lock.
     pub(crate) fn set_counted(&self, weight: Option<u32>) -> Option<u32> {
         let before = self.counted.load(Ordering::Relaxed);
         if before == ENDED {
@@ -178,7 +178,7 @@ impl sublist::Subscription for Subscription {
 
     fn origin(&self) -> &[u8] {
         match &self.to {
-            // What a client would call it is the name of the leaf cluster it acts for.
+            // A remote subscription's sid field holds its origin leaf cluster.
             Destination::Link(_) => self.sid(),
             Destination::Shadow(shadow) => shadow.parent.origin(),
             _ => b"",

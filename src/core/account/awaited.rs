@@ -1,8 +1,8 @@
-//! The answers that connections of an account wait for from services of other accounts, by reply
-//! subject (spec 03 §18): when nobody listens for one any more, it is not waited for.
+//! The responses that an account's connections await from services of other accounts, indexed by reply subject
+//! (spec 03 §18). A response is dropped when its reply subject has no interest left.
 //!
-//! Filled and emptied together with the table of the account that answers, see
-//! [`super::responses`]; neither is locked under the other.
+//! Entries are added and removed together with those in the responding account's table, see [`super::responses`].
+//! Neither lock is taken under the other.
 
 use super::Account;
 use super::responses::{REPLY_PREFIX, Response};
@@ -14,16 +14,16 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Answers looked at when a subscription ends; with more of them the thread that forgets answers looks,
-/// so that no connection waits for it.
+/// The most responses checked inline when a subscription ends. With more, the expiry thread checks them, so that no
+/// connection is delayed.
 const LOOKED_AT_ONCE: usize = 256;
-/// Those looked at under one lock by that thread.
+/// The most responses that the expiry thread checks under one lock.
 const STEP: usize = 4096;
 
-/// An answer: the reply subject that it goes to, and the one under which it is owed.
+/// A response: the original reply subject, and the subject that the responder publishes it to.
 type Answer = (Arc<[u8]>, Box<[u8]>);
 
-/// The answers that are waited for, with the accounts that owe them.
+/// The awaited responses, each with the responding account.
 #[derive(Default)]
 pub(super) struct Awaited {
     answers: Mutex<BTreeMap<Answer, Arc<Account>>>,
@@ -31,7 +31,7 @@ pub(super) struct Awaited {
 }
 
 impl Awaited {
-    /// An answer is waited for.
+    /// Adds an awaited response.
     pub(super) fn add(&self, response: &Response, subject: &[u8]) {
         let answer = (response.reply.clone(), subject.into());
         let mut answers = self.answers.lock();
@@ -39,7 +39,7 @@ impl Awaited {
         self.count.store(answers.len(), Ordering::Relaxed);
     }
 
-    /// It is not any more.
+    /// Removes an awaited response.
     pub(super) fn remove(&self, response: &Response, subject: Box<[u8]>) {
         let mut answers = self.answers.lock();
         answers.remove(&(response.reply.clone(), subject));
@@ -51,8 +51,8 @@ impl Awaited {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// The answers to reply subjects that match, of at most `limit` looked at behind `after`, and the
-    /// last one looked at unless all were.
+    /// Scans at most `limit` entries after `after` for reply subjects that match `subject`. Returns the matches,
+    /// and the entry to continue after if the scan is incomplete.
     fn matching(
         &self,
         subject: &[u8],
@@ -86,7 +86,7 @@ impl Awaited {
     }
 }
 
-/// What all subjects that match begin with.
+/// Returns the part of a subject before its first wildcard.
 fn literal_prefix(subject: &[u8]) -> &[u8] {
     let is_wildcard = |token: &[u8]| matches!(token, b"*" | b">");
     let mut end = 0;
@@ -100,13 +100,12 @@ fn literal_prefix(subject: &[u8]) -> &[u8] {
 }
 
 impl Account {
-    /// How many answers of services of other accounts its connections wait for.
+    /// The number of responses that its connections await from services of other accounts.
     pub fn awaited_answers(&self) -> usize {
         self.awaited.len()
     }
 
-    /// A subscription to that subject has ended: answers that nobody listens for any more are not
-    /// waited for.
+    /// After a subscription to `subject` has ended, drops the awaited responses that have no interest left.
     #[inline]
     pub fn interest_ended(&self, subject: &[u8]) {
         if self.awaited.len() > 0 {
@@ -116,7 +115,7 @@ impl Account {
 
     #[cold]
     fn look_at_awaited(&self, subject: &[u8]) {
-        // Answers that go on to a third account keep their time.
+        // Responses that are forwarded to a third account expire only by their timeout.
         if subject.starts_with(REPLY_PREFIX) {
             return;
         }
@@ -127,7 +126,7 @@ impl Account {
         self.forget_unheard(found);
     }
 
-    /// The same without regard to how many there are.
+    /// Like `interest_ended`, but checks all matching responses however many there are.
     pub(super) fn look_at_all_awaited(&self, subject: &[u8]) {
         let mut last = None;
         loop {

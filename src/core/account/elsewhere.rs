@@ -1,10 +1,10 @@
-//! The connections that an account has to other servers, as those tell (spec 03 §14).
+//! An account's connection counts on other servers, as those servers report them (spec 03 §14).
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Connections of an account to one server, or to several.
+/// The connection counts of an account on one or more servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Connections {
     /// Clients.
@@ -13,7 +13,8 @@ pub struct Connections {
     pub leafnodes: usize,
 }
 
-/// See the module. Each server tells of its own connections, so that a lost message is made up for by the next.
+/// An account's connection counts by server. Each server reports absolute counts, so the next report makes up for a
+/// lost one.
 #[derive(Default)]
 pub struct Elsewhere {
     servers: Mutex<HashMap<Box<str>, Connections>>,
@@ -22,7 +23,7 @@ pub struct Elsewhere {
 }
 
 impl Elsewhere {
-    /// That server has so many connections of the account.
+    /// Sets the account's connection counts on one server.
     pub fn set(&self, server: &str, connections: Connections) {
         let mut servers = self.servers.lock();
         if connections == Connections::default() {
@@ -34,7 +35,7 @@ impl Elsewhere {
         self.leafnodes.store(servers.values().map(|c| c.leafnodes).sum(), Ordering::Relaxed);
     }
 
-    /// All connections to other servers.
+    /// The sum over all other servers.
     pub fn total(&self) -> Connections {
         Connections {
             clients: self.clients.load(Ordering::Relaxed),
@@ -42,7 +43,7 @@ impl Elsewhere {
         }
     }
 
-    /// Other servers that the account has connections to.
+    /// The number of other servers on which the account has connections.
     pub fn servers(&self) -> usize {
         self.servers.lock().len()
     }

@@ -1,27 +1,26 @@
-//! When answers that are waited for are forgotten: one thread looks after the tables of all
-//! accounts, and sleeps until the first of them is due.
+//! Expiry of pending service responses. One thread serves the tables of all accounts, and sleeps until the earliest
+//! deadline.
 
 use super::Account;
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The tables are not looked at more often than this, however short the configured times are.
+/// The minimum interval between scans of the tables, however short the response thresholds are.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
-/// Ended subscriptions that wait to be looked at. What they leave behind beyond that is forgotten
-/// with time.
+/// The most ended subscriptions queued for checking. Beyond that, their responses simply time out.
 const MAX_ENDED_INTEREST: usize = 1024;
 
 #[derive(Default)]
 struct State {
-    /// When a table has to be looked at next.
+    /// When the next scan is due.
     next: Option<Instant>,
-    /// Accounts, by their number, in which subscriptions to these subjects have ended.
+    /// The account id and subject of each ended subscription to check.
     ended_interest: Vec<(u32, Box<[u8]>)>,
     ended: bool,
 }
 
-/// Tells the thread when to look.
+/// The schedule of the expiry thread.
 #[derive(Default)]
 pub struct Expiry {
     state: Mutex<State>,
@@ -29,7 +28,7 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    /// Something is due then.
+    /// Makes the thread wake up no later than `deadline`.
     pub fn wake_by(&self, deadline: Instant) {
         let mut state = self.state.lock();
         if state.next.is_none_or(|next| deadline < next) {
@@ -38,8 +37,8 @@ impl Expiry {
         }
     }
 
-    /// A subscription to `subject` has ended in the account of that number, where many answers are
-    /// waited for.
+    /// Queues a check for an ended subscription to `subject`, in an account that awaits too many responses to check
+    /// inline.
     pub(super) fn look_at(&self, account: u32, subject: &[u8]) {
         let mut state = self.state.lock();
         if state.ended_interest.len() < MAX_ENDED_INTEREST {
@@ -54,7 +53,7 @@ impl Expiry {
         self.changed.notify_all();
     }
 
-    /// Forgets what is due in the accounts there are, until it is ended.
+    /// Expires the pending responses of all accounts, until the thread is ended.
     pub fn run(&self, accounts: impl Fn() -> Vec<Arc<Account>>) {
         while let Some(ended_interest) = self.wait() {
             let now = Instant::now();
@@ -71,7 +70,7 @@ impl Expiry {
         }
     }
 
-    /// Waits until something is due; returns the subscriptions that have ended. `None` at the end.
+    /// Waits until work is due and returns the ended subscriptions, or `None` when the thread must end.
     fn wait(&self) -> Option<Vec<(u32, Box<[u8]>)>> {
         let mut state = self.state.lock();
         loop {
@@ -79,7 +78,7 @@ impl Expiry {
                 return None;
             }
             if !state.ended_interest.is_empty() {
-                // The tables are looked at as well, so nothing is missed.
+                // The caller scans all tables anyway, so no deadline is lost.
                 state.next = None;
                 return Some(std::mem::take(&mut state.ended_interest));
             }

@@ -1,8 +1,9 @@
-//! Answers to servers of other clusters, before it is known here that somebody waits for them (spec 05 §7.7).
+//! Routes replies to other clusters before the interest in them has propagated (spec 05 §7.7).
 //!
-//! A request that came through a gateway may say how its answer gets back. The application that answers does
-//! not see that: the account remembers it for a moment. The other way round, requests that leave say so as long
-//! as the other cluster may not have heard of the subscription that waits for the answer.
+//! A request that arrives through a gateway may have a routed reply subject, whose prefix names the requesting
+//! server. The responder sees only the plain reply subject; the account remembers the routed one briefly.
+//! Conversely, outgoing requests get the prefix while the other cluster may not yet know the subscription for the
+//! reply.
 
 use super::Account;
 use crate::core::delivery::Kind;
@@ -16,28 +17,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// By then, interest has crossed.
+/// The time within which interest is assumed to reach other clusters.
 const CROSSES_WITHIN: Duration = Duration::from_secs(2);
-/// Answers that are remembered for one account; others find their way by interest, or not.
+/// The most routed replies remembered per account; further replies depend on interest alone.
 const MAX_REPLIES: usize = 1 << 16;
 
-/// How one answer gets back.
+/// The return route of one reply.
 #[derive(Clone)]
 pub struct FarReply {
-    /// The subject with the way back in front.
+    /// The reply subject with its routing prefix.
     pub subject: Arc<[u8]>,
     /// The connection to the cluster.
     pub link: Arc<Link>,
     until: Instant,
 }
 
-/// See the module.
+/// An account's recent routed replies, by plain reply subject.
 #[derive(Default)]
 pub struct FarReplies {
-    /// Looked at for every message: whether anything is remembered.
+    /// Whether `replies` has entries; checked for every message.
     any: AtomicBool,
     replies: Mutex<HashMap<Box<[u8]>, FarReply>>,
-    /// When somebody here has subscribed last, in milliseconds since the epoch.
+    /// When the last local subscription was made, in milliseconds since the epoch.
     subscribed: AtomicU64,
 }
 
@@ -46,18 +47,18 @@ fn milliseconds() -> u64 {
 }
 
 impl FarReplies {
-    /// Whether an answer may be one of these.
+    /// Whether any routed reply is remembered.
     #[inline]
     pub fn any(&self) -> bool {
         self.any.load(Ordering::Relaxed)
     }
 
-    /// Somebody on this server has subscribed.
+    /// Records the time of a new local subscription.
     pub(super) fn note_subscription(&self) {
         self.subscribed.store(milliseconds(), Ordering::Relaxed);
     }
 
-    /// How an answer with that subject gets back.
+    /// Returns the return route for a reply with that subject.
     pub fn get(&self, subject: &[u8]) -> Option<FarReply> {
         let now = Instant::now();
         let mut replies = self.replies.lock();
@@ -86,10 +87,10 @@ impl FarReplies {
 }
 
 impl Account {
-    /// Takes the way back off a reply subject that has one, and remembers it. Returns the subject that
-    /// applications see, and the whole one for other servers of this cluster. `from` is the leafnode connection
-    /// that the request came on: a hub knows the rest of the way. `to_cluster` finds the gateway to the cluster
-    /// with a hash.
+    /// Strips the routing prefix from a reply subject, if it has one, and remembers the route. Returns the subject
+    /// that applications see, and the full one for other servers of this cluster. `from` is the leafnode connection
+    /// that the request arrived on, whose hub knows the rest of the route. `to_cluster` finds a gateway by cluster
+    /// hash.
     pub fn take_far_reply<'a>(
         &self,
         to_cluster: impl FnOnce(&[u8]) -> Option<Arc<Link>>,
@@ -105,7 +106,7 @@ impl Account {
         (way.subject, Some(reply))
     }
 
-    /// Whether other clusters may not know yet that somebody here waits for an answer with that subject.
+    /// Whether this cluster has interest in `reply` that may be too recent for other clusters to know.
     pub fn waits_newly(&self, reply: &[u8]) -> bool {
         let since = milliseconds().saturating_sub(self.far.subscribed.load(Ordering::Relaxed));
         if u128::from(since) > CROSSES_WITHIN.as_millis() {

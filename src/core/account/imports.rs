@@ -1,4 +1,4 @@
-//! What was imported from other accounts: services and streams (spec 03 §16 to §18).
+//! Services and streams imported from other accounts (spec 03 §16 to §18).
 //!
 //! A *stream import* has no subscription of its own: every subscription in the importing account
 //! that could match it gets a shadow in the exporting account, see [`StreamImport::shadow_subject`].
@@ -21,30 +21,30 @@ use std::sync::{Arc, Weak};
 
 /// A service of another account, as a subscription of the importing one.
 pub struct ServiceImport {
-    /// Name of the account that imports.
+    /// The name of the importing account.
     pub importer_name: String,
-    /// That account, which owns the subscription that leads here.
+    /// The importing account, which owns the subscription for this import.
     importer: Weak<Account>,
-    /// The account that has the service.
+    /// The account that exports the service.
     pub exporter: Arc<Account>,
     /// The export that allows it.
     pub export: Arc<ServiceExport>,
-    /// What was asked for.
+    /// The import as configured.
     pub wanted: WantedService,
-    /// The subject here, possibly with wildcards.
+    /// The subject in the importing account, possibly with wildcards.
     pub from: Vec<u8>,
-    /// The subject there, possibly with wildcards.
+    /// The subject in the exporting account, possibly with wildcards.
     pub to: Vec<u8>,
     target: Target,
-    /// The service is told all about the requesting connection.
+    /// The service receives full details of the requesting connection.
     pub share: bool,
 }
 
-/// The subject that something imported has on the other side.
+/// How an import maps a message's subject into the other account.
 enum Target {
-    /// The subject published to.
+    /// The subject is unchanged.
     Same,
-    /// Always this one.
+    /// Every message gets this subject.
     Fixed(Vec<u8>),
     Transformed(SubjectTransform),
 }
@@ -68,10 +68,10 @@ fn no_transform(kind: &str, from: &[u8], to: &[u8], reason: &str) -> String {
 }
 
 impl ServiceImport {
-    /// An import that `export` allows.
+    /// Creates an import that `export` allows.
     ///
     /// # Errors
-    /// The subjects do not fit together.
+    /// A subject is invalid, or no transform maps one to the other.
     pub(super) fn new(
         importer: &Arc<Account>,
         exporter: &Arc<Account>,
@@ -88,8 +88,8 @@ impl ServiceImport {
         } else if from == to {
             Target::Same
         } else {
-            // Placeholders may stand on either side; the transform is made from the side that has
-            // wildcards, and turned around.
+            // Placeholders may appear on either side; build the transform from the side with wildcards, then
+            // reverse it.
             to = transform_untokenize(&to).0;
             let transform = SubjectTransform::new_strict(&to, &transform_tokenize(&from))
                 .map_err(|e| no_transform("service", &from, &to, &e.to_string()))?
@@ -124,24 +124,24 @@ impl ServiceImport {
 
 /// A stream of another account.
 pub struct StreamImport {
-    /// The account that has the stream.
+    /// The account that exports the stream.
     pub exporter: Arc<Account>,
-    /// What was asked for.
+    /// The import as configured.
     pub wanted: WantedStream,
-    /// The subject there.
+    /// The subject in the exporting account.
     pub from: Vec<u8>,
-    /// The subject here, possibly with wildcards.
+    /// The subject in the importing account, possibly with wildcards.
     pub to: Vec<u8>,
     target: Target,
-    /// From subjects here to those there, where they differ.
+    /// Maps the importer's subjects to the exporter's, where they differ.
     reverse: Option<SubjectTransform>,
 }
 
 impl StreamImport {
-    /// An import that was allowed.
+    /// Creates an import that has already been authorized.
     ///
     /// # Errors
-    /// The subjects do not fit together.
+    /// The prefix has wildcards, or no transform maps one subject to the other.
     pub(super) fn new(
         exporter: &Arc<Account>,
         wanted: &WantedStream,
@@ -163,10 +163,10 @@ impl StreamImport {
         Ok(StreamImport { exporter, wanted, from, to, target, reverse })
     }
 
-    /// The subject here, as it was asked for.
+    /// Returns the configured subject in the importing account.
     ///
     /// # Errors
-    /// A prefix that is no literal subject.
+    /// The prefix has wildcards.
     pub(super) fn local_subject(wanted: &WantedStream) -> Result<String, String> {
         let WantedStream { subject, prefix, to, .. } = wanted;
         if !prefix.is_empty() {
@@ -182,13 +182,13 @@ impl StreamImport {
         }
     }
 
-    /// The subject that a message of the stream has here.
+    /// Returns the subject that a message of the stream has in the importing account.
     pub fn delivered_subject(&self, subject: &[u8]) -> Vec<u8> {
         self.target.of(subject)
     }
 
-    /// The subject to subscribe to in the exporting account for a subscription here; `None` if the
-    /// stream has nothing for it.
+    /// Returns the subject of the shadow subscription in the exporting account for a subscription to `subject`, or
+    /// `None` if no message of the stream can match it.
     pub fn shadow_subject(&self, subject: &[u8]) -> Option<Vec<u8>> {
         if subject == self.to {
             return Some(self.from.clone());
@@ -215,8 +215,8 @@ impl StreamImport {
     }
 }
 
-/// The subscriptions to make in other accounts for one of `account`, which imports these streams;
-/// each with the account that exports to it (spec 03 §17).
+/// Creates the shadows of a subscription in `account` for its stream imports, each paired with the exporting
+/// account to subscribe in (spec 03 §17).
 pub(crate) fn shadows<'a>(
     account: &'a Arc<Account>,
     subscription: &'a Arc<Subscription>,
@@ -236,14 +236,14 @@ pub(crate) fn shadows<'a>(
     })
 }
 
-/// What leafnodes and parts of this server subscribe to in an account, and its shadows in the accounts
-/// that export to that one. Clients look after their own.
+/// The subscriptions of leafnodes and internal clients in an account, and their shadows in the exporting accounts.
+/// Client connections manage their own shadows.
 ///
 /// Sublists are locked under its lock: a subscription must not end while its shadows are made.
 #[derive(Default)]
 pub(super) struct Shadowed {
     subscriptions: Vec<Weak<Subscription>>,
-    /// Of those subscriptions that have some, by their addresses.
+    /// The shadows of each subscription that has any, by the subscription's address.
     shadows: HashMap<usize, Vec<Arc<Subscription>>, RandomState>,
 }
 
@@ -251,16 +251,16 @@ impl Shadowed {
     /// Makes the shadows of a new subscription. They are renewed with the account's imports.
     pub(super) fn add(&mut self, account: &Arc<Account>, subscription: &Arc<Subscription>) {
         if self.subscriptions.len() == self.subscriptions.capacity() {
-            // Those that have ended make room before it grows.
+            // Drop ended subscriptions before growing the vector.
             self.subscriptions.retain(|known| known.strong_count() > 0);
-            // Without that much room, every new subscription would look at all others.
+            // Leave room to double; otherwise every new subscription could scan all the others.
             self.subscriptions.reserve(self.subscriptions.len());
         }
         self.subscriptions.push(Arc::downgrade(subscription));
         self.renew(account, subscription);
     }
 
-    /// Makes the shadows those of the streams that the account imports now.
+    /// Updates all shadows to match the account's current stream imports.
     pub(super) fn renew_all(&mut self, account: &Arc<Account>) {
         let all: Vec<_> = self.subscriptions.iter().filter_map(Weak::upgrade).collect();
         for subscription in all {
@@ -289,7 +289,7 @@ impl Shadowed {
         let is_new = |import: &&Arc<StreamImport>| !present.contains(&Arc::as_ptr(import));
         let new: Vec<_> = imports.iter().filter(is_new).cloned().collect();
         for (exporter, shadow) in shadows(account, subscription, &new) {
-            // One account that is full must not take the others' messages away.
+            // One exporter with a full sublist must not block the other imports.
             if exporter.subscribe(&shadow).is_ok() {
                 current.push(shadow);
             }
@@ -299,18 +299,18 @@ impl Shadowed {
         }
     }
 
-    /// The shadows of a leafnode's queue subscription have its weight.
+    /// Propagates the weight of a leafnode's queue subscription to its shadows.
     pub(super) fn weight_changed(&self, subscription: &Arc<Subscription>) {
         let shadows = self.shadows.get(&(Arc::as_ptr(subscription) as usize));
         for shadow in shadows.into_iter().flatten() {
             if let Destination::Shadow(of) = &shadow.to {
-                // Not `Account::weight_changed`: a shadow has no shadows, and that takes this lock.
+                // Not `Account::weight_changed`, which takes this lock; a shadow has no shadows anyway.
                 of.import.exporter.recount(shadow);
             }
         }
     }
 
-    /// Takes the shadows of a subscription out.
+    /// Removes and returns the shadows of a subscription.
     pub(super) fn take(&mut self, subscription: &Arc<Subscription>) -> Vec<Arc<Subscription>> {
         self.shadows.remove(&(Arc::as_ptr(subscription) as usize)).unwrap_or_default()
     }
@@ -321,14 +321,13 @@ pub(crate) fn remove_shadows(shadows: impl IntoIterator<Item = Arc<Subscription>
     for shadow in shadows {
         shadow.close();
         if let Destination::Shadow(s) = &shadow.to {
-            // It is there for as long as its parent; a full removal may have come first.
+            // A shadow lives as long as its parent, but may already have been removed.
             s.import.exporter.unsubscribe(&shadow);
         }
     }
 }
 
-/// What two subjects with wildcards have in common, as far as the first can be narrowed to the
-/// second token by token.
+/// Returns the intersection of two wildcard subjects, as far as the first can be narrowed to the second token by token.
 fn overlap(subject: &[u8], other: &[u8]) -> Vec<u8> {
     let mut tokens: Vec<&[u8]> = ::sublist::subject::tokens(subject).collect();
     let others: Vec<&[u8]> = ::sublist::subject::tokens(other).collect();

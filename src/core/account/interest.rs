@@ -1,8 +1,8 @@
-//! The one door for subscriptions: whoever subscribes in an account, or ends it, does so here.
+//! The single entry point for adding and removing an account's subscriptions.
 //!
-//! Connections to other servers follow an account's subscriptions. From when the first one does
-//! ([`Account::follow`]), subscriptions are counted in a [`Tally`], which each of them reads at its own pace.
-//! An account that nobody follows pays one look at a flag for it.
+//! Links to other servers follow an account's interest. Once the first one does ([`Account::follow`]),
+//! subscriptions are counted in a [`Tally`], which each link reads at its own pace. An account without followers
+//! pays only for one flag check.
 
 use super::Account;
 use crate::core::delivery::Kind;
@@ -14,16 +14,16 @@ use slab::Slab;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Wakes a connection to another server, without waiting for it. It must not use the account.
+/// Wakes a link. It must not block or use the account.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
 
-/// Names who follows the subscriptions of one account.
+/// A handle for one follower of an account's interest.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Follower(usize);
 
 #[derive(Default)]
 pub(super) struct Interest {
-    /// Once somebody does, subscriptions are counted for good.
+    /// Set by the first follower and never cleared; subscriptions are counted from then on.
     is_followed: AtomicBool,
     state: Mutex<State>,
 }
@@ -32,13 +32,13 @@ pub(super) struct Interest {
 struct State {
     tally: Tally<Arc<Subscription>>,
     followers: Slab<(Reader, Wake)>,
-    /// Those that have read everything, and are woken by the next change.
+    /// The followers that have read everything and must be woken by the next change.
     idle: Vec<usize>,
 }
 
 impl State {
-    /// Counts a subscription with its weight as it is now, or as none once it has ended. Tells whether
-    /// that is news.
+    /// Counts a subscription with its current weight, or as zero once it has ended. Returns whether followers have
+    /// a change to read.
     fn count(&mut self, subscription: &Arc<Subscription>, ended: bool) -> bool {
         let Some(part) = part(subscription) else { return false };
         let weight = if ended { None } else { Some(subscription.weight()) };
@@ -55,10 +55,11 @@ impl State {
     }
 }
 
-/// Where a subscription counts; services of other accounts are told of in ways of their own.
+/// Returns the part of the tally that a subscription counts in, or `None` for a service import, which is announced
+/// separately.
 fn part(subscription: &Subscription) -> Option<Part> {
     match &subscription.to {
-        // Leafnodes are told all the same.
+        // Not sent to routes, but still sent to leafnodes.
         Destination::Internal(endpoint) if endpoint.is_everywhere() => Some(Part::Above),
         // The interest of a leafnode in an imported stream counts like its interest here.
         Destination::Shadow(shadow) if shadow.link().is_some() => part(&shadow.parent),
@@ -71,14 +72,14 @@ fn part(subscription: &Subscription) -> Option<Part> {
         Destination::Link(remote) => match remote.link.kind {
             Kind::Router => Some(Part::Routed),
             Kind::Leaf if remote.link.hub => Some(Part::Leafs),
-            // Servers of other clusters have gateways to each of this one, but leafnodes have only their hub.
+            // Sent only to leafnodes: other clusters have gateways of their own, but a leafnode has only its hub.
             _ => Some(Part::Above),
         },
     }
 }
 
 impl Interest {
-    /// Counts these subscriptions, or with `ended` does not any more, and wakes who waits for news.
+    /// Counts these subscriptions, or uncounts them if `ended`, and wakes the idle followers.
     fn changed<'a>(
         &self,
         subscriptions: impl IntoIterator<Item = &'a Arc<Subscription>>,
@@ -100,7 +101,7 @@ impl Interest {
 }
 
 impl Account {
-    /// Who subscribes to what, for looking only: subscriptions come and go by the methods below.
+    /// The account's sublist, for reading only. Use the methods below to add and remove subscriptions.
     #[inline]
     pub fn sublist(&self) -> &Sublist<Arc<Subscription>> {
         &self.sublist
@@ -109,7 +110,7 @@ impl Account {
     /// Adds a subscription.
     ///
     /// # Errors
-    /// When its subject is no subject, or the sublist is full.
+    /// Its subject is invalid, or the sublist is full.
     pub fn subscribe(&self, subscription: &Arc<Subscription>) -> Result<(), SublistError> {
         self.sublist.insert(subscription.clone())?;
         if self.interest.is_followed.load(Ordering::Relaxed) {
@@ -119,7 +120,7 @@ impl Account {
         Ok(())
     }
 
-    /// Adds many subscriptions. Returns the places of those that cannot be added, in order.
+    /// Adds many subscriptions. Returns the indices of those that were refused, in ascending order.
     pub fn subscribe_many(&self, subscriptions: &[Arc<Subscription>]) -> Vec<usize> {
         let refused = self.sublist.insert_batch(subscriptions);
         let is_of_leafnode = |s: &Arc<Subscription>| s.link().is_some_and(|l| l.kind == Kind::Leaf);
@@ -132,7 +133,7 @@ impl Account {
         refused
     }
 
-    /// The weight of a subscription has changed, which stands for members of a queue group elsewhere.
+    /// Applies the changed weight of a subscription that represents remote members of a queue group.
     pub fn weight_changed(&self, subscription: &Arc<Subscription>) {
         self.recount(subscription);
         if self.has_stream_imports() {
@@ -173,15 +174,15 @@ impl Account {
         }
     }
 
-    /// Follows the account's subscriptions: `wake` is called as soon as there is something to read, and
-    /// again when there is something new after everything was read. There is something from the beginning.
+    /// Starts following the account's interest. `wake` is called at once, and again whenever something changes
+    /// after the follower has read everything.
     pub fn follow(&self, wake: Wake) -> Follower {
         let mut state = self.interest.state.lock();
         if !self.interest.is_followed.swap(true, Ordering::AcqRel) {
-            // Whoever subscribes from now on waits for this lock, and counts what is not seen here. Who
-            // ends a subscription that is seen here does not miss it either.
+            // From now on, subscribers wait for this lock and count whatever this scan misses. The same holds for
+            // removing a subscription that the scan sees.
             let mut all = self.sublist.scan(Vec::new, |all, s| all.push(s.clone()));
-            // In the order of memory, both counting and telling them find more in the cache.
+            // Address order makes counting and sending them more cache friendly.
             all.sort_unstable_by_key(Arc::as_ptr);
             for subscription in &all {
                 state.count(subscription, false);
@@ -194,7 +195,7 @@ impl Account {
         Follower(at)
     }
 
-    /// Ends that.
+    /// Stops following the account's interest.
     pub fn unfollow(&self, follower: Follower) {
         let mut state = self.interest.state.lock();
         state.idle.retain(|idle| *idle != follower.0);
@@ -203,8 +204,8 @@ impl Account {
         }
     }
 
-    /// Shows at most `max` changes that the follower has not read yet, see [`Tally::read`]. Tells whether
-    /// there is more. `tell` must not subscribe.
+    /// Calls `tell` for at most `max` changes that the follower has not read yet, see [`Tally::read`]. Returns
+    /// whether more remain. `tell` must not subscribe.
     pub fn read_interest(
         &self,
         follower: &Follower,
@@ -221,7 +222,7 @@ impl Account {
         more
     }
 
-    /// Lets the follower read everything again: the rules for what its peer is told have changed.
+    /// Makes the follower read all interest again, after the rules for what its peer is sent have changed.
     pub fn read_interest_again(&self, follower: &Follower) {
         let mut state = self.interest.state.lock();
         let State { tally, followers, idle } = &mut *state;

@@ -1,8 +1,8 @@
 //! Connecting what accounts import with what others export (spec 03 §16.3 and §16.5).
 //!
-//! [`link`] makes the imports of one account anew from its definition. What stays the same is kept
-//! as it is, so that nothing is lost for those who do not take part in a change. An import that is
-//! not possible (any more) is left out and reported.
+//! [`link`] rebuilds the imports of one account from its definition. Unchanged imports are kept, so that
+//! connections unaffected by a change lose no messages. An import that is not possible, or no longer, is left out
+//! and reported.
 //!
 //! Only one thread links at a time: see `Accounts::linking`.
 
@@ -33,7 +33,7 @@ pub enum ShareKind {
 }
 
 impl ShareKind {
-    /// As it is written.
+    /// The name used in messages.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -50,11 +50,11 @@ pub struct Unlinked {
     pub importer: String,
     /// The account it was to import from.
     pub exporter: String,
-    /// What kind.
+    /// Stream or service.
     pub kind: ShareKind,
-    /// The subject there.
+    /// The subject in the exporting account.
     pub subject: String,
-    /// Why not.
+    /// Why the import failed.
     pub reason: String,
     /// The exporting account is not known.
     pub missing: bool,
@@ -64,21 +64,21 @@ pub struct Unlinked {
 pub struct Activated<'a> {
     /// The account that exports.
     pub exporter: &'a Account,
-    /// Its terms.
+    /// The terms of the export.
     pub terms: &'a Terms,
     /// The account that imports.
     pub importer: &'a str,
     /// The activation, a JWT; or empty.
     pub token: &'a str,
-    /// What kind it is.
+    /// Stream or service.
     pub kind: ShareKind,
-    /// The subject there.
+    /// The subject in the exporting account.
     pub subject: &'a str,
 }
 
-/// Says whether an import that needs an activation has one.
+/// Validates the activation tokens of imports.
 pub trait Activations {
-    /// Whether it has.
+    /// Whether the import has a valid activation.
     fn accept(&self, import: &Activated<'_>) -> bool;
 }
 
@@ -91,17 +91,17 @@ impl Activations for NoActivations {
     }
 }
 
-/// What came of linking one account.
+/// The result of linking one account.
 #[derive(Default)]
 pub struct Linked {
     /// The imports that could not be made.
     pub unlinked: Vec<Unlinked>,
-    /// Its subscriptions need other shadows than before.
+    /// Its stream imports changed, so shadow subscriptions must be renewed.
     pub streams_changed: bool,
 }
 
-/// What accounts import, by the subjects that lead there. Made when it is first asked for, and kept while
-/// several accounts are linked.
+/// Subject indexes of each account's imports, for cycle checks. Built on demand and reused while several accounts
+/// are linked.
 #[derive(Default)]
 pub(super) struct Paths {
     streams: RefCell<HashMap<u32, Rc<SubjectIndex>>>,
@@ -118,7 +118,7 @@ impl Paths {
         known.entry(account.id).or_insert_with(|| Rc::new(subjects.collect())).clone()
     }
 
-    /// The imports of an account have changed.
+    /// Drops the indexes of an account whose imports have changed.
     fn forget(&self, account: &Account) {
         self.streams.borrow_mut().remove(&account.id);
         self.services.borrow_mut().remove(&account.id);
@@ -128,9 +128,9 @@ impl Paths {
 /// The imports that were made so far of the account that is being linked.
 struct Made<T> {
     imports: Vec<Arc<T>>,
-    /// They by the subjects that lead there.
+    /// The imports, indexed by their `to` subject.
     by_subject: SubjectIndex,
-    /// They by the exporting account and the subject that must not be there twice.
+    /// The imports, indexed by exporter and subject, for detecting duplicates.
     known: HashMap<(u32, Vec<u8>), usize>,
 }
 
@@ -258,8 +258,8 @@ fn stream(
     Ok(Arc::new(StreamImport::new(exporter, wanted)?))
 }
 
-/// The imports of streams that bring the subject to an account. `made` are those of `importer`, which
-/// are not in force yet.
+/// Returns the next hops of the cycle check: the stream imports that deliver `to` into `account`. `made` holds the
+/// imports of `importer` that are not installed yet.
 fn streams_behind(
     importer: &Account,
     made: &Made<StreamImport>,
@@ -279,7 +279,7 @@ fn streams_behind(
     found(&live, &index, to, behind)
 }
 
-/// What `behind` makes of the imports that have to do with a subject.
+/// Applies `behind` to the imports whose subjects collide with `subject`.
 fn found<T>(
     imports: &[Arc<T>],
     index: &SubjectIndex,
@@ -290,15 +290,15 @@ fn found<T>(
     places.filter_map(|place| behind(imports.get(place)?)).collect()
 }
 
-/// An account that exports, and the subject that goes on to it.
+/// A hop of the cycle check: an exporting account, and the subject to follow there.
 type Behind = (Numbered<Arc<Account>>, Vec<u8>);
 
 fn numbered(account: &Arc<Account>) -> Numbered<Arc<Account>> {
     (account.id as usize, account.clone())
 }
 
-/// The exporter of an import `to` if that has to do with a subject: `narrowed` goes on if it is a part
-/// of that.
+/// Returns the hop to `exporter` if the import's subject `to` collides with `subject`. The hop follows `narrowed`
+/// if that is a subset of `subject`.
 fn behind(exporter: &Arc<Account>, subject: &[u8], to: &[u8], narrowed: &[u8]) -> Option<Behind> {
     subjects_collide(subject, to).then(|| {
         let next = if is_subset_match(narrowed, subject) { narrowed } else { subject };
@@ -377,13 +377,13 @@ fn link_services(
     for (old, kept) in before.iter().zip(kept) {
         if !kept {
             old.close();
-            // It was inserted when it was made, and nobody else removes it.
+            // It was inserted when it was created, and nothing else removes it.
             account.unsubscribe(old);
         }
     }
 }
 
-/// The export that allows an import.
+/// Checks a service import and returns the export that allows it.
 fn service(
     importer: &Arc<Account>,
     exporter: &Arc<Account>,
@@ -438,8 +438,8 @@ fn service_of(subscription: &Arc<Subscription>) -> Option<&Arc<ServiceImport>> {
     }
 }
 
-/// The imports of services that take the subject on from an account. `made` are those of `importer`,
-/// which are not in force yet.
+/// Returns the next hops of the cycle check: the service imports that forward `from` out of `account`. `made` holds
+/// the imports of `importer` that are not installed yet.
 fn services_behind(
     importer: &Account,
     made: &Made<Subscription>,

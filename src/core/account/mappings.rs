@@ -17,10 +17,10 @@ pub struct Mappings {
 }
 
 impl Mappings {
-    /// From the configuration, which has been checked; `None` without mappings.
+    /// Builds the mappings from validated configuration; `None` if there are none.
     ///
     /// # Errors
-    /// The text to print where one cannot be made after all.
+    /// Returns a message for the operator if a mapping cannot be built.
     pub fn new(configured: &[Mapping], cluster: &str) -> Result<Option<Mappings>, String> {
         if configured.is_empty() {
             return Ok(None);
@@ -40,8 +40,7 @@ impl Mappings {
         self.list.iter()
     }
 
-    /// The same mappings with one more, unless there is one of that source already; `None` where
-    /// it cannot be made.
+    /// Returns the mappings plus a new one, unless that source is already mapped; `None` if the new mapping is invalid.
     pub fn with(existing: Option<&Mappings>, source: &str, destination: &str) -> Option<Mappings> {
         let mut mappings = existing.cloned().unwrap_or_else(|| Mappings {
             list: SubjectMappings::default(),
@@ -90,7 +89,7 @@ pub struct DomainMappings {
     defaults: BTreeMap<String, String>,
 }
 
-/// What follows `$JS.<domain>.API.`, and what that is called inside the domain.
+/// Each suffix of `$JS.<domain>.API.`, and the subject that it maps to inside the domain.
 pub const DOMAIN_SUBJECTS: [(&str, &str); 9] = [
     ("INFO", "$JS.API.INFO"),
     ("STREAM.>", "$JS.API.STREAM.>"),
@@ -104,7 +103,7 @@ pub const DOMAIN_SUBJECTS: [(&str, &str); 9] = [
 ];
 
 impl DomainMappings {
-    /// With the default domains of accounts.
+    /// Creates empty domain mappings with the accounts' default domains.
     pub fn new(defaults: BTreeMap<String, String>) -> DomainMappings {
         DomainMappings { added: RwLock::default(), defaults }
     }

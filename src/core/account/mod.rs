@@ -47,7 +47,7 @@ pub const GLOBAL_ACCOUNT: &str = "$G";
 /// Name of the default system account.
 pub const SYSTEM_ACCOUNT: &str = "$SYS";
 
-/// Time between two log lines about connections of an account with too many subscriptions.
+/// The minimum interval between log lines about an account's subscription limit.
 const MAX_SUBSCRIPTIONS_LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Limits of an account; -1 means unlimited.
@@ -88,7 +88,7 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Adds what one read batch brought.
+    /// Adds the traffic of one read batch.
     pub fn add(&self, batch: &TrafficBatch) {
         if batch.in_messages != 0 {
             self.in_messages.fetch_add(batch.in_messages, Ordering::Relaxed);
@@ -101,8 +101,7 @@ impl Traffic {
     }
 }
 
-/// Traffic of one read batch, counted without atomics. What is delivered to parts of this server
-/// does not count.
+/// Traffic of one read batch, counted without atomics. Deliveries to internal clients are not counted.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TrafficBatch {
     /// Messages received.
@@ -138,7 +137,7 @@ pub struct LinkTraffic {
 }
 
 impl LinkTraffic {
-    /// Over connections of that kind.
+    /// Returns the counters for that kind of link.
     pub fn of(&self, kind: Kind) -> &Traffic {
         match kind {
             Kind::Gateway => &self.gateways,
@@ -154,18 +153,18 @@ pub struct Account {
     pub name: String,
     /// A small number that is never given to another account: the key of match caches.
     pub id: u32,
-    /// Who subscribes to what. Changed by the methods of [`interest`] only.
+    /// Its subscriptions. Changed only by the methods of [`interest`].
     sublist: Sublist<Arc<Subscription>>,
     interest: interest::Interest,
     /// Leafnode connections that are bound to it.
     pub leafnodes: AtomicUsize,
-    /// Its connections to other servers.
+    /// Its connection counts on other servers.
     pub elsewhere: Elsewhere,
-    /// How answers get back to other clusters.
+    /// The return routes of replies to other clusters.
     pub far: FarReplies,
     limits: Mutex<AccountLimits>,
     updated: Mutex<SystemTime>,
-    /// Limits of what its clients publish in a second.
+    /// The publish rate limits of its clients.
     pub rate_limits: RateLimits,
     /// Counters.
     pub traffic: Traffic,
@@ -175,36 +174,36 @@ pub struct Account {
     pub slow_consumers: AtomicI64,
     /// Ids of the client connections in it.
     clients: Mutex<HashSet<u64>>,
-    /// Where traces go that others ask for.
+    /// Its trace destination, for messages with an external trace header.
     trace_destination: Mutex<AccountDestination>,
-    /// What it shares and uses.
+    /// Its exports and imports.
     definition: RwLock<Arc<Definition>>,
-    /// What its claims say of its users; nothing without operators, or as long as there are none.
+    /// The user-related part of its claims; `None` outside operator mode, or until claims are loaded.
     trust: RwLock<Option<Arc<Trust>>>,
-    /// Its time is over, or it was deleted.
+    /// It has expired or was deleted.
     expired: AtomicBool,
     has_stream_imports: AtomicBool,
     /// Streams of other accounts.
     stream_imports: RwLock<Arc<[Arc<StreamImport>]>>,
-    /// Services of other accounts, as they stand in the sublist.
+    /// The subscriptions that implement its service imports.
     service_imports: RwLock<Arc<[Arc<Subscription>]>>,
-    /// Answers that its services owe to other accounts, once there was a request.
+    /// The responses that its services owe to other accounts; created on first use.
     responses: OnceLock<Arc<Responses>>,
-    /// Answers that services of others owe to it.
+    /// The responses that it awaits from services of other accounts.
     awaited: Awaited,
     expiry: Arc<Expiry>,
-    /// Where measurements of its services go.
+    /// The sink for latency measurements of its services.
     results: Arc<Results>,
     domain: Arc<DomainMappings>,
-    /// Subscriptions of parts of this server, whose shadows change with its imports.
+    /// Subscriptions of internal clients and leafnodes, whose shadows change with its imports.
     shadowed: Mutex<Shadowed>,
     has_mappings: AtomicBool,
     mappings: RwLock<Option<Arc<Mappings>>>,
     /// When a connection with too many subscriptions was last logged.
     subscription_limit_logged: Mutex<Option<Instant>>,
-    /// Subscriptions of its own so far, which stand for what others share.
+    /// Counts the subscriptions that the account itself has created, to number their sids.
     own_subscriptions: AtomicU32,
-    /// What monitoring shows as their connection.
+    /// The connection id that monitoring shows for those subscriptions.
     own_cid: OnceLock<u64>,
 }
 
@@ -252,18 +251,19 @@ impl Account {
         }
     }
 
-    /// A subscription of its own.
+    /// Creates a subscription that belongs to the account itself, for a service import or for responses.
     fn own_subscription(&self, subject: &[u8], to: Destination) -> Subscription {
         let sid = self.own_subscriptions.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
         Subscription::new(subject, None, sid.to_string().as_bytes(), to)
     }
 
-    /// The id under which its own subscriptions are shown: as if it were a connection. `next` gives one.
+    /// Returns the connection id under which monitoring shows the account's own subscriptions. `next` allocates it
+    /// on first use.
     pub fn own_cid(&self, next: impl FnOnce() -> u64) -> u64 {
         *self.own_cid.get_or_init(next)
     }
 
-    /// The name that monitoring shows beside the name: the one for people, if there is one.
+    /// The human-readable name from its claims, or else its name.
     pub fn name_tag(&self) -> String {
         match self.trust() {
             Some(trust) if !trust.name.is_empty() => trust.name.clone(),
@@ -271,7 +271,7 @@ impl Account {
         }
     }
 
-    /// How logs name it.
+    /// Its name for log lines.
     pub fn trace_label(&self) -> String {
         match self.trust() {
             Some(trust) if !trust.name.is_empty() => format!("{}/{}", self.name, trust.name),
@@ -279,28 +279,28 @@ impl Account {
         }
     }
 
-    /// What its claims say of its users.
+    /// The user-related part of its claims.
     pub fn trust(&self) -> Option<Arc<Trust>> {
         self.trust.read().clone()
     }
 
-    /// Replaces what its claims say of its users.
+    /// Replaces the user-related part of its claims.
     pub fn set_trust(&self, trust: Trust) {
         self.rate_limits.set_account_limit(RateLimit::of_tags(&trust.tags).0);
         *self.trust.write() = Some(Arc::new(trust));
     }
 
-    /// Its claims are no more.
+    /// Forgets its claims.
     pub fn clear_trust(&self) {
         *self.trust.write() = None;
     }
 
-    /// Whether its time is over, or it was deleted.
+    /// Whether it has expired or was deleted.
     pub fn is_expired(&self) -> bool {
         self.expired.load(Ordering::Relaxed)
     }
 
-    /// Records that its time is over, or that it is not any more.
+    /// Marks it as expired, or as valid again.
     pub fn set_expired(&self, expired: bool) {
         self.expired.store(expired, Ordering::Relaxed);
     }
@@ -331,32 +331,32 @@ impl Account {
         *self.limits.lock()
     }
 
-    /// Replaces the limits, for the connections to come.
+    /// Replaces the limits. Existing connections are not updated by this call.
     pub fn set_limits(&self, limits: AccountLimits) {
         *self.limits.lock() = limits;
     }
 
-    /// Where traces of messages go that others ask to be traced.
+    /// Its trace destination, for messages with an external trace header.
     pub fn trace_destination(&self) -> AccountDestination {
         self.trace_destination.lock().clone()
     }
 
-    /// Replaces that.
+    /// Replaces its trace destination.
     pub fn set_trace_destination(&self, destination: AccountDestination) {
         *self.trace_destination.lock() = destination;
     }
 
-    /// When it came to be as it is.
+    /// When it was last updated.
     pub fn updated(&self) -> SystemTime {
         *self.updated.lock()
     }
 
-    /// It was changed.
+    /// Records the current time as its last update.
     pub fn touch(&self) {
         *self.updated.lock() = SystemTime::now();
     }
 
-    /// What it shares and uses.
+    /// Its exports and imports.
     pub fn definition(&self) -> Arc<Definition> {
         self.definition.read().clone()
     }
@@ -383,25 +383,24 @@ impl Account {
         *self.stream_imports.write() = imports.into();
     }
 
-    /// Parts of this server also get what the account imports by their subscriptions, from when they
-    /// are made until they end.
+    /// Creates the shadows of an internal client's subscription, and keeps them current until it ends.
     pub(crate) fn subscribed_internally(self: &Arc<Self>, subscription: &Arc<Subscription>) {
         self.shadowed.lock().add(self, subscription);
     }
 
-    /// Such a subscription has ended.
+    /// Removes an internal client's subscription and its shadows.
     pub(crate) fn unsubscribed_internally(&self, subscription: &Arc<Subscription>) {
         subscription.close();
         imports::remove_shadows(self.shadowed.lock().take(subscription));
         self.unsubscribe(subscription);
     }
 
-    /// Its imports have changed: parts of this server get messages by those that are new.
+    /// Updates the shadows of internal clients and leafnodes after its imports changed.
     pub fn renew_shadows(self: &Arc<Self>) {
         self.shadowed.lock().renew_all(self);
     }
 
-    /// Services of other accounts: the subscriptions that lead to them.
+    /// The subscriptions that implement its service imports.
     pub fn service_imports(&self) -> Arc<[Arc<Subscription>]> {
         self.service_imports.read().clone()
     }
@@ -425,8 +424,8 @@ impl Account {
         ids
     }
 
-    /// The answers that its services owe. From the first call on there is a subscription for them;
-    /// `random` then makes their subjects.
+    /// Returns the table of responses that its services owe. The first call creates it and subscribes to the
+    /// responses, with a subject prefix derived from `random`.
     pub fn responses(&self, random: u64) -> &Arc<Responses> {
         self.responses.get_or_init(|| {
             let responses = Arc::new(Responses::new(random, self.expiry.clone()));
@@ -439,17 +438,17 @@ impl Account {
         })
     }
 
-    /// The same, unless there was no request yet.
+    /// Returns the table of owed responses, if it has been created.
     pub fn existing_responses(&self) -> Option<&Responses> {
         self.responses.get().map(|responses| &**responses)
     }
 
-    /// Where measurements of its services go.
+    /// The sink for latency measurements of its services.
     pub fn results(&self) -> &Results {
         &self.results
     }
 
-    /// The mappings in force. Looked at once per read of a connection.
+    /// The current mappings. A connection loads them once per read.
     pub fn mappings(&self) -> Option<Arc<Mappings>> {
         if !self.has_mappings.load(Ordering::Relaxed) {
             return None;
@@ -457,7 +456,7 @@ impl Account {
         self.mappings.read().clone()
     }
 
-    /// Replaces the mappings, but for those of JetStream's domain.
+    /// Replaces the configured mappings; those of the JetStream domain are added again.
     pub fn set_mappings(&self, mappings: Option<Mappings>) {
         let mappings = self.domain.complete(&self.name, mappings);
         let mut current = self.mappings.write();
@@ -465,7 +464,7 @@ impl Account {
         *current = mappings.map(Arc::new);
     }
 
-    /// Whether to log that a connection has too many subscriptions: not all of them are.
+    /// Whether to log a subscription limit violation now; these log lines are rate limited.
     pub fn logs_subscription_limit(&self, now: Instant) -> bool {
         let mut last = self.subscription_limit_logged.lock();
         let due = last.is_none_or(|at| now.duration_since(at) >= MAX_SUBSCRIPTIONS_LOG_INTERVAL);

@@ -1,8 +1,8 @@
 //! The rate limits of an account, its users and its streams on this server (docs/extensions.md).
 //!
-//! A [`Limiter`] is shared by all connections that it limits. It is the generic cell rate algorithm:
-//! one atomic time for messages and one for bytes tell until when the budget is spent. A publisher
-//! reserves its share and learns how long to wait, so those who wait are served in order.
+//! A [`Limiter`] is shared by all connections that it limits. It implements the generic cell rate algorithm: one
+//! atomic time for messages and one for bytes mark how far ahead the budget is spent. A publisher reserves its
+//! share and learns how long to wait, so waiting publishers are served in order.
 
 use ::sublist::gsl::GenericSublist;
 use jetstream::rate_limit::RateLimit;
@@ -28,7 +28,7 @@ pub struct Limiter {
 }
 
 impl Limiter {
-    /// `None` where nothing is limited.
+    /// Creates a limiter, or returns `None` if `limit` is unlimited.
     fn new(limit: RateLimit) -> Option<Arc<Limiter>> {
         (!limit.is_unlimited()).then(|| {
             let (messages_spent_until, bytes_spent_until) = Default::default();
@@ -37,7 +37,7 @@ impl Limiter {
         })
     }
 
-    /// What it allows.
+    /// The configured limit.
     pub fn limit(&self) -> RateLimit {
         self.limit
     }
@@ -92,7 +92,7 @@ pub struct RateLimits {
     streams: RwLock<Option<Box<Streams>>>,
 }
 
-/// A user's limiter outlives its connections until it has rested: reconnecting gains nothing.
+/// The limiters of users. One outlives its connections until its budget is full again, so reconnecting gains nothing.
 #[derive(Default)]
 struct Users {
     limiters: HashMap<(String, RateLimit), Arc<Limiter>>,

@@ -1,7 +1,7 @@
-//! The accounts of a server by name, as its configuration asks for them (spec 03 §2.3 and §13).
+//! The accounts of a server by name, built from its configuration (spec 03 §2.3 and §13).
 //!
-//! The global account always exists. The system account is the configured one, or one named
-//! `$SYS`, or made up unless that is switched off.
+//! The global account always exists. The system account is the configured one, else the one named `$SYS`, which is
+//! created unless that is disabled.
 
 use super::expiry::Expiry;
 use super::linking::{Activations, Linked, NoActivations, Paths, Unlinked, link};
@@ -29,28 +29,27 @@ pub struct Accounts {
     forwards_jetstream: bool,
     /// Held while accounts are changed and linked: the only lock under which others are taken.
     changing: Mutex<()>,
-    /// Called whenever accounts have come or gone.
+    /// Called whenever accounts are added or removed.
     on_change: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
-/// What came of a change of accounts.
+/// The result of changing accounts.
 #[derive(Default)]
 pub struct Changes {
-    /// Accounts whose limits or stream imports may be others now: their connections have to be told.
+    /// Accounts whose limits or stream imports may have changed; their connections must be notified.
     pub affected: Vec<Arc<Account>>,
-    /// Accounts that are there no more; their connections have to be closed.
+    /// Accounts that were removed; their connections must be closed.
     pub removed: Vec<Arc<Account>>,
     /// Imports that could not be made.
     pub unlinked: Vec<Unlinked>,
 }
 
 impl Accounts {
-    /// From options whose baseline is set. `random` makes the name of a user, where the server has
-    /// to add one.
+    /// Creates the accounts from options whose baseline is set. `random` seeds the name of the internal user, if
+    /// the server has to add one.
     ///
     /// # Errors
-    /// The text to print when the system account is not there, or mappings or imports cannot be
-    /// made.
+    /// Returns a message for the operator if the system account is missing, or mappings or imports are invalid.
     pub fn new(o: &Options, mut random: u64) -> Result<Accounts, String> {
         let cache = !o.no_sublist_cache;
         let expiry = Arc::new(Expiry::default());
@@ -128,12 +127,12 @@ impl Accounts {
         Ok(accounts)
     }
 
-    /// Makes the accounts those of the options: adds, changes and removes. Accounts that stay keep
-    /// their subscriptions, and imports that stay are not interrupted. In operator mode, where
-    /// accounts are not configured, nothing is removed.
+    /// Adds, changes and removes accounts to match the options. Remaining accounts keep their subscriptions, and
+    /// unchanged imports are not interrupted. In operator mode, where accounts are not configured, nothing is
+    /// removed.
     ///
     /// # Errors
-    /// The text to print where mappings cannot be made; nothing has changed then.
+    /// Returns a message for the operator if mappings are invalid; nothing is changed then.
     pub fn configure(&self, o: &Options) -> Result<Changes, String> {
         let _changing = self.changing.lock();
         let mut mappings = Vec::new();
@@ -188,7 +187,7 @@ impl Accounts {
             }
         }
         for account in self.all() {
-            // What claims say is not for the configuration to change.
+            // The configuration does not change accounts that are defined by claims.
             if account.trust().is_some() {
                 continue;
             }
@@ -201,7 +200,7 @@ impl Accounts {
         Ok(changes)
     }
 
-    /// With what the system account is for, if there is one.
+    /// Adds the automatic imports and exports of the system account, if there is one.
     fn complete(&self, name: &str, mut definition: Definition) -> Definition {
         if let Some(system) = &self.system {
             definition.add_system(name, &system.name);
@@ -212,8 +211,8 @@ impl Accounts {
         definition
     }
 
-    /// Changes one account under the lock of changes: `edit` replaces what it states; then its own
-    /// imports, and those of accounts that import from it, are made anew.
+    /// Changes one account under the `changing` lock. `edit` returns its new definition; then its imports, and
+    /// those of the accounts that import from it, are rebuilt.
     pub fn change(
         &self,
         account: &Arc<Account>,
@@ -224,7 +223,7 @@ impl Accounts {
         let definition = edit(account);
         let is_system = self.system.as_ref().is_some_and(|system| system.id == account.id);
         account.set_definition(if account.is_expired() && !is_system {
-            // Nobody is left there to ask the system account.
+            // An expired account has no clients left that need the system imports.
             definition
         } else {
             self.complete(&account.name, definition)
@@ -250,8 +249,8 @@ impl Accounts {
         changes
     }
 
-    /// Makes the imports of an account anew, where the time or somebody else's terms may have
-    /// changed what it may import. Tells whether its connections have to be told.
+    /// Rebuilds the imports of an account after an activation expired or an exporter's terms changed. Returns
+    /// whether its connections must be notified.
     pub fn relink(&self, account: &Arc<Account>, activations: &dyn Activations) -> bool {
         let _changing = self.changing.lock();
         self.link(account, activations, &Paths::default()).streams_changed
@@ -280,9 +279,9 @@ impl Accounts {
         made
     }
 
-    /// Has this called whenever accounts have come or gone. It takes no part in the change.
+    /// Sets the callback for accounts being added or removed. It only observes the change.
     pub fn on_change(&self, call: Box<dyn Fn() + Send + Sync>) {
-        // There is one who asks.
+        // There is only one listener.
         let _ = self.on_change.set(call);
     }
 
@@ -292,17 +291,17 @@ impl Accounts {
         }
     }
 
-    /// When answers of services are forgotten.
+    /// The expiry schedule of pending service responses.
     pub fn expiry(&self) -> &Arc<Expiry> {
         &self.expiry
     }
 
-    /// Where measurements of services go.
+    /// The sink for latency measurements of services.
     pub fn results(&self) -> &Results {
         &self.results
     }
 
-    /// Adds mappings to those of every account, for good: some to the system's, others to the rest.
+    /// Permanently adds the JetStream domain mappings: `to_system` to the system account, `to_others` to all others.
     pub fn map_domain(&self, to_system: Pairs, to_others: Pairs) {
         let _changing = self.changing.lock();
         let system = self.system.as_ref().map_or_else(String::new, |system| system.name.clone());

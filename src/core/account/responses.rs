@@ -1,10 +1,9 @@
-//! The answers that an account's services still owe to other accounts (spec 03 §18).
+//! The responses that an account's services still owe to other accounts (spec 03 §18).
 //!
-//! A request that crosses into the account gets a reply subject `_R_.<6>.<6>`, of which the first
-//! part is the account's own: one subscription takes all answers. Here stands where each of them
-//! goes. Threads of all reactors use the table; nothing else is locked under its lock. What is in it
-//! also stands with the account of the requestor ([`super::awaited`]), so that answers are forgotten
-//! that nobody listens for.
+//! A request that crosses into the account gets a reply subject `_R_.<6>.<6>`. The first part is fixed per account,
+//! so one subscription receives all responses; this table maps each to its destination. All reactors use the table,
+//! and no other lock is taken under its lock. Each entry is also indexed in the requesting account
+//! ([`super::awaited`]), so that it can be dropped when its reply subject loses interest.
 
 use super::expiry::Expiry;
 use super::shares::ServiceExport;
@@ -20,14 +19,14 @@ use std::time::Instant;
 const PART_LEN: usize = 6;
 /// What all reply subjects begin with.
 pub const REPLY_PREFIX: &[u8] = b"_R_.";
-/// Answers that one account may owe at a time: without a bound, requests that nobody answers would
-/// pile up until their time is over. Requests are not delivered of accounts that wait for more answers
-/// than there is room for, so that there is always some for the others.
+/// The most responses that one account may owe; otherwise unanswered requests would pile up until they expire. A
+/// request is not delivered if its account already awaits more responses than the table has room left, so that some
+/// room always remains for other accounts.
 const MAX_RESPONSES: usize = 1 << 20;
-/// Answers shown to monitoring; more would keep the reactors from the table for too long.
+/// The most responses shown to monitoring; copying more would lock reactors out of the table for too long.
 const MAX_SHOWN: usize = 1 << 16;
 
-/// Where an answer goes.
+/// The destination of one pending response.
 #[derive(Clone)]
 pub struct Response {
     /// The account of the request.
@@ -38,17 +37,17 @@ pub struct Response {
     pub reply: Arc<[u8]>,
     /// The service.
     pub export: Arc<ServiceExport>,
-    /// The service may know all about the requestor.
+    /// The service receives full details of the requestor.
     pub share: bool,
-    /// For measuring the service, if this request was picked.
+    /// The latency measurement, if this request was sampled.
     pub tracked: Option<Arc<Tracked>>,
-    /// Not answers come there but traces, as many as there are servers.
+    /// The entry receives message traces, one from each server, instead of a response.
     of_traces: bool,
     since: Instant,
 }
 
 impl Response {
-    /// An answer that is waited for from `now` on.
+    /// Creates a response that is pending from `now` on.
     pub fn new(
         requestor: &Arc<Account>,
         responder: &Arc<Account>,
@@ -68,13 +67,13 @@ impl Response {
         }
     }
 
-    /// The same for traces of a request, of which each server may send one.
+    /// Turns it into an entry for the traces of a request, of which each server may send one.
     #[must_use]
     pub fn of_traces(self) -> Response {
         Response { of_traces: true, ..self }
     }
 
-    /// The same to a request of a connection; `share` tells that the service may know all about it.
+    /// Adds the request's latency measurement, and whether the service receives full details of the requestor.
     #[must_use]
     pub fn to_request(mut self, share: bool, tracked: Option<Tracked>) -> Response {
         self.share = share;
@@ -82,7 +81,7 @@ impl Response {
         self
     }
 
-    /// Tells the service that there will be no answer, if it is being measured.
+    /// Reports a failed request to latency tracking, if it was sampled.
     pub fn failed(&self, why: Failure) {
         if let Some(tracked) = &self.tracked {
             self.responder.results().failed(&self.responder, &self.export, tracked, why);
@@ -94,7 +93,7 @@ impl Response {
     }
 }
 
-/// The answers that are waited for.
+/// The table of an account's pending responses.
 pub struct Responses {
     prefix: Vec<u8>,
     max: usize,
@@ -102,7 +101,7 @@ pub struct Responses {
     waiting: Mutex<HashMap<Box<[u8]>, Response>>,
 }
 
-/// A subject of the form of replies that no answer is waited for under.
+/// Builds a subject in the format of service replies, without registering it.
 pub fn reply_subject(own: u64, random: u64) -> Vec<u8> {
     let mut subject = REPLY_PREFIX.to_vec();
     push_digits(&mut subject, own);
@@ -132,7 +131,7 @@ impl Responses {
         [self.prefix.as_slice(), b">"].concat()
     }
 
-    /// Notes a request. Returns its reply subject, or nothing if too many answers are owed.
+    /// Registers a pending response. Returns its reply subject, or `None` if too many responses are owed.
     pub fn expect(&self, response: Response, random: u64) -> Option<Vec<u8>> {
         let mut subject = self.prefix.clone();
         push_digits(&mut subject, random);
@@ -140,12 +139,12 @@ impl Responses {
             subject.extend_from_slice(response.responder.results().suffix());
         }
         let deadline = response.deadline();
-        // Whoever finds it in the table may forget it in both places.
+        // Index it first: any thread that finds it in the table may remove it from both places.
         let (requestor, reply) = (response.requestor.clone(), response.reply.clone());
         requestor.awaited.add(&response, &subject);
         let noted = {
             let mut waiting = self.waiting.lock();
-            // The requestor's own part counts with this one.
+            // The requestor's count already includes this response.
             if requestor.awaited.len() > self.max.saturating_sub(waiting.len()) {
                 Err(response)
             } else {
@@ -154,7 +153,7 @@ impl Responses {
         };
         match noted {
             Ok(None) => {}
-            // The same random part again: the answer now is to the later request.
+            // The random part collided; the later request takes the subject over.
             Ok(Some(earlier)) if earlier.reply != reply || earlier.requestor.id != requestor.id => {
                 earlier.requestor.awaited.remove(&earlier, subject.as_slice().into());
             }
@@ -168,7 +167,7 @@ impl Responses {
         Some(subject)
     }
 
-    /// Where an answer goes; one that is the only one is not waited for any longer.
+    /// Returns the destination of a response, and removes the entry if the service is a singleton.
     pub fn take(&self, subject: &[u8]) -> Option<Response> {
         {
             let waiting = self.waiting.lock();
@@ -180,27 +179,27 @@ impl Responses {
         self.forget(subject)
     }
 
-    /// The account and subject that an answer would go to; `None` for one that nobody waits for.
+    /// The account and subject that a response would go to; `None` if it is not pending.
     fn destination(&self, subject: &[u8]) -> Option<(Arc<Account>, Arc<[u8]>)> {
         let waiting = self.waiting.lock();
         waiting.get(subject).map(|response| (response.requestor.clone(), response.reply.clone()))
     }
 
-    /// Another part of the answer may come: its time begins anew.
+    /// Restarts the timeout, because another part of the response may follow.
     pub fn renew(&self, subject: &[u8], now: Instant) {
         if let Some(response) = self.waiting.lock().get_mut(subject) {
             response.since = now;
         }
     }
 
-    /// No answer is waited for any longer. Returns the one that was.
+    /// Removes and returns a pending response.
     pub fn forget(&self, subject: &[u8]) -> Option<Response> {
         let (subject, response) = self.waiting.lock().remove_entry(subject)?;
         response.requestor.awaited.remove(&response, subject);
         Some(response)
     }
 
-    /// Forgets the answers that took too long. Returns when the next of the others will have.
+    /// Removes the responses that have timed out. Returns the earliest deadline of the others.
     pub fn expire(&self, now: Instant) -> Option<Instant> {
         let (expired, next) = {
             let mut waiting = self.waiting.lock();
@@ -217,7 +216,7 @@ impl Responses {
         next
     }
 
-    /// Forgets all of them: their account is no more.
+    /// Removes all responses, because their account was removed.
     pub fn clear(&self) {
         let all = std::mem::take(&mut *self.waiting.lock());
         for (subject, response) in all {
@@ -225,26 +224,26 @@ impl Responses {
         }
     }
 
-    /// The answers that are waited for, by their subject, as far as that many are shown.
+    /// Returns a bounded copy of the pending responses by subject, for monitoring.
     pub fn shown(&self) -> BTreeMap<Box<[u8]>, Response> {
         let waiting = self.waiting.lock();
         waiting.iter().take(MAX_SHOWN).map(|(s, r)| (s.clone(), r.clone())).collect()
     }
 
-    /// How many answers are waited for.
+    /// The number of pending responses.
     pub fn len(&self) -> usize {
         self.waiting.lock().len()
     }
 
-    /// Whether none is.
+    /// Whether no response is pending.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
 impl Account {
-    /// Whether anybody would get a message of that subject. Where it answers another account, that is
-    /// who listens there.
+    /// Whether any subscription would receive a message on that subject. For a service response, the interest in
+    /// the requesting account decides.
     pub fn has_interest(&self, subject: &[u8]) -> bool {
         match self.existing_responses() {
             Some(responses) if subject.starts_with(&responses.prefix) => responses

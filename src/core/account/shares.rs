@@ -1,7 +1,6 @@
-//! What accounts share, as configuration or claims state it (spec 03 §16).
+//! The exports and imports of accounts, from configuration or claims (spec 03 §16).
 //!
-//! A [`Definition`] is the whole statement of one account: what others may import from it, and
-//! what it imports itself. [`Terms`] decide who may import.
+//! A [`Definition`] lists everything that one account exports and imports. [`Terms`] decide who may import.
 
 use crate::base::config::options::account::subject_index::SubjectIndex;
 use crate::base::config::options::account::{
@@ -13,8 +12,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// What the system account exports: the subject, how it answers, and the place of the importing
-/// account's name in it, counted from 1.
+/// The system account's exports: subject, response type, and the position of the importing account's name in the
+/// subject, counted from 1.
 const SYSTEM_EXPORTS: [(&str, ResponseType, u64); 4] = [
     ("$SYS.REQ.ACCOUNT.*.CONNZ", ResponseType::Streamed, 4),
     ("$SYS.REQ.ACCOUNT.*.STATZ", ResponseType::Streamed, 4),
@@ -22,10 +21,10 @@ const SYSTEM_EXPORTS: [(&str, ResponseType, u64); 4] = [
     ("$SYS.REQ.USER.*.INFO", ResponseType::Singleton, 0),
 ];
 
-/// How long an answer is waited for, unless configured (spec 03 §18).
+/// The default time to wait for a response (spec 03 §18).
 pub const DEFAULT_RESPONSE_THRESHOLD: Duration = Duration::from_secs(120);
 
-/// Who may import something.
+/// The rules for which accounts may import an export.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Terms {
     /// These accounts; empty for all.
@@ -34,15 +33,13 @@ pub struct Terms {
     pub token_position: u64,
     /// An activation is needed.
     pub token_required: bool,
-    /// Activations that count no longer: importing account (or `*`) and the time in seconds up to
-    /// which they were issued.
+    /// Revoked activations: the importing account (or `*`), and the issue time in seconds up to which they are revoked.
     pub revocations: BTreeMap<String, i64>,
 }
 
 impl Terms {
-    /// Whether that account may import `subject`. `exact` tells that it is the subject of the
-    /// export itself, which names no account in the place of a token. `activated` is asked only
-    /// where an activation is needed.
+    /// Whether that account may import `subject`. `exact` means that it is the export's own subject, which has no
+    /// account name at the token position. `activated` is called only if an activation is required.
     pub fn admit(
         &self,
         importer: &str,
@@ -66,7 +63,7 @@ impl Terms {
 pub struct StreamExport {
     /// The subject exported.
     pub subject: String,
-    /// Who may.
+    /// Who may import it.
     pub terms: Terms,
 }
 
@@ -87,14 +84,14 @@ pub struct ServiceExport {
     pub terms: Terms,
 }
 
-/// An import that is asked for.
+/// A requested import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted<T> {
-    /// What.
+    /// The stream or service import.
     pub import: T,
     /// The activation that came with it, a JWT; or empty.
     pub token: String,
-    /// The server itself asks for it: nobody has to allow it.
+    /// The server added this import, so it needs no authorization.
     pub automatic: bool,
 }
 
@@ -110,18 +107,18 @@ impl<T> Wanted<T> {
     }
 }
 
-/// What one account shares and uses.
+/// The exports and imports of one account.
 #[derive(Clone, Debug, Default)]
 pub struct Definition {
-    /// Streams for others.
+    /// The exported streams.
     pub stream_exports: Vec<Arc<StreamExport>>,
-    /// Services for others.
+    /// The exported services.
     pub service_exports: Vec<Arc<ServiceExport>>,
-    /// Streams of others.
+    /// The imported streams.
     pub stream_imports: Vec<Wanted<StreamImport>>,
-    /// Services of others.
+    /// The imported services.
     pub service_imports: Vec<Wanted<ServiceImport>>,
-    /// The exports by subject. Made when they are first looked for, from when on they stay.
+    /// Subject indexes of the exports, built on the first lookup and not updated afterwards.
     pub(crate) exported: Exported,
 }
 
@@ -132,7 +129,7 @@ pub(crate) struct Exported {
     services: OnceLock<SubjectIndex>,
 }
 
-/// Who copies a definition does so to change it.
+/// A definition is cloned in order to be changed, so the clone starts without indexes.
 impl Clone for Exported {
     fn clone(&self) -> Exported {
         Exported::default()
@@ -140,7 +137,8 @@ impl Clone for Exported {
 }
 
 impl Definition {
-    /// As configured. Accounts that `exists` does not know are no importers.
+    /// Builds a definition from the configuration. Accounts unknown to `exists` are dropped from the lists of
+    /// importers.
     pub fn of(configured: &AccountOptions, exists: impl Fn(&str) -> bool) -> Definition {
         let terms = |accounts: &Option<Vec<String>>, token_position| {
             let names = accounts.iter().flatten().filter(|name| exists(name));
@@ -172,12 +170,12 @@ impl Definition {
         }
     }
 
-    /// Adds what every account has of the system account: what the server answers about the account,
-    /// and to each user about itself (spec 04 §6.3). The system account exports that, unless it is
-    /// configured to.
+    /// Adds the imports that every account has from the system account: the requests about the account itself and
+    /// about the requesting user (spec 04 §6.3). For the system account, adds the matching exports unless they are
+    /// configured.
     ///
-    /// Those subjects have one token for the name of the account: one whose name has several, or
-    /// something that no token has, does without.
+    /// These subjects hold the account name in one token, so an account whose name is not a valid token gets no
+    /// such imports.
     pub(super) fn add_system(&mut self, account: &str, system: &str) {
         let is_token = is_valid_publish_subject(account.as_bytes()) && !account.contains('.');
         let user_info = |to: String| ServiceImport {
@@ -260,14 +258,13 @@ impl Definition {
         }
     }
 
-    /// Puts the exports of `before` in the place of those that are the same, so that what hangs on
-    /// them need not be made again.
+    /// Replaces unchanged exports with their `Arc`s from `before`, so that imports of them need not be rebuilt.
     pub(super) fn reuse(&mut self, before: &Definition) {
         reuse(&mut self.stream_exports, &before.stream_exports, |e| &e.subject);
         reuse(&mut self.service_exports, &before.service_exports, |e| &e.subject);
     }
 
-    /// The stream export that an import of `subject` goes by, and whether it is exactly that one.
+    /// Returns the stream export that covers `subject`, and whether its subject is exactly that.
     pub fn stream_export(&self, subject: &str) -> Option<(&Arc<StreamExport>, bool)> {
         choose(&self.stream_exports, subject, self.exported_streams())
     }
@@ -278,7 +275,7 @@ impl Definition {
         self.exported.streams.get_or_init(|| subjects().collect())
     }
 
-    /// The service export that an import of `subject` goes by, and whether it is exactly that one.
+    /// Returns the service export that covers `subject`, and whether its subject is exactly that.
     pub fn service_export(&self, subject: &str) -> Option<(&Arc<ServiceExport>, bool)> {
         let subjects = || self.service_exports.iter().map(|export| &export.subject);
         let index = self.exported.services.get_or_init(|| subjects().collect());

@@ -1,5 +1,4 @@
-//! What an account's claims say of its users: who signs for it, who is let in no more, and what
-//! users may do whose tokens do not say it (spec 03 §25).
+//! The user-related part of an account's claims: signing keys, revocations and default permissions (spec 03 §25).
 
 use crate::base::jwt::account::{ExternalAuthorization, Scope, SigningKeys};
 use crate::base::jwt::is_revoked;
@@ -8,32 +7,32 @@ use jetstream::server::Tiers;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Of one account, as its claims in force have it.
+/// The user-related part of one account's current claims.
 #[derive(Default)]
 pub struct Trust {
-    /// The claims as they came; empty for an account that has none yet, but must be there.
+    /// The account JWT; empty for an account that must exist but has no claims yet.
     pub token: String,
-    /// Who issued them.
+    /// The issuer of the claims.
     pub issuer: String,
-    /// When they were, in seconds since the epoch.
+    /// The issue time, in seconds since the epoch.
     pub issued_at: i64,
-    /// When they end, in seconds since the epoch; 0 for never.
+    /// The expiry time, in seconds since the epoch; 0 for never.
     pub expires: i64,
-    /// The name for people.
+    /// The human-readable name.
     pub name: String,
     /// Tags.
     pub tags: Vec<String>,
     /// The keys that sign for it.
     pub signing_keys: SigningKeys,
-    /// Users whose tokens count no longer.
+    /// Revoked users, each with the issue time up to which its JWTs are revoked.
     pub revocations: BTreeMap<String, i64>,
-    /// Tokens alone do not let anybody in.
+    /// Bearer tokens are rejected.
     pub disallow_bearer: bool,
-    /// Of users whose tokens say nothing.
+    /// The permissions of users whose JWTs have none.
     pub default_permissions: Option<Arc<Permissions>>,
-    /// What JetStream may hold for it; nothing if it may not use it.
+    /// Its JetStream limits; `None` if it may not use JetStream.
     pub jetstream: Option<Tiers>,
-    /// Who decides about its users.
+    /// The auth callout settings for its users.
     pub external: Option<ExternalAuthorization>,
 }
 
@@ -44,7 +43,7 @@ impl Trust {
         self.signing_keys.get(key).map(Option::as_ref)
     }
 
-    /// Whether a user's token of that time counts no longer.
+    /// Whether a user's JWT issued at that time is revoked.
     #[must_use]
     pub fn is_revoked(&self, user: &str, issued_at: i64) -> bool {
         is_revoked(&self.revocations, user, issued_at)

@@ -9,7 +9,7 @@ use crate::core::peers::ClientShared;
 use crate::core::server::ServerCore;
 use std::sync::Arc;
 
-/// Who is asked about a connection.
+/// Which authorization service decides about a connection.
 #[derive(Clone)]
 pub enum Policy {
     /// The service of the configuration.
@@ -18,9 +18,9 @@ pub enum Policy {
     Account(Arc<Account>, ExternalAuthorization),
 }
 
-/// What a connection is subjected to after the login that the server itself decides.
+/// The auth callout that applies to a connection after the server's own authentication.
 pub struct Subjected {
-    /// Who is asked.
+    /// The service to ask.
     pub policy: Policy,
     /// The name of the single user that is configured, if the login is about it.
     pub single_user: Option<String>,
@@ -28,14 +28,14 @@ pub struct Subjected {
     pub kind: ConnectionType,
     /// The user may connect through a trusted proxy only.
     pub proxy_required: bool,
-    /// It did.
+    /// The connection came through a trusted proxy.
     pub trusted_proxy: bool,
 }
 
 impl Policy {
-    /// Whether the service decides about a connection. `user` is the one as whom the server itself
-    /// lets it in, or, if it does not, the one that the connection says it is. `account` is where it
-    /// would be let in; `None` if it would not, or into the global account.
+    /// Whether the service decides about a connection. `user` is the user that the server authenticated or, if that
+    /// failed, the one that the connection claims to be. `account` is that user's account; `None` if authentication
+    /// failed or it is the global account.
     #[must_use]
     pub fn delegates(&self, user: &str, account: Option<&str>) -> bool {
         match self {
@@ -69,18 +69,18 @@ impl Policy {
     }
 }
 
-/// What the connection's reactor knows and the thread that asks does not.
+/// The login details that the connection's reactor passes to the callout thread.
 #[derive(Clone, Debug)]
 pub struct Presented {
-    /// What it sent.
+    /// Its CONNECT options.
     pub options: ConnectOptions,
     /// The challenge in its INFO.
     pub nonce: String,
-    /// As whom it presents itself.
+    /// The user that it claims to be.
     pub user: String,
-    /// The name and the tags of the user of its token.
+    /// The user's name from its JWT.
     pub name_tag: String,
-    /// See `name_tag`.
+    /// The user's tags from its JWT.
     pub tags: Vec<String>,
 }
 
@@ -88,17 +88,17 @@ pub struct Presented {
 pub struct Ask {
     /// The connection.
     pub client: Arc<ClientShared>,
-    /// What it sent.
+    /// Its login details.
     pub presented: Presented,
-    /// Who is asked.
+    /// The callout that applies.
     pub subjected: Subjected,
 }
 
-/// What came of asking.
+/// The result of an auth callout.
 pub enum Outcome {
-    /// It may connect, as that user; the name, if there is one, is what it is called from now on.
+    /// Admitted as that user. The name, unless empty, replaces the connection's user name.
     Granted(Arc<User>, String),
-    /// It may not, for the reason in the log.
+    /// Refused; the details are in the log.
     Refused(ClosedState),
 }
 
@@ -107,7 +107,7 @@ pub const SUBJECT: &str = "$SYS.REQ.USER.AUTH";
 
 /// Asks authorization services about connections.
 pub trait Callouts: Send + Sync {
-    /// Asks about a connection, whose reactor gets the outcome. Returns `false` if nobody can ask.
+    /// Starts a callout; the connection's reactor gets the outcome. Returns `false` if it cannot be started.
     fn ask(&self, ask: Ask) -> bool;
 }
 

@@ -77,8 +77,7 @@ impl Default for ConnectOptions {
     }
 }
 
-/// The fields of a CONNECT with their types. The last three have no effect for clients, but must
-/// be what they should be.
+/// The fields of a CONNECT with their types. The last three have no effect for clients, but their types are checked.
 const FIELDS: [(&str, Kind); 22] = [
     ("echo", Kind::Bool),
     ("verbose", Kind::Bool),
@@ -120,7 +119,7 @@ impl ConnectOptions {
                     }
                 }
                 Value::Text(text) => self.set_text(name, text),
-                // There is one number.
+                // `protocol` is the only integer field.
                 Value::Integer(level) => self.protocol = level,
                 Value::Texts(_) | Value::Permission(_) => {}
             }
@@ -157,14 +156,14 @@ impl ConnectOptions {
         }
     }
 
-    /// The user JWT as monitoring may show it: one that is good for anyone who bears it is a
-    /// secret, and hidden. So is what is no user JWT: tokens of other services are sent this way.
+    /// The user JWT as monitoring may show it. A bearer token is a secret and is hidden, and so is anything that is
+    /// not a user JWT, since tokens of other services are sent in this field too.
     pub fn shown_jwt(&self) -> &str {
         if needs_signature(&self.jwt) { &self.jwt } else { "" }
     }
 }
 
-/// Whether it is a user JWT that does not let everybody in who bears it.
+/// Whether `jwt` is a user JWT that is not a bearer token.
 fn needs_signature(jwt: &str) -> bool {
     #[derive(Deserialize)]
     struct Claims {

@@ -24,10 +24,10 @@ const MAX_DOCUMENT_BYTES: usize = 1 << 20;
 /// Logins that wait for the next fetch; further ones are refused.
 const MAX_WAITING: usize = 4096;
 
-/// Called when a fetch has ended, well or not.
+/// Called when a fetch has ended, successfully or not.
 pub type Waiter = Box<dyn FnOnce() + Send>;
 
-/// See the module.
+/// The cached signing keys of one provider.
 pub struct KeyCache {
     source: KeySource,
     state: Arc<State>,
@@ -78,7 +78,7 @@ impl KeyCache {
         })
     }
 
-    /// Fetches the keys anew and calls `waiter` then. Returns `false` if it will not.
+    /// Requests a new fetch and calls `waiter` after it. Returns `false` if the request cannot be queued.
     pub fn refresh(&self, log: &Arc<Logger>, waiter: Waiter) -> bool {
         self.start(log).try_send(waiter).is_ok()
     }
@@ -104,8 +104,8 @@ fn renew(source: &KeySource, state: &State, waiters: &Receiver<Waiter>, log: &Lo
                 last_error = Some(error);
             }
         }
-        // Logins that came during the fetch may need a key that is newer than it. After the first one,
-        // as at a start, they have most likely got theirs.
+        // Logins that arrived during the fetch may need a newer key, so they wait for the next one. The first fetch
+        // is the exception: it most likely brought their keys.
         if before.count() == 0 {
             waiting.extend(waiters.try_iter().take(MAX_WAITING));
         }

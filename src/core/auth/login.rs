@@ -1,9 +1,9 @@
-//! A login: from what a connection presents to who it is let in as (spec 01 §4, spec 03 §3).
+//! A login: authenticates a connection's credentials and yields its user (spec 01 §4, spec 03 §3).
 //!
-//! Every connection that logs in owns a [`Login`], whatever it speaks. Most logins are decided at once.
-//! Where somebody has to be asked, the connection is not read meanwhile ([`Step::Waits`]), and the answer
-//! comes back through its reactor: a hashed password ([`Login::password_checked`]), an account that has to be
-//! fetched ([`Login::account_fetched`]), an authorization service ([`Login::callout_answered`]).
+//! Every connection that logs in owns a [`Login`], whatever its protocol. Most logins are decided at once.
+//! Otherwise the connection is not read ([`Step::Waits`]) until the result arrives through its reactor: of a
+//! password hash ([`Login::password_checked`]), an account fetch ([`Login::account_fetched`]) or an auth callout
+//! ([`Login::callout_answered`]).
 
 use super::connect::ConnectOptions;
 use super::{Attempt, Decision, Denial, User, who};
@@ -22,19 +22,19 @@ use std::sync::Arc;
 /// What made a connection authenticate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Occasion {
-    /// It said who it is for the first time.
+    /// Its first CONNECT.
     FirstConnect,
-    /// It did so again.
+    /// A repeated CONNECT.
     LaterConnect,
     /// The configuration has changed.
     Reload,
-    /// Another command than CONNECT, which the user without credentials allows.
+    /// A command before CONNECT, which is allowed if there is a user for connections without credentials.
     OtherCommand,
 }
 
-/// How far a login is.
+/// The progress of a login.
 enum Phase {
-    /// The connection has not said who it is.
+    /// No credentials have been presented yet.
     Awaited,
     /// Its password is being compared with a hash.
     Hashing(Box<Hashing>),
@@ -50,25 +50,25 @@ struct Hashing {
     user: Option<Arc<User>>,
     occasion: Occasion,
     hash: Secret,
-    /// Who else has a say.
+    /// The auth callout that applies afterwards.
     subjected: Option<Subjected>,
-    /// The configuration has changed meanwhile: the answer does not count.
+    /// The configuration changed during the check, so the login must be decided again.
     outdated: bool,
 }
 
-/// What came of comparing the password that was presented last with a hash.
+/// The result of the last comparison of the presented password with a hash.
 struct Compared {
     hash: Secret,
     matches: bool,
 }
 
-/// What comes next.
+/// What the connection must do next.
 pub enum Step {
-    /// Somebody is being asked: the connection is not read until the answer is there.
+    /// Stop reading the connection until the pending result arrives.
     Waits,
     /// The connection is let in, as that user.
     Granted(Occasion, Option<Arc<User>>),
-    /// The server itself refuses it. That account hears of it; the connection's own without one.
+    /// The server refuses it. The event is published in that account, or else in the connection's own.
     Refused(Denial, Option<Arc<Account>>),
     /// An authorization service refuses it. It tried to get into that account, if that is known.
     RefusedByService(Denial, Option<Arc<Account>>),
@@ -76,12 +76,12 @@ pub enum Step {
 
 /// One connection's login.
 pub struct Login {
-    /// What the connection has said of itself, and what was filled in for it.
+    /// The CONNECT options, including any credentials that the server filled in.
     pub options: Box<ConnectOptions>,
     /// The challenge that it was sent, empty if there was none.
     nonce: Box<str>,
     phase: Phase,
-    /// As whom it was let in, if that has to be known later.
+    /// The authenticated user; kept only if it has a token.
     user: Option<Arc<User>>,
     /// User, password or nkey are those of the user without credentials or of a certificate, and were not
     /// presented.
@@ -90,7 +90,7 @@ pub struct Login {
 }
 
 impl Login {
-    /// The login of a connection that was sent this challenge.
+    /// Creates the login of a connection that was sent this nonce.
     pub fn new(nonce: String) -> Login {
         Login {
             options: Box::default(),
@@ -107,12 +107,12 @@ impl Login {
         &self.nonce
     }
 
-    /// Whether the connection has said who it is, or was let in without.
+    /// Whether authentication has started, with or without a CONNECT.
     pub fn has_begun(&self) -> bool {
         !matches!(self.phase, Phase::Awaited)
     }
 
-    /// Whether somebody is being asked.
+    /// Whether the login waits for a hash, a fetch or an auth callout.
     pub fn waits(&self) -> bool {
         matches!(self.phase, Phase::Hashing(_) | Phase::Fetching(_) | Phase::CallingOut(..))
     }
@@ -122,19 +122,19 @@ impl Login {
         matches!(self.phase, Phase::Hashing(_))
     }
 
-    /// As whom the connection was let in, if it came with a token or an authorization service let it in.
+    /// The authenticated user, if it came with a token or through an auth callout.
     pub fn user(&self) -> Option<&Arc<User>> {
         self.user.as_ref()
     }
 
-    /// It is not that user after all: there was no room for it.
+    /// Forgets the user, after its account turned out to be full.
     pub fn forget_user(&mut self) {
         self.user = None;
     }
 
     /// The public key of the user of its token, if it was let in with one.
     pub fn token_user(&self) -> &str {
-        // Users that a service has let in have a key nobody else knows.
+        // A user admitted by an auth callout has a generated key that is of no use to anyone else.
         let user = self.user.as_ref().filter(|_| !self.options.jwt.is_empty());
         user.map_or("", |user| &user.name)
     }
@@ -144,14 +144,13 @@ impl Login {
         who(&self.options, self.token_user())
     }
 
-    /// The connection presents other credentials: what is known of those before does not count.
+    /// Discards what is cached about the previous credentials, because the connection presents new ones.
     pub fn presents_anew(&mut self) {
         self.identity_filled_in = false;
         self.compared = None;
     }
 
-    /// The configuration has changed. `true` if the login is under way, and will be judged by the new rules
-    /// when the answer is there.
+    /// Notes a reload. Returns `true` if a login is in progress; the new rules apply when its result arrives.
     pub fn configuration_changed(&mut self) -> bool {
         if let Phase::Hashing(hashing) = &mut self.phase {
             // The password is being compared with what was configured before.
@@ -222,7 +221,7 @@ impl Login {
                 self.decide(client, occasion, Some(Err("account missing".to_owned())))
             }
             Decision::FetchKeys(keys) => {
-                // Not the client itself: those who hang up must not be kept until the fetch ends.
+                // Capture only the token: a client that hangs up must not be kept alive until the fetch ends.
                 let (owner, reactor, token) = (server.clone(), client.reactor, client.token());
                 let done = move || owner.notify(reactor, token, Notice::AccountFetched(Ok(())));
                 if keys.refresh(&server.log, Box::new(done)) {
@@ -247,7 +246,7 @@ impl Login {
         }
     }
 
-    /// The account that was waited for is there, or the reason why it is not. `None` if nobody waits for it.
+    /// Continues with the result of an account fetch. Returns `None` if the login is not waiting for one.
     pub fn account_fetched(
         &mut self,
         client: &Arc<ClientShared>,
@@ -257,7 +256,7 @@ impl Login {
         Some(self.decide(client, occasion, Some(fetched)))
     }
 
-    /// The password has been compared with the hash. `None` if nobody waits for that.
+    /// Continues with the result of a password check. Returns `None` if the login is not waiting for one.
     pub fn password_checked(&mut self, client: &Arc<ClientShared>, matches: bool) -> Option<Step> {
         if !self.is_hashing() {
             return None;
@@ -268,15 +267,14 @@ impl Login {
         let hashing = *hashing;
         self.compared = Some(Box::new(Compared { hash: hashing.hash, matches }));
         if hashing.outdated {
-            // Only if the hash is another by now, the password has to be hashed again.
+            // The password is hashed again only if the configured hash has changed.
             return Some(self.begin(client, hashing.occasion));
         }
         let result = if matches { Ok(hashing.user) } else { Err(Denial::plain()) };
         Some(self.decided(client, hashing.occasion, result, hashing.subjected))
     }
 
-    /// The server itself has decided; an authorization service may have to confirm, or to know better
-    /// (spec 03 §26).
+    /// Takes the server's own decision, which an auth callout may have to confirm or override (spec 03 §26).
     fn decided(
         &mut self,
         client: &Arc<ClientShared>,
@@ -285,14 +283,14 @@ impl Login {
         subjected: Option<Subjected>,
     ) -> Step {
         let user = result.as_ref().ok().and_then(Option::as_ref);
-        // The account that hears of it if the server itself refuses the connection.
+        // The account that gets the event if the server itself refuses the connection.
         let server = &client.server;
         let hears = subjected.as_ref().and_then(|subjected| subjected.policy.account(server));
         let asked = subjected.filter(|subjected| {
             let account = user.map(|user| user.account.name.as_str());
             let account = account.filter(|name| *name != GLOBAL_ACCOUNT);
-            // Who is let in counts. What else the connection presents proves nothing: it could name a
-            // user of the service, and the service would not be asked.
+            // Use the authenticated identity. Other fields of the CONNECT prove nothing: they could name one of the
+            // service's own users and so bypass the callout.
             let known_as = match (&result, user) {
                 (Ok(_), Some(user)) => user.name.clone(),
                 (Ok(_), None) => subjected.single_user.clone().unwrap_or_default(),
@@ -324,7 +322,7 @@ impl Login {
         }
     }
 
-    /// As whom the connection presents itself.
+    /// The user that the connection claims to be.
     fn presents_as(&self, user: Option<&Arc<User>>) -> String {
         let o = &self.options;
         if !o.nkey.is_empty() {
@@ -340,7 +338,8 @@ impl Login {
         }
     }
 
-    /// The authorization service has answered, or not in time. `None` if nobody waits for that.
+    /// Continues with the outcome of an auth callout, or its timeout. Returns `None` if the login is not waiting
+    /// for one.
     pub fn callout_answered(
         &mut self,
         client: &Arc<ClientShared>,
@@ -373,13 +372,13 @@ impl Login {
             && user.token.is_none()
             && user.name != self.options.nkey
         {
-            // Nobody has checked that key.
+            // That nkey was never verified.
             self.options.nkey.clear();
         }
         self.user = user.as_ref().filter(|user| user.token.is_some()).cloned();
         let issuer = match user.as_ref().map(|user| (&user.token, user)) {
             Some((Some(token), _)) => token.issuer.clone(),
-            // For a user that is a key and has no token, its account stands.
+            // For an nkey user without a JWT, the account name is shown as the issuer.
             Some((None, user)) if !user.name.is_empty() && user.name == self.options.nkey => {
                 user.account.name.clone()
             }
@@ -390,7 +389,7 @@ impl Login {
         Step::Granted(occasion, user)
     }
 
-    /// A line for the debug log about a user that came with a token.
+    /// Logs the details of a JWT user at debug level.
     fn say_authenticated(&self, client: &ClientShared) {
         if self.options.jwt.is_empty() || !client.server.log.debug_enabled() {
             return;

@@ -1,8 +1,8 @@
 //! Who may connect, and as whom (spec 03 §2 to §4 and §6).
 //!
-//! [`Authenticator`] is made from the options and decides about one CONNECT at a time. It opens
-//! nothing and waits for nothing: where a hash function has to be run, it says so, and the
-//! connection is parked until the [`pool`] has done it.
+//! [`Authenticator`] is built from the options and decides about one CONNECT at a time, without I/O or waiting. If
+//! a password has to be hashed, it returns that as its decision, and the connection is paused until the [`pool`]
+//! has done it.
 //!
 //! The order in which ways to authenticate are tried is part of the protocol; see
 //! [`Authenticator::decide`].
@@ -60,16 +60,16 @@ pub struct User {
     pub permissions: Option<Arc<Permissions>>,
     connection_types: ConnectionTypes,
     proxy_required: bool,
-    /// What its connections may publish in a second, unless tags of its token say it.
+    /// The publish rate limit of its connections, unless tags in its token set one.
     pub rate_limit: RateLimit,
     /// An OpenID Connect provider vouches for it.
     pub is_oidc: bool,
-    /// What the token says, if it came with one.
+    /// The claims of its token, if it came with one.
     pub token: Option<Box<TokenUser>>,
 }
 
 impl User {
-    /// A user that a token speaks of.
+    /// Creates a user that is defined by a token.
     pub(crate) fn by_token(
         name: String,
         account: Arc<Account>,
@@ -92,7 +92,7 @@ impl User {
     }
 }
 
-/// The credentials that are looked at where there are no users.
+/// The single token or user that applies if no users are configured.
 #[derive(Clone)]
 enum Single {
     None,
@@ -112,19 +112,19 @@ impl Single {
     }
 }
 
-/// What depends on the port that a client came to.
+/// The authentication settings of one port.
 #[derive(Clone)]
 struct Door {
     single: Single,
     no_auth_user: String,
     /// Users are found by certificate (`verify_and_map`).
     maps_certificates: bool,
-    /// Its block has credentials or a user without any of its own.
+    /// The port's block has its own credentials or `no_auth_user`.
     overrides: bool,
 }
 
 impl Door {
-    /// The door of a port with a block of its own, which says what counts there if it has any credentials.
+    /// Returns the settings of a port with its own block, whose credentials override the standard ones if it has any.
     fn own(standard: &Door, tls: &Option<TlsOptions>, single: Single, user: &str) -> Door {
         let overrides = !(matches!(single, Single::None) && user.is_empty());
         let base = if overrides {
@@ -165,7 +165,7 @@ fn certified_kinds(o: &Options) -> Vec<ConnectionType> {
 
 /// A connection that wants to authenticate.
 pub struct Attempt<'a> {
-    /// What it sent; what it did not is filled in for users that need not authenticate.
+    /// Its CONNECT options; the credentials of `no_auth_user` may be filled in.
     pub options: &'a mut ConnectOptions,
     /// The challenge in its INFO, empty if there was none.
     pub nonce: &'a str,
@@ -173,26 +173,26 @@ pub struct Attempt<'a> {
     pub kind: ConnectionType,
     /// The names in its certificate, if it presented one.
     pub peer: Option<&'a Peer>,
-    /// Set to what is to be logged as a warning.
+    /// Output: a warning to log.
     pub warning: Option<String>,
-    /// Set to the key of the trusted proxy that vouches for the connection.
+    /// Output: the key of the trusted proxy that vouches for the connection.
     pub proxy: Option<String>,
-    /// Set to what is to be logged at debug level although it is let in.
+    /// Output: a debug line to log even if the connection is admitted.
     pub debug: Option<String>,
-    /// Where it comes from.
+    /// The client's address.
     pub address: IpAddr,
-    /// What time it is.
+    /// The current time.
     pub now: Timestamp,
     /// Finds accounts by name.
     pub find: &'a dyn Fn(&str) -> Option<Arc<Account>>,
-    /// Set to who else has a say about it.
+    /// Output: the auth callout that applies.
     pub subjected: Option<Subjected>,
-    /// What came of the [`Decision::Fetch`] or [`Decision::FetchKeys`] for the same attempt before.
+    /// The result of an earlier [`Decision::Fetch`] or [`Decision::FetchKeys`] for the same attempt.
     pub fetched: Option<Fetched>,
 }
 
 impl Attempt<'_> {
-    /// The user whom it is about has to come through a trusted proxy, or need not.
+    /// Records for the auth callout whether the user must connect through a trusted proxy.
     fn needs_proxy(&mut self, required: bool) {
         if let Some(subjected) = &mut self.subjected {
             subjected.proxy_required = required;
@@ -204,13 +204,13 @@ impl Attempt<'_> {
 pub enum Decision {
     /// It may connect, as that user; without one it stays in the global account.
     Granted(Option<Arc<User>>),
-    /// It may not.
+    /// It is refused.
     Denied(Denial),
-    /// It may, if the password matches the hash.
+    /// It may connect if the password matches the hash.
     Pending(Option<Arc<User>>, Hashed),
-    /// That depends on an account that has to be fetched first.
+    /// This account must be fetched first.
     Fetch(String),
-    /// That depends on keys of an OpenID Connect provider that have to be fetched first.
+    /// The keys of an OpenID Connect provider must be fetched first.
     FetchKeys(Arc<KeyCache>),
 }
 
@@ -238,12 +238,12 @@ impl Denial {
         }
     }
 
-    /// For another reason than the credentials.
+    /// A refusal for another reason than wrong credentials.
     pub fn of(reason: ClosedState) -> Denial {
         Denial { reason, ..Denial::plain() }
     }
 
-    /// With a text for the debug log.
+    /// Wrong credentials, with a text for the debug log.
     pub(crate) fn because(text: impl Into<String>) -> Denial {
         Denial { debug: Some(text.into()), ..Denial::plain() }
     }
@@ -277,15 +277,15 @@ pub struct Authenticator {
     trusted_proxies: Vec<KeyPair>,
     /// Set in operator mode: users come with tokens then.
     operators: Option<Operators>,
-    /// Who else has a say about connections.
+    /// The configured auth callout.
     callout: Option<Arc<AuthCallout>>,
     /// What could not be compiled, for the log.
     errors: Vec<String>,
 }
 
 impl Authenticator {
-    /// From options whose baseline is set. `account` finds accounts by name; `None` is the global
-    /// one. `internal_user` names the user that the server added for clients without credentials.
+    /// Builds an authenticator from options whose baseline is set. `account` finds accounts by name; `None` is the
+    /// global one. `internal_user` names the user that the server added for clients without credentials.
     pub fn new(
         o: &Options,
         account: impl Fn(Option<&str>) -> Arc<Account>,
@@ -389,7 +389,7 @@ impl Authenticator {
         }
     }
 
-    /// Keeps what outlasts a reload of the one before: cached keys and counters.
+    /// Takes over the cached keys and counters of the authenticator that this one replaces.
     #[must_use]
     pub fn following(mut self, before: &Authenticator) -> Authenticator {
         self.oidc.inherit(&before.oidc);
@@ -406,7 +406,7 @@ impl Authenticator {
         self.callout.as_ref().map(|callout| callout.account.as_str())
     }
 
-    /// Whose signatures count, in operator mode.
+    /// The trusted operators, in operator mode.
     pub fn operators(&self) -> Option<&Operators> {
         self.operators.as_ref()
     }
@@ -458,7 +458,7 @@ impl Authenticator {
         self.nkeys.get(nkey).map(|user| &user.account)
     }
 
-    /// Whether INFO says so: not if there is a user for those without credentials.
+    /// Whether INFO has `auth_required`: not if a `no_auth_user` is configured.
     pub fn announced(&self) -> bool {
         self.required() && (self.standard.no_auth_user.is_empty() || self.no_auth_user_is_internal)
     }
@@ -468,7 +468,7 @@ impl Authenticator {
         self.operators.is_some() || !self.nkeys.is_empty() || !self.trusted_proxies.is_empty()
     }
 
-    /// Texts to log at error level: permissions that make no sense.
+    /// Errors in the configured permissions and auth callout, to be logged.
     pub fn errors(&self) -> &[String] {
         &self.errors
     }
@@ -548,10 +548,10 @@ impl Authenticator {
             .then(|| Denial::because(format!("User {name} requires a client certificate")))
     }
 
-    /// The key of the trusted proxy that vouches for a connection with rules of its own.
+    /// Returns the key of the trusted proxy that vouches for a login, for ports with their own authentication rules.
     ///
     /// # Errors
-    /// Another proxy does.
+    /// The proxy signature is not that of a trusted proxy.
     pub fn vouched_for(&self, login: &login::Login) -> Result<Option<String>, Denial> {
         self.trusted(&login.options.proxy_sig, login.nonce())
     }
@@ -647,8 +647,8 @@ impl Authenticator {
         self.decide_user(attempt, trusted)
     }
 
-    /// The user whose name is that distinguished name; with its parts in the same places, or else
-    /// in any order, of several the first by name.
+    /// Finds the user whose name is that distinguished name. An exact match wins; otherwise the parts may be in any
+    /// order, and the first user by name is taken.
     fn user_of_name(&self, name: &DistinguishedName, kind: ConnectionType) -> Option<&Arc<User>> {
         let mut in_any_order: Option<&Arc<User>> = None;
         for user in self.users.values().filter(|user| user.connection_types.allows(kind)) {
@@ -747,7 +747,7 @@ impl Compiled {
     }
 }
 
-/// How a connection is named where its authentication failed: ` - User "x"`, or nothing.
+/// Identifies a connection in an authentication error: ` - User "x"`, or empty.
 ///
 /// `jwt_user` is the public key of the user of an accepted token.
 pub fn who(o: &ConnectOptions, jwt_user: &str) -> String {

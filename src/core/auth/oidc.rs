@@ -22,7 +22,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The longest name of a user; it stands in log lines and monitoring.
+/// The longest user name, which appears in log lines and monitoring.
 const MAX_NAME_BYTES: usize = 256;
 
 /// The configured providers.
@@ -47,7 +47,7 @@ struct Counters {
     refused: AtomicU64,
 }
 
-/// What monitoring shows.
+/// OIDC counters, as monitoring shows them.
 #[derive(Clone, Debug, Serialize)]
 pub struct OidcStats {
     /// The configured issuers.
@@ -108,7 +108,7 @@ impl Providers {
         }
     }
 
-    /// `None` without providers.
+    /// Returns the counters, or `None` without providers.
     pub fn stats(&self) -> Option<OidcStats> {
         let providers = self.providers.iter();
         (!self.is_empty()).then(|| OidcStats {

@@ -1,15 +1,15 @@
-//! The operators whose signatures count (spec 03 §7).
+//! The trusted operators (spec 03 §7).
 
 use crate::base::config::options::Options;
 use std::collections::BTreeSet;
 
-/// Whose signatures count.
+/// The trusted operator keys, and the options that go with them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Operators {
     /// Keys that may issue accounts.
     pub trusted: BTreeSet<String>,
-    /// Those of them that belong to operators whose own keys, and whose accounts' own keys, sign
-    /// nothing.
+    /// The signing keys of operators with strict signing key usage, under which neither the operator's nor an
+    /// account's identity key may sign.
     pub strict: BTreeSet<String>,
     /// The only accounts whose users may connect; empty for all.
     pub pinned: BTreeSet<String>,
@@ -22,7 +22,7 @@ pub struct Operators {
 }
 
 impl Operators {
-    /// As configured; `None` without operators and trusted keys.
+    /// Builds them from the options; `None` without operators and trusted keys.
     #[must_use]
     pub fn of(o: &Options) -> Option<Operators> {
         if o.trusted_keys.is_empty() {

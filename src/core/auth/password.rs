@@ -7,9 +7,9 @@
 use crate::base::config::secret::Secret;
 use crate::base::process::banner::is_bcrypt;
 
-/// Characters of a bcrypt hash: what follows them is not looked at.
+/// The length of a bcrypt hash; further characters are ignored.
 const HASH_LEN: usize = 60;
-/// The shortest stored hash that is looked at at all.
+/// Stored hashes shorter than this match nothing.
 const MIN_HASH_LEN: usize = 59;
 /// The costs that are accepted.
 const COSTS: std::ops::RangeInclusive<u32> = 4..=31;

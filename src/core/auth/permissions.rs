@@ -39,13 +39,13 @@ impl ::sublist::Subscription for Entry {
     }
 }
 
-/// A list of entries, to be asked which of them match.
+/// A list of entries, indexed for matching.
 struct Entries(Sublist<Arc<Entry>>);
 
-/// What of a list matches a subject.
+/// Which kinds of entry in a list match a subject.
 struct Found {
     plain: bool,
-    /// An entry has the queue group asked for.
+    /// A matching entry has the requested queue group.
     queue: bool,
 }
 
@@ -96,7 +96,7 @@ pub struct Permissions {
     publish_deny: Option<Entries>,
     subscribe_allow: Option<Entries>,
     subscribe_deny: Option<Entries>,
-    /// Subjects of `subscribe_deny`, for finding out which subscriptions reach into them.
+    /// The subjects of `subscribe_deny`, for finding subscriptions that overlap them.
     denied_subjects: Vec<Box<[u8]>>,
     responses: Option<ResponsePermission>,
     /// What they were compiled from.
@@ -123,8 +123,8 @@ impl Permissions {
         })
     }
 
-    /// Compiles permissions. Entries that make no sense are left out; the texts to log for them
-    /// come with the result. Permissions that the configuration's loader has accepted have none.
+    /// Compiles permissions. Invalid entries are skipped and returned as messages to log; permissions that the
+    /// configuration loader has accepted have none.
     pub fn compile(configured: &Configured) -> (Permissions, Vec<String>) {
         let mut errors = Vec::new();
         let mut permissions = Permissions {
@@ -252,7 +252,7 @@ impl Permissions {
             && self.denied_subjects.iter().any(|denied| subjects_collide(denied, subject))
     }
 
-    /// How far reply subjects of received messages may be published to.
+    /// The limits for publishing to the reply subjects of received messages.
     pub fn responses(&self) -> Option<&ResponsePermission> {
         self.responses.as_ref()
     }

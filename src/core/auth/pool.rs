@@ -3,9 +3,9 @@
 //! A connection whose password is being checked is not read meanwhile, so the queue holds at most
 //! one job per connection. The answer goes back to the connection's reactor as a message.
 //!
-//! Anybody can ask for a hash, which takes a tenth of a second and more. So addresses take turns, a
-//! connection that ends takes its job along, and one whose client has hung up is served when no other
-//! waits (see [`Turns`]).
+//! Any client can trigger a hash, which takes 100 ms or more. So client addresses are served round robin, a closed
+//! connection's job is dropped, and the job of a client that has hung up runs only when no other waits (see
+//! [`Turns`]).
 
 use super::password::Hashed;
 use crate::core::peers::ClientShared;
@@ -16,7 +16,7 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
-/// Threads: a flood of logins must leave processors to the reactors.
+/// Few threads, so that a flood of logins leaves processors for the reactors.
 const THREADS: usize = 2;
 
 struct Job {
@@ -24,10 +24,10 @@ struct Job {
     hashed: Hashed,
 }
 
-/// Jobs by connection id, and whose turn it is.
+/// The queued jobs, served round robin by client address.
 ///
-/// Of one address, the latest connection comes first: the others have waited longer, and clients give
-/// up after some seconds. Served in the order in which they came, all of them could be too late.
+/// Within one address, the newest connection is served first. Clients give up after a few seconds, so in first-come
+/// order all of them could be too late.
 struct Turns<J> {
     /// Never empty for an address of `order`, unless its jobs were taken back.
     waiting: HashMap<IpAddr, BTreeMap<u64, J>>,
@@ -43,7 +43,7 @@ impl<J> Default for Turns<J> {
     }
 }
 
-/// What takes turns: an IPv4 address, or the network that an IPv6 customer has for itself.
+/// The unit of fairness: an IPv4 address, or the /64 network of an IPv6 address.
 fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => {
@@ -80,7 +80,7 @@ impl<J> Turns<J> {
         self.deferred.pop_last().map(|(_, job)| job)
     }
 
-    /// Takes a job back.
+    /// Removes a queued job.
     fn remove(&mut self, address: IpAddr, id: u64) -> Option<J> {
         let jobs = self.waiting.get_mut(&network(address));
         jobs.and_then(|jobs| jobs.remove(&id)).or_else(|| self.deferred.remove(&id))
@@ -129,8 +129,8 @@ impl HashPool {
         self.changed.notify_one();
     }
 
-    /// The client has hung up, but what it sent may still count: its password is checked when no
-    /// other connection waits.
+    /// Defers the job of a client that has hung up until no other connection waits. Commands that it sent may still
+    /// have to run.
     pub fn defer(&self, client: &ClientShared) {
         self.queue.lock().jobs.defer(client.peer().ip(), client.cid);
     }
@@ -140,8 +140,8 @@ impl HashPool {
         self.queue.lock().jobs.remove(client.peer().ip(), client.cid);
     }
 
-    /// Ends the threads after the jobs they are at. They are not waited for: a hash may cost
-    /// minutes, and nobody wants to know any more.
+    /// Ends the threads after their current jobs, without waiting for them: a hash may take minutes, and its result
+    /// is no longer needed.
     pub fn stop(&self) {
         let mut queue = self.queue.lock();
         queue.ended = true;

@@ -50,7 +50,7 @@ pub struct Published<'a> {
 /// right to publish to a dead-letter subject is checked without it, too.
 ///
 /// # Errors
-/// What the user may not do.
+/// Returns what the user may not do.
 #[inline]
 pub fn check(
     permissions: &Permissions,
@@ -59,7 +59,7 @@ pub fn check(
 ) -> Result<(), Refusal> {
     let Published { subject, reply, header, body } = message;
     if checks_reads && api_call(reply).is_some() {
-        // Whoever replies with a stored or echoed payload would make a request that nobody checks.
+        // A reply with a stored or echoed payload would become an unchecked API request.
         return Err(Refusal { text: INTO_THE_API.to_owned(), is_direct_get: false });
     }
     if checks_reads && let Some(source) = headers::value(header, headers::SCHEDULE_SOURCE) {
@@ -215,7 +215,7 @@ struct GetRequest {
 }
 
 impl GetRequest {
-    /// Only a direct get knows `multi_last`; the API would pass over it.
+    /// Only a direct get supports `multi_last`; a message get ignores it.
     fn subjects(self, is_direct: bool) -> Result<Vec<String>, String> {
         self.other.check()?;
         let is_set = |subject: &Option<String>| subject.as_ref().is_some_and(|s| !s.is_empty());

@@ -1,6 +1,5 @@
-//! What stands between a message and a connection with permissions, at delivery: denied subjects
-//! that a wide subscription would match, and reply subjects that the connection may answer to
-//! (spec 03 §12.3 and §12.4).
+//! Permission checks at delivery: filters out denied subjects that a wildcard subscription would match, and tracks
+//! the reply subjects that the connection may respond to (spec 03 §12.3 and §12.4).
 //!
 //! Any thread may deliver to a connection, so a screen is behind a lock; connections without such
 //! permissions have none, and a flag says so (see `ClientShared`).
@@ -11,11 +10,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Verdicts on denied subjects that are kept.
+/// The number of cached results of deny checks.
 const DENIED_CACHED: usize = 256;
-/// Deliveries after which exhausted and expired replies are looked for.
+/// Exhausted and expired reply grants are pruned after this many deliveries.
 const PRUNE_DELIVERIES: u32 = 4096;
-/// The same, in time.
+/// Reply grants are also pruned after this interval.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 /// Reply subjects tracked for one connection. Requests that are never answered would otherwise
 /// pile up for as long as their grants last; beyond this bound a request cannot be answered.
@@ -70,12 +69,12 @@ impl Screen {
         screen
     }
 
-    /// From now on, denied messages are held back.
+    /// Starts filtering out denied messages.
     pub fn hold_denied(&mut self) {
         self.denied.get_or_insert_with(|| Verdicts::new(DENIED_CACHED));
     }
 
-    /// From now on, only messages pass whose subjects may be subscribed to.
+    /// Starts filtering out all messages whose subjects the user may not subscribe to.
     pub fn hold_unreadable(&mut self) {
         self.checks_allowed = true;
         self.denied = Some(Verdicts::new(DENIED_CACHED));
@@ -92,7 +91,7 @@ impl Screen {
         !denied.get(subject, queue, is_held)
     }
 
-    /// A message with a reply subject was delivered: the connection may answer it.
+    /// Grants the connection permission to respond to a delivered message's reply subject.
     pub fn delivered(&mut self, reply: &[u8], now: Instant) {
         if self.permissions.responses().is_none()
             || self.permissions.may_publish(reply)

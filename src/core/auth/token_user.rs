@@ -1,4 +1,4 @@
-//! Whether a connection may be the user of the token it sent (spec 03 §7).
+//! Authenticates a connection by its user JWT (spec 03 §7).
 
 use super::operators::Operators;
 use crate::base::config::options::auth::{
@@ -18,20 +18,20 @@ use crate::core::auth::{Attempt, Decision, Denial, User, verify_signature};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a token says of its user, as far as it matters after the login.
+/// The claims of a user's token that are needed after the login.
 #[derive(Clone, Debug)]
 pub struct TokenUser {
-    /// The name for people.
+    /// The human-readable name.
     pub name: String,
     /// Tags.
     pub tags: Vec<String>,
     /// The key that signed the token.
     pub issuer: String,
-    /// Its scope at that time.
+    /// The signing key's scope at the time of the login.
     pub scope: Option<Scope>,
-    /// When it did, in seconds since the epoch.
+    /// The issue time, in seconds since the epoch.
     pub issued_at: i64,
-    /// The token alone was enough.
+    /// It is a bearer token, which needs no signature.
     pub bearer: bool,
     /// The token says nothing of permissions: they are the account's default ones.
     pub default_permissions: bool,
@@ -39,14 +39,15 @@ pub struct TokenUser {
     pub max_subscriptions: i64,
     /// Bytes of a message; -1 for no limit.
     pub max_payload: i64,
-    /// How long it may stay.
+    /// The time from the login until the user expires.
     pub valid_for: Option<Duration>,
 }
 
-/// Why an account whose time is over does not come back. Its users are judged by what there is.
+/// The fetch error for an expired account whose claims have not changed. Its users are then checked against the
+/// existing claims.
 pub(crate) const SAME_CLAIMS: &str = "account expired, and its claims are the same";
 
-/// The answer for an account that is not there, or not any more.
+/// The result of fetching an unknown or expired account.
 pub type Fetched = Result<(), String>;
 
 /// Called when fetching an account has ended.
@@ -58,8 +59,7 @@ pub trait AccountFetcher: Send + Sync {
     fn fetch(&self, account: String, done: Done) -> bool;
 }
 
-/// Decides about an attempt in operator mode. `trusted_proxy` tells that a trusted proxy vouches for
-/// the connection.
+/// Decides about an attempt in operator mode. `trusted_proxy` means that a trusted proxy vouches for the connection.
 pub fn decide(operators: &Operators, attempt: &mut Attempt<'_>, trusted_proxy: bool) -> Decision {
     match judge(operators, attempt, trusted_proxy) {
         Ok(decision) => decision,
@@ -109,7 +109,7 @@ fn judge(
     let known = (attempt.find)(&name);
     let known = known.and_then(|account| account.trust().map(|trust| (account, trust)));
     let Some((account, trust)) = known.filter(|(account, _)| {
-        // One that was fetched anew and is still over is judged below.
+        // An account that is still expired after the fetch is rejected below.
         !account.is_expired() || attempt.fetched.is_some()
     }) else {
         if attempt.fetched.is_some() {
@@ -121,7 +121,7 @@ fn judge(
         return Err(denied("Account JWT not signed by trusted operator"));
     }
     let scope = sign_off(&mut claims, &trust)?;
-    // What the signing key demands of its users counts like what the token does.
+    // Check again: the signing key's scope may require a proxy too.
     if claims.user.proxy_required && !trusted_proxy {
         return Err(Denial::proxy_required());
     }
@@ -157,7 +157,7 @@ fn judge(
     Ok(Decision::Granted(Some(Arc::new(user))))
 }
 
-/// Whether the account signs for the user; what a scoped key's users may do comes from its scope.
+/// Checks that one of the account's keys signed the user, and applies that key's scope to the claims.
 fn sign_off(claims: &mut UserClaims, trust: &Trust) -> Result<Option<Scope>, Denial> {
     let Some(scope) = trust.signer(&claims.base.issuer) else {
         return Err(denied("User JWT issuer is not known"));
@@ -176,7 +176,7 @@ fn sign_off(claims: &mut UserClaims, trust: &Trust) -> Result<Option<Scope>, Den
     Ok(Some(scope.clone()))
 }
 
-/// The kind of connection, and the signature of its challenge.
+/// Checks the connection type and the signature of the nonce.
 fn check_connection(claims: &UserClaims, attempt: &mut Attempt<'_>) -> Result<(), Denial> {
     let (types, unknown) = connection_types(claims);
     if !unknown.is_empty() {
@@ -195,7 +195,7 @@ fn check_connection(claims: &UserClaims, attempt: &mut Attempt<'_>) -> Result<()
     verify_signature(&claims.base.subject, attempt.nonce, &attempt.options.sig).map_err(denied)
 }
 
-/// The kinds of connection that a user may have, and the names that are none.
+/// Returns the user's allowed connection types, and the names that are unknown.
 pub(crate) fn connection_types(claims: &UserClaims) -> (ConnectionTypes, Vec<String>) {
     let mut types = ConnectionTypes::default();
     let mut unknown = Vec::new();
@@ -276,7 +276,7 @@ pub fn permissions(claimed: &Claimed) -> Option<Configured> {
     };
     let mut publish = lists(&claimed.publish);
     let responses = claimed.responses.map(|responses| {
-        // Whoever may answer may publish nothing else, unless it is said.
+        // A response permission denies all other publishing, unless there is an allow list.
         publish.get_or_insert_default().allow.get_or_insert_default();
         let default = ResponsePermission::default();
         ResponsePermission {

@@ -1,4 +1,4 @@
-//! A small cache of yes and no, by subject: what a connection may publish, what it must not get.
+//! A small cache of permission results by subject, for publish and delivery checks.
 
 use ahash::RandomState;
 use hashbrown::HashTable;

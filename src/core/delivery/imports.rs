@@ -1,9 +1,8 @@
 //! Messages that cross from one account into another (spec 03 §17 and §18).
 //!
-//! All of it happens on the thread of the publisher, as part of the delivery of its message: a
-//! subscription that stands for an import is found like any other, and delivers again in the other
-//! account. [`Hop`]s remember through which services a message has come, so that imports that lead
-//! back do not go round for ever.
+//! This runs on the publisher's thread, as part of the delivery: a subscription that represents an import is
+//! matched like any other, and delivers the message again in the other account. [`Hop`]s record the services that a
+//! message has passed, so that cyclic imports do not loop forever.
 
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use crate::core::account::responses::{Response, reply_subject};
@@ -20,19 +19,19 @@ use parser::mqtt::QoS;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// The header that tells a service who asks.
+/// The header that identifies the requestor to a service.
 const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
-/// What the reply subject of a batch that is published fast ends with: it says what to do.
+/// The suffix of a fast batch publish's reply subject, which encodes the batch operation.
 const FAST_BATCH_SUFFIX: &[u8] = b".$FI";
 /// Replies of this kind keep their subject, for the sake of pull consumers in other accounts.
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 
-/// Services that a message may come through, one behind the other. Each is a delivery within that of
-/// the one before, so what accounts import from each other must not decide how deep that goes.
+/// The longest chain of service imports. Each hop is a nested delivery, so the accounts' imports must not control
+/// the recursion depth.
 const MAX_HOPS: usize = 64;
 
-/// Times that one message may go on from a service's account to another one. Accounts that each
-/// import a service from two others would double it with every layer, on the publisher's reactor.
+/// The most account crossings of one message after its first service import. Accounts that each import a service
+/// from two others would otherwise double the work with every layer, on the publisher's reactor.
 const MAX_CROSSINGS: u32 = 1024;
 
 /// A service that the message being delivered has come through.
@@ -40,12 +39,12 @@ pub(super) struct Hop {
     export: Arc<ServiceExport>,
     share: bool,
     info: Option<ClientInfo>,
-    /// It was stored there for devices.
+    /// The message was stored for MQTT sessions in that account.
     pub(super) is_stored: bool,
 }
 
 impl Fanout {
-    /// A subscription that leads into another account. Returns whether anyone got the message.
+    /// Delivers through a subscription that leads into another account. Returns whether anyone got the message.
     #[cold]
     pub(super) fn serve_import(
         &mut self,
@@ -72,7 +71,7 @@ impl Fanout {
         }
     }
 
-    /// A message of a stream that another account imports.
+    /// Delivers a message to a subscriber in an account that imports it as a stream.
     fn serve_shadow(
         &mut self,
         stager: &mut Stager,
@@ -95,7 +94,7 @@ impl Fanout {
             if !shadow.import.wanted.allow_trace {
                 if tracer.only {
                     tracer.left_export();
-                    // As far as the publisher may know, somebody got it.
+                    // Report success: the publisher must not learn about the importer's subscriptions.
                     return true;
                 }
                 untraced = self.tracer.take();
@@ -129,7 +128,7 @@ impl Fanout {
         taken
     }
 
-    /// A request to a service of another account. Returns whether anyone got it.
+    /// Delivers a request to a service of another account. Returns whether anyone got it.
     fn serve_request(
         &mut self,
         stager: &mut Stager,
@@ -139,7 +138,7 @@ impl Fanout {
         share: Share<'_>,
     ) -> bool {
         let original = message;
-        // The server that a request came in at does the import.
+        // The server that first received the request has already applied the import.
         if matches!(origin.kind, Kind::Router | Kind::Gateway) || self.went_through(&import.export)
         {
             return false;
@@ -167,7 +166,7 @@ impl Fanout {
             let mut mapped = Vec::new();
             match mappings.map_into(&subject, || self.random_bits(), &mut mapped) {
                 Mapped::Unchanged => {}
-                // Without a subject it reaches nobody.
+                // A dropped message gets an empty subject, which matches no subscription.
                 Mapped::Changed | Mapped::Dropped => subject = mapped,
             }
         }
@@ -232,10 +231,10 @@ impl Fanout {
         if let Some(traces) = traces
             && self.tracer.as_ref().is_none_or(|tracer| tracer.hops() == hops)
         {
-            // No other server has the request.
+            // The request was not forwarded, so no other server will send traces.
             exporter.responses(0).forget(&traces);
         }
-        // Nobody has a message that is only traced, so nobody will answer it.
+        // A trace-only message is not delivered, so there will be no response.
         let unheard = !any || self.tracer.as_ref().is_some_and(|tracer| tracer.only);
         if unheard
             && let Some(reply) = expected
@@ -247,8 +246,8 @@ impl Fanout {
         any
     }
 
-    /// What a device publishes with QoS 1 or 2 is stored for those that subscribe so, in every account that it
-    /// comes to as a request. Whether it was.
+    /// Stores an MQTT client's QoS 1 or 2 message for the MQTT sessions of an account that it enters through a
+    /// service import. Returns whether it was stored.
     fn store_for_devices(
         &mut self,
         stager: &mut Stager,
@@ -271,7 +270,7 @@ impl Fanout {
         self.deliver(stager, exporter, &origin, &message, share).any
     }
 
-    /// Picks the request to be measured, or not.
+    /// Decides whether to sample the request for latency tracking.
     fn track(
         &mut self,
         stager: &mut Stager,
@@ -287,13 +286,13 @@ impl Fanout {
             client.ping_for_rtt(stager.stage(&client.egress).0.buffer());
         }
         let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
-        // One of a hundred numbers.
+        // A random number in 0..100.
         let random = self.pick(100) as u64;
         let header = sampling::sample(latency.sampling, random, header)?;
         Some(Tracked::new(origin.client, import.share, header))
     }
 
-    /// What a trace of the message makes of a request to another account.
+    /// Applies message tracing to a request that crosses into another account.
     fn trace_request(
         &mut self,
         import: &ServiceImport,
@@ -308,7 +307,7 @@ impl Fanout {
         tracer.requested(&import.exporter.name, message.routed_by(), to);
         let mut answers = None;
         let destination = if import.export.allow_trace {
-            // Other servers tell in the account of the service what becomes of the request.
+            // Other servers publish their traces of the request in the service's account; route those back.
             let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
             let told = headers::get(header, DESTINATION.as_bytes());
             let wanted = told.unwrap_or_else(|| tracer.destination().as_bytes());
@@ -330,7 +329,7 @@ impl Fanout {
         Traced::Goes { owned: OwnedMessage::with_rest(&header, rest), untraced, answers }
     }
 
-    /// An answer of a service to a request from another account.
+    /// Delivers a service's response to the requesting account.
     fn serve_response(
         &mut self,
         stager: &mut Stager,
@@ -355,7 +354,7 @@ impl Fanout {
                 None => {}
             }
         }
-        // The answer may itself ask for one, which then goes the other way.
+        // The response may have a reply subject itself, which is then mapped in the other direction.
         let keeps_reply = message.reply.is_empty() || message.reply.starts_with(ACK_PREFIX);
         let expected = if keeps_reply {
             None
@@ -371,14 +370,14 @@ impl Fanout {
         };
         let answer = answer.routed_to(reply);
         let hop = Hop { export: export.clone(), share: false, info: None, is_stored: false };
-        // Whoever waits for it may be connected to any server, wherever the answer came from.
+        // The requestor may be connected to any server, wherever the response came from.
         let redirected = origin.redirected || matches!(origin.kind, Kind::Router | Kind::Gateway);
         let origin = &Origin { redirected, ..*origin };
         let any = self.cross(stager, requestor, hop, origin, &answer, share);
         if !any && let Some(reply) = expected {
             requestor.responses(0).forget(&reply);
         }
-        // An empty answer is the last one, but not an empty message out of a stream.
+        // An empty response ends a multi-part response, unless it is a JetStream delivery.
         let is_last = message.is_empty() && message.route.is_none();
         if !any || is_last {
             responses.forget(subject);
@@ -392,7 +391,7 @@ impl Fanout {
         self.hops.iter().any(|hop| Arc::ptr_eq(&hop.export, export))
     }
 
-    /// Makes the reply subject under which a request is answered.
+    /// Registers a pending response and returns its reply subject.
     fn expect(&mut self, response: Response) -> Option<Vec<u8>> {
         let (own, random) = (self.random_number(), self.random_number());
         let account = response.responder.clone();
@@ -429,7 +428,7 @@ impl Fanout {
         delivered.any
     }
 
-    /// What the service is told of who asks: in a chain of imports, of the first one to ask.
+    /// Builds the requestor's details for the service. In a chain of imports, they describe the original requestor.
     fn request_info(&self, import: &ServiceImport, origin: &Origin<'_>) -> Option<ClientInfo> {
         let Some(client) = origin.client else {
             if origin.kind.is_connection() {
@@ -467,18 +466,18 @@ fn tell_too_many(origin: &Origin<'_>) {
     }
 }
 
-/// What becomes of a request to another account that may be traced.
+/// The effect of tracing on a request to another account.
 enum Traced {
     /// It is not traced.
     Not,
     /// It is traced up to here, and not delivered.
     Stops,
-    /// It goes on with another header; the trace that ends here is put aside.
-    /// `answers` is where other servers send theirs.
+    /// It continues with a changed header. `untraced` holds the tracer if the trace ends here, and `answers` is the
+    /// subject that other servers send their traces to.
     Goes { owned: OwnedMessage, untraced: Option<Box<Tracer>>, answers: Option<Vec<u8>> },
 }
 
-/// The request with a header that tells who asks.
+/// Returns the request with a `Nats-Request-Info` header.
 fn with_info(message: &Message<'_>, info: &ClientInfo) -> OwnedMessage {
     // Serialising a plain structure into memory cannot fail.
     let json = crate::base::json::to_vec(info).unwrap_or_default();

@@ -50,7 +50,7 @@ pub(super) fn add_link<'m>(
     }
 }
 
-/// A subscription, as the rules of forwarding see it.
+/// A subscription in the form that the forwarding rules take.
 #[inline]
 pub(super) fn target(subscription: &Subscription) -> Target<'_> {
     let Some(link) = subscription.link() else {
@@ -60,8 +60,8 @@ pub(super) fn target(subscription: &Subscription) -> Target<'_> {
     Target { side: link.side(), cluster: subscription.origin(), distance, denied: false }
 }
 
-/// The same for a member of a queue group: one that must not get the message must not be chosen for it.
-/// `exports` says whether the message may go to accounts that import it as a stream.
+/// Like `target` for a member of a queue group; one that must not get the message is marked so that it is not
+/// chosen. `exports` is whether the message may go to accounts that import it as a stream.
 #[inline]
 pub(super) fn member<'m>(
     subscription: &'m Subscription,
@@ -91,7 +91,7 @@ impl Fanout {
         share: Share<'_>,
     ) -> bool {
         if self.tracer.is_some() {
-            // The numbers of their hops are in this order.
+            // Hops are numbered with gateways last.
             links.sort_by_key(|target| target.link.kind == Kind::Gateway);
         }
         let mut any = false;
@@ -152,7 +152,8 @@ impl Fanout {
         sent
     }
 
-    /// Sends the answer to a request from another cluster the way that the request came, if it is one.
+    /// If the message is a reply to a request from another cluster, sends it back over the link that the request
+    /// came on.
     #[cold]
     pub(super) fn send_back(
         &mut self,
@@ -163,7 +164,7 @@ impl Fanout {
         share: Share<'_>,
     ) -> bool {
         let far = account.far.get(message.routed_by());
-        // An answer that comes from there has arrived already.
+        // Do not send a reply back over the link that it arrived on.
         let Some(far) = far.filter(|far| far.link.id != origin.id) else { return false };
         if let Some(client) = origin.client
             && Requests::is_measured(message.routed_by())
@@ -174,7 +175,7 @@ impl Fanout {
         self.forward_to(stager, account, origin, &message, (&far.link, &[]), share)
     }
 
-    /// Sends a message that is traced to another server, with its place on the way.
+    /// Sends a traced message to another server, with its hop number in a header.
     #[cold]
     fn forward_traced(
         &mut self,

@@ -1,10 +1,10 @@
-//! A message with a payload of its own, where its headers are others than those it came with.
+//! A message that owns its payload, for when its headers differ from those it arrived with.
 
 use super::Message;
 use bytes::Bytes;
 use parser::encode::Decimal;
 
-/// Headers, body and line end in one piece, with what the protocol says of their sizes.
+/// Headers, body and line end in one buffer, with their sizes as protocol digits.
 pub struct OwnedMessage {
     payload_crlf: Bytes,
     header_len: usize,
@@ -13,12 +13,12 @@ pub struct OwnedMessage {
 }
 
 impl OwnedMessage {
-    /// With these headers and this body.
+    /// Creates a message from headers and a body.
     pub fn new(header: &[u8], body: &[u8]) -> OwnedMessage {
         OwnedMessage::of(header, Bytes::from([header, body, b"\r\n"].concat()))
     }
 
-    /// With these headers; `rest` is what follows them, the line end included.
+    /// Creates a message from headers and `rest`, the body with its line end.
     pub fn with_rest(header: &[u8], rest: &[u8]) -> OwnedMessage {
         OwnedMessage::of(header, Bytes::from([header, rest].concat()))
     }
@@ -48,7 +48,7 @@ impl OwnedMessage {
         }
     }
 
-    /// The message that came with another payload.
+    /// Returns `message` with this payload in place of its own.
     pub fn instead_of<'a>(&'a self, message: &Message<'a>) -> Message<'a> {
         Message { route: message.route, ..self.message(message.subject, message.reply) }
     }

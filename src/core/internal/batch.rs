@@ -1,4 +1,4 @@
-//! What one delivering thread has for one inbox: messages behind one another in one buffer.
+//! The messages that one delivering thread has for one inbox, packed into one buffer.
 //!
 //! Layout of a message in the buffer: subject, reply, header, body, without separators. A large
 //! message keeps header and body in the read block they arrived in.
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parser::headers;
 use std::sync::Arc;
 
-/// The header that tells a service who asks.
+/// The header that identifies the requestor to a service.
 const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
 /// What a message occupies besides its bytes, for the bounds of queues.
 const ITEM_BYTES: usize = 64;
@@ -40,9 +40,9 @@ struct Item {
 /// Messages for one inbox, in the order in which they were delivered.
 #[derive(Default)]
 pub struct Batch {
-    /// While it is being filled.
+    /// The buffer while the batch is being filled.
     data: Vec<u8>,
-    /// The same bytes once it was received: parts of it can be kept.
+    /// The same bytes after sealing, so that slices of them can outlive the batch.
     frozen: Bytes,
     items: Vec<Item>,
     shared: Vec<Bytes>,
@@ -50,7 +50,7 @@ pub struct Batch {
     subscriptions: Vec<(Arc<Subscription>, i64)>,
     clients: Vec<Arc<ClientShared>>,
     shared_bytes: usize,
-    /// Traces that those who store their messages add to, by index of the message; ascending.
+    /// The trace handles of messages that will be stored, by ascending message index.
     traces: Vec<(usize, Storage)>,
 }
 
@@ -59,7 +59,7 @@ pub struct Batch {
 pub struct Received<'a> {
     /// The subscription that matched. It may have ended since.
     pub subscription: &'a Arc<Subscription>,
-    /// What kind of connection, or part of this server, it comes from.
+    /// The kind of connection or internal client that sent it.
     pub kind: Kind,
     /// The client connection that sent it, if it was one of this server.
     pub client: Option<&'a Arc<ClientShared>>,
@@ -71,7 +71,7 @@ pub struct Received<'a> {
     pub header: &'a [u8],
     /// What follows the header.
     pub body: &'a [u8],
-    /// What whoever stores it tells about it, if it is traced.
+    /// The handle for reporting the storage result, if the message is traced.
     pub trace: Option<&'a Storage>,
     shared: Option<&'a Bytes>,
     frozen: &'a Bytes,
@@ -115,13 +115,13 @@ impl<'a> Received<'a> {
         self.shared.unwrap_or(self.frozen).slice_ref(self.body)
     }
 
-    /// Who asks, when the message came through a service import: JSON of spec 03 §18.
+    /// The requestor's details, if the message came through a service import: the JSON of spec 03 §18.
     pub fn request_info(&self) -> Option<&'a [u8]> {
         if self.header.is_empty() { None } else { headers::get(self.header, REQUEST_INFO) }
     }
 }
 
-/// A message length as it is noted; lengths of messages are bounded by the payload limit.
+/// Converts a length to `u32`; the payload limit keeps message lengths in range.
 fn length(n: usize) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
 }
@@ -167,7 +167,7 @@ impl Batch {
         });
     }
 
-    /// The message that was appended last is traced by whoever stores it.
+    /// Attaches a trace handle to the last appended message.
     pub(super) fn trace_last(&mut self, storage: Storage) {
         if let Some(last) = self.items.len().checked_sub(1) {
             self.traces.push((last, storage));
@@ -193,7 +193,7 @@ impl Batch {
         length(self.clients.len() - 1)
     }
 
-    /// Messages.
+    /// The number of messages.
     pub fn len(&self) -> usize {
         self.items.len()
     }
@@ -203,13 +203,12 @@ impl Batch {
         self.items.is_empty()
     }
 
-    /// Memory it stands for, for the bounds of queues.
+    /// Its memory use, for the bounds of queues.
     pub fn bytes(&self) -> usize {
         self.data.len() + self.frozen.len() + self.shared_bytes + self.items.len() * ITEM_BYTES
     }
 
-    /// To be called once it is complete, before anything is read: counts the deliveries on their
-    /// subscriptions.
+    /// Freezes the batch and counts the deliveries on their subscriptions. Call it once, before reading any message.
     pub(super) fn seal(&mut self) {
         self.frozen = Bytes::from(std::mem::take(&mut self.data));
         for (subscription, messages) in &self.subscriptions {
@@ -217,7 +216,7 @@ impl Batch {
         }
     }
 
-    /// The messages, in order; none before the batch was received.
+    /// The messages, in order; none before the batch is sealed.
     pub fn iter(&self) -> impl Iterator<Item = Received<'_>> {
         self.items.iter().enumerate().filter_map(|(at, item)| self.received(at, item))
     }
@@ -251,9 +250,9 @@ impl Batch {
         })
     }
 
-    /// Empties it. Whether its buffers are worth keeping.
+    /// Empties the batch. Returns whether its buffers are small enough to reuse.
     pub(super) fn clear(&mut self) -> bool {
-        // Where parts were kept, the next batch needs a buffer of its own.
+        // If slices of the buffer are still held, the next batch needs a new one.
         let frozen = std::mem::take(&mut self.frozen);
         self.data = frozen.try_into_mut().map(Vec::from).unwrap_or_default();
         self.data.clear();

@@ -1,4 +1,4 @@
-//! An internal client: who a part of this server is in one account.
+//! An internal client: the identity of a server component in one account.
 
 use super::inbox::Inbox;
 use crate::core::account::Account;
@@ -10,7 +10,7 @@ use ::sublist::SublistError;
 use eventloop::Stager;
 use std::sync::Arc;
 
-/// A part of this server as publisher and subscriber in one account. It never gets its own messages.
+/// A server component as publisher and subscriber in one account. It never gets its own messages.
 pub struct Client {
     id: u64,
     kind: Kind,
@@ -20,28 +20,27 @@ pub struct Client {
 
 /// Where messages of an internal subscription go.
 pub struct Endpoint {
-    /// Who subscribed.
+    /// The subscribing client.
     pub client: Arc<Client>,
-    /// What the owner of the inbox knows the subscription by.
+    /// The tag by which the inbox's owner identifies the subscription.
     pub tag: u64,
     manner: Manner,
 }
 
-/// What is special about a subscription.
+/// The options of an internal subscription.
 #[derive(Clone, Copy, Default)]
 pub struct Manner {
-    /// Tells subjects it does not serve although they match, so that they find no responder.
+    /// Returns `true` for matching subjects that it does not serve, so that they get no responders.
     pub refuses: Option<fn(&[u8]) -> bool>,
-    /// Its messages are stored: whoever does so tells traces about it.
+    /// Its messages are stored, and the storing component reports the result to their traces.
     pub stores: bool,
-    /// It stands for a service of the system account, which messages that are only traced do not
-    /// reach.
+    /// It represents a service of the system account, which trace-only messages do not reach.
     pub is_service: bool,
-    /// Every server of the cluster has the like for its own clients: the others are not told of it.
+    /// Every server of the cluster has the same subscription for its own clients, so it is not sent to routes.
     pub is_everywhere: bool,
 }
 
-/// A subscription of an internal client, with what it has in other accounts. It lasts until it is
+/// A subscription of an internal client, including its shadows in other accounts. It lasts until it is explicitly
 /// ended.
 pub struct Interest(Arc<Subscription>);
 
@@ -63,7 +62,7 @@ impl Interest {
         &self.endpoint().client.account
     }
 
-    /// What the owner of the inbox knows the subscription by.
+    /// The tag by which the inbox's owner identifies the subscription.
     pub fn tag(&self) -> u64 {
         self.endpoint().tag
     }
@@ -91,7 +90,7 @@ impl Client {
         self.id
     }
 
-    /// What it is.
+    /// Its kind.
     pub fn kind(&self) -> Kind {
         self.kind
     }
@@ -106,7 +105,7 @@ impl Client {
         &self.inbox
     }
 
-    /// What its messages say of where they come from.
+    /// The origin of the messages that it publishes.
     pub fn origin(&self) -> Origin<'static> {
         Origin { kind: self.kind, ..Origin::client(self.id, false) }
     }
@@ -114,7 +113,7 @@ impl Client {
     /// Subscribes, also to what the account imports.
     ///
     /// # Errors
-    /// When the subject is no subject, or the account's sublist is full.
+    /// The subject is invalid, or the account's sublist is full.
     pub fn subscribe(
         self: &Arc<Client>,
         subject: &[u8],
@@ -124,7 +123,7 @@ impl Client {
         self.subscribe_as(subject, queue, tag, Manner::default())
     }
 
-    /// Subscribes in that manner.
+    /// Subscribes with the given options.
     ///
     /// # Errors
     /// See [`Client::subscribe`].
@@ -150,7 +149,7 @@ impl Endpoint {
         self.manner.is_everywhere
     }
 
-    /// Stages a message for the inbox. Whether it takes it.
+    /// Stages a message for the inbox. Returns whether it was accepted.
     #[inline]
     pub(crate) fn serve(
         &self,
@@ -175,7 +174,7 @@ impl Endpoint {
         true
     }
 
-    /// The same for a message that is traced.
+    /// Like `serve`, for a traced message.
     #[cold]
     pub(crate) fn serve_traced(
         &self,

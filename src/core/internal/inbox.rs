@@ -1,4 +1,4 @@
-//! The bounded queue between the threads that deliver and the thread that owns it.
+//! The bounded queue from delivering threads to the thread, or threads, of an internal client.
 
 use super::batch::Batch;
 use crate::core::account::Account;
@@ -10,34 +10,33 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-/// Connections that filled an inbox with more than this are not read any more ...
+/// Connections that fill an inbox beyond this size are paused.
 pub const INBOX_HOLD_BYTES: usize = 8 * 1024 * 1024;
-/// ... until it holds no more than this.
+/// Paused connections resume when the inbox has drained to this size.
 const INBOX_RESUME_BYTES: usize = 4 * 1024 * 1024;
-/// What threads of the server publish is refused by an inbox that holds more than this: they cannot
-/// wait, and are bound to stop at some point.
+/// Above this size, an inbox refuses messages from the server's own threads, which cannot be paused.
 pub const INBOX_REFUSE_BYTES: usize = 256 * 1024 * 1024;
-/// Empty batches an inbox keeps for the threads that deliver to it.
+/// The number of empty batches that an inbox keeps for reuse.
 const FREE_KEPT: usize = 16;
 
 #[derive(Default)]
 struct State {
     batches: VecDeque<Box<Batch>>,
-    /// What is queued or taken and not settled yet.
+    /// The bytes that are queued, or taken but not yet settled.
     pending_bytes: usize,
     waiters: Vec<Waiter>,
     /// Watches whose interest changed; each is here at most once.
     changed: Vec<Arc<Watch>>,
     woken: bool,
     closed: bool,
-    /// One of several owners is at work and looks again before it leaves: nobody is to be woken.
+    /// One of several owners is working and checks the inbox again before it leaves, so no other needs waking.
     attended: bool,
-    /// Owners who take turns and sleep, the last one to fall asleep at the end: it is woken first, as
-    /// its stack and what it worked with are still in the caches.
+    /// The sleeping owners. The last one to fall asleep is woken first, because its stack and data are still in the
+    /// CPU caches.
     asleep: Vec<Arc<Condvar>>,
-    /// One of them was woken and is on its way: it counts as attending, so that no other is woken.
+    /// An owner was woken and has not run yet. It counts as attending, so that no other is woken.
     called: bool,
-    /// When the owner who looks after the time is to be woken.
+    /// When to wake the owner that handles deadlines.
     deadline: Option<Instant>,
 }
 
@@ -46,7 +45,7 @@ struct State {
 pub enum Wake {
     /// There are messages.
     Messages,
-    /// Somebody called [`Inbox::wake`], or watched interest changed.
+    /// [`Inbox::wake`] was called, or watched interest changed.
     Woken,
     /// The deadline has passed.
     Deadline,
@@ -63,7 +62,7 @@ pub struct Inbox {
     /// Empty batches.
     free: Mutex<Vec<Parcel>>,
     closed: AtomicBool,
-    /// The same as in `state`, for a look without the lock.
+    /// A copy of the value in `state`, readable without the lock.
     pending_bytes: AtomicUsize,
     refused: AtomicU64,
 }
@@ -74,8 +73,8 @@ impl Inbox {
         Arc::default()
     }
 
-    /// Whether it takes messages of a connection, or of a thread of this server. A connection can be
-    /// held back, so only the end refuses its messages.
+    /// Whether it accepts a message. A connection can be paused instead, so its messages are refused only after the
+    /// inbox is closed.
     #[inline]
     pub(crate) fn takes(&self, from_connection: bool) -> bool {
         if self.closed.load(Ordering::Relaxed) {
@@ -103,7 +102,7 @@ impl Inbox {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Waits for messages, until the deadline; `into` is empty and gets them all.
+    /// Waits for messages until the deadline, and moves all of them into `into`, which must be empty.
     pub fn receive(&self, into: &mut VecDeque<Box<Batch>>, deadline: Option<Instant>) -> Wake {
         debug_assert!(into.is_empty());
         let mut state = self.state.lock();
@@ -136,9 +135,8 @@ impl Inbox {
         }
     }
 
-    /// Waits, as one of several owners who take turns, until there is something to look at that
-    /// nobody attends to; the caller attends from then on. False when the inbox is closed and
-    /// everything in it was taken.
+    /// For an inbox with several owners: waits until there is work that no other owner attends to, and makes the
+    /// caller the attending owner. Returns `false` when the inbox is closed and empty.
     pub fn wait_for_turn(&self) -> bool {
         let bell = Arc::new(Condvar::new());
         let mut state = self.state.lock();
@@ -157,13 +155,13 @@ impl Inbox {
         }
     }
 
-    /// How many owners who take turns sleep.
+    /// The number of sleeping owners.
     #[cfg(test)]
     pub(super) fn asleep(&self) -> usize {
         self.state.lock().asleep.len()
     }
 
-    /// Takes what there is, as the owner whose turn it is; it attends from now on.
+    /// Takes all queued batches and makes the caller the attending owner.
     pub fn take(&self, into: &mut VecDeque<Box<Batch>>) {
         let mut state = self.state.lock();
         state.attended = true;
@@ -173,7 +171,7 @@ impl Inbox {
         into.iter_mut().for_each(|batch| batch.seal());
     }
 
-    /// Ends a turn, unless something has come meanwhile: then it goes on, and this is false.
+    /// Ends the caller's turn and returns `true`, unless more work has arrived.
     pub fn leave(&self) -> bool {
         let mut state = self.state.lock();
         let is_done = state.batches.is_empty() && !state.woken;
@@ -184,21 +182,20 @@ impl Inbox {
         is_done
     }
 
-    /// Ends a turn in any case: another owner is woken if something has come meanwhile, or if there
-    /// is `more` to do.
+    /// Ends the caller's turn unconditionally. Wakes another owner if work has arrived or `more` is set.
     pub fn pass_on(&self, more: bool) {
         let mut state = self.state.lock();
         state.attended = false;
         state.woken |= more;
         if state.closed {
-            // Who sleeps only because somebody attended may have nothing to wait for any more.
+            // Owners that slept only because another was attending must see the close.
             Self::wake_all(state);
         } else if state.woken || !state.batches.is_empty() {
             self.notify(state);
         }
     }
 
-    /// Has [`Inbox::wait_for_deadline`] return at that time, if not earlier.
+    /// Makes [`Inbox::wait_for_deadline`] return no later than `deadline`.
     pub fn set_deadline(&self, deadline: Instant) {
         let mut state = self.state.lock();
         if state.deadline.is_none_or(|known| deadline < known) {
@@ -208,8 +205,8 @@ impl Inbox {
         }
     }
 
-    /// Waits, as the one of several owners who looks after the time, until the deadline that was set
-    /// has passed; there is none from then on. False when the inbox is closed.
+    /// For the owner that handles deadlines: waits until the set deadline passes, and clears it. Returns `false`
+    /// when the inbox is closed.
     pub fn wait_for_deadline(&self) -> bool {
         let mut state = self.state.lock();
         loop {
@@ -229,7 +226,7 @@ impl Inbox {
         }
     }
 
-    /// The messages of a batch are done with: it counts no more, and those who wait for room go on.
+    /// Returns a processed batch, which frees its room and may resume paused connections.
     pub fn settle(&self, mut batch: Box<Batch>) {
         let bytes = batch.bytes();
         let waiters = {
@@ -251,7 +248,7 @@ impl Inbox {
         }
     }
 
-    /// Ends the owner's wait: it has something else to look at.
+    /// Wakes the owner for work other than messages.
     pub fn wake(&self) {
         let mut state = self.state.lock();
         state.woken = true;
@@ -282,7 +279,7 @@ impl Inbox {
         });
     }
 
-    /// Takes nothing any more; the owner gets what is queued, and then [`Wake::Closed`].
+    /// Stops accepting messages. The owner still gets the queued ones, and then [`Wake::Closed`].
     pub fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
         let waiters = {
@@ -333,7 +330,7 @@ impl Inbox {
         Ok(watch)
     }
 
-    /// Ends a watch.
+    /// Stops watching a subject.
     pub fn unwatch(&self, account: &Account, watch: &Arc<Watch>) {
         let listener: Arc<dyn InterestListener> = watch.clone();
         match &watch.queue {
@@ -348,7 +345,7 @@ impl Inbox {
     pub fn take_changed(&self, into: &mut Vec<(u64, bool)>) {
         let changed = std::mem::take(&mut self.state.lock().changed);
         for watch in changed {
-            // Before the state is read: a change that comes after is queued again.
+            // Clear the flag before reading the state, so that a later change is queued again.
             watch.queued.store(false, Ordering::SeqCst);
             into.push((watch.tag, watch.has_interest.load(Ordering::SeqCst)));
         }
@@ -396,12 +393,12 @@ pub struct Watch {
     queue: Option<Box<[u8]>>,
     tag: u64,
     has_interest: AtomicBool,
-    /// It is among the changed ones of its inbox.
+    /// It is in its inbox's list of changed watches.
     queued: AtomicBool,
 }
 
 impl Watch {
-    /// Whether there was interest when it was last looked at.
+    /// Whether the subject had interest at the last notification.
     pub fn has_interest(&self) -> bool {
         self.has_interest.load(Ordering::SeqCst)
     }

@@ -1,17 +1,16 @@
-//! The parts of this server that take and send messages themselves: system services, JetStream, the
-//! account resolver (spec 01 §5, spec 04 §4).
+//! Internal clients: the server components that send and receive messages themselves, such as system services,
+//! JetStream and the account resolver (spec 01 §5, spec 04 §4).
 //!
-//! Each such part is a thread with one [`Inbox`]. It subscribes as an internal [`Client`] in any
-//! number of accounts, with a tag of its own for each subscription; what matches is copied into a
-//! [`Batch`] by the delivering thread and arrives in its inbox with the rest of that read batch:
-//! one lock and at most one wake-up. It publishes through its [`Publisher`], a delivery context like
-//! a reactor's: everything is staged, and handed over before the thread waits again.
+//! Each component is a thread with one [`Inbox`]. It subscribes as an internal [`Client`] in any number of
+//! accounts, with its own tag for each subscription. The delivering thread copies matching messages into a
+//! [`Batch`], which reaches the inbox at the end of the read batch, for one lock and at most one wake-up. The
+//! component publishes through its [`Publisher`], a delivery context like a reactor's: messages are staged, and
+//! handed over before the thread waits again.
 //!
-//! Nothing here grows without bound. A full inbox holds back the connections that filled it until
-//! its owner has caught up ([`INBOX_HOLD_BYTES`]). Publishing threads of the server cannot wait,
-//! since they might wait for each other: what they send to an inbox is taken up to
-//! [`INBOX_REFUSE_BYTES`], and beyond that it reaches nobody, as if there were no subscription. The
-//! protocols between them repeat what was not answered.
+//! All queues are bounded. A full inbox pauses the connections that filled it until its owner has caught up
+//! ([`INBOX_HOLD_BYTES`]). The server's own threads cannot wait, since they might deadlock: their messages are
+//! accepted up to [`INBOX_REFUSE_BYTES`] and dropped beyond that, as if there were no subscription. The protocols
+//! between them retry unanswered requests.
 //!
 //! Invariants: messages of one publisher arrive in the order in which it sent them; what was taken
 //! before [`Inbox::close`] can still be received; an inbox's lock is never held while another is

@@ -1,4 +1,4 @@
-//! The delivery context of a thread that is no reactor.
+//! The delivery context of a thread that is not a reactor.
 
 use super::client::Client;
 use crate::core::account::{Account, TrafficBatch};
@@ -10,7 +10,7 @@ use parser::encode::Decimal;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// A message that a part of this server sends.
+/// A message that an internal client publishes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Outgoing<'a> {
     /// Subject.
@@ -25,13 +25,13 @@ pub struct Outgoing<'a> {
 
 /// Stages the messages of one thread, and hands them over.
 ///
-/// Traffic counts as spec 01 §15 has it: what internal clients send is not received from anybody,
-/// what it is delivered as counts for the account and the server.
+/// Traffic is counted as in spec 01 §15: messages from internal clients do not count as received, but their
+/// deliveries count for the account and the server.
 pub struct Publisher {
     server: Arc<ServerCore>,
     fanout: Fanout,
     stager: Stager,
-    /// What follows the subject id in `MSG`, of the message being sent.
+    /// The part of the current message's `MSG` that follows the subscription id.
     tail: Vec<u8>,
     traffic: Vec<(Arc<Account>, TrafficBatch)>,
     elsewhere: TrafficBatch,
@@ -44,7 +44,7 @@ impl Publisher {
         let seed = server.random_below(u64::MAX);
         Publisher {
             server,
-            // Internal messages are never dropped for want of speed.
+            // Internal messages are never dropped for a slow consumer.
             fanout: Fanout::new(seed, false),
             stager: Stager::new(None),
             tail: Vec::new(),
@@ -64,13 +64,13 @@ impl Publisher {
         self.fanout.random_bits()
     }
 
-    /// Publishes in the client's account. Whether anybody gets it.
+    /// Publishes in the client's account. Returns whether any subscriber received the message.
     pub fn publish(&mut self, from: &Client, message: &Outgoing<'_>) -> bool {
         self.publish_in(from.account(), &from.origin(), message)
     }
 
-    /// Publishes in the client's account to everyone who would get a message of the subject
-    /// `route`; they see the message's own. Whether anybody gets it.
+    /// Publishes in the client's account to the subscribers of `route`, who see the message's own subject. Returns
+    /// whether any subscriber received it.
     pub fn publish_by(&mut self, from: &Client, route: &[u8], message: &Outgoing<'_>) -> bool {
         self.send(from.account(), &from.origin(), Some(route), message)
     }
@@ -146,7 +146,7 @@ impl Publisher {
         delivered.any
     }
 
-    /// Whether somebody would get a message of that subject.
+    /// Whether any subscription matches that subject.
     pub fn has_interest(&self, account: &Account, subject: &[u8]) -> bool {
         account.sublist().has_interest(subject)
     }
@@ -167,7 +167,7 @@ impl Publisher {
                 heavy.push(egress.clone());
             }
         });
-        // Nobody here can be held back for a full inbox.
+        // This thread cannot be paused for a full inbox, so discard the list.
         self.stager.take_full_intakes();
         self.server.stats.client_traffic.add(&std::mem::take(&mut self.elsewhere));
         for (account, batch) in self.traffic.drain(..) {
@@ -176,8 +176,8 @@ impl Publisher {
         }
     }
 
-    /// Connections that had much pending after a hand-over, since this was last asked: who sends
-    /// them bulk data should let them drain.
+    /// Takes the connections that had much output pending after a hand-over. A sender of bulk data should let them
+    /// drain.
     pub fn take_heavy(&mut self) -> Vec<Arc<Egress>> {
         std::mem::take(&mut self.heavy)
     }

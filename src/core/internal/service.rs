@@ -1,4 +1,4 @@
-//! A thread of its own for a part of this server: inbox, publisher, deadlines, an orderly end.
+//! The thread of a server component: inbox, publisher, deadlines and an orderly shutdown.
 
 use super::batch::Batch;
 use super::inbox::{Inbox, Wake};
@@ -10,11 +10,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// What a part of this server works with on its thread.
+/// The resources of a server component on its thread.
 ///
-/// The loop of a part: [`Context::wait`] until its next deadline; take the batches, look at each
-/// message, give the batch back; look at its mail and at changed interest; go on until
-/// [`Wake::Closed`].
+/// A component's loop: call [`Context::wait`] with the next deadline; take each batch, handle its messages and
+/// settle it; check the mail and changed interest; repeat until [`Wake::Closed`].
 pub struct Context {
     inbox: Arc<Inbox>,
     /// For sending messages.
@@ -47,19 +46,19 @@ impl Context {
         self.inbox.receive(&mut self.batches, deadline)
     }
 
-    /// The next batch of messages. It is to be given back.
+    /// Takes the next batch of messages. The caller must return it with `settle`.
     pub fn next_batch(&mut self) -> Option<Box<Batch>> {
         self.batches.pop_front()
     }
 
-    /// The messages of a batch are done with.
+    /// Returns a processed batch to the inbox.
     pub fn settle(&mut self, batch: Box<Batch>) {
         self.inbox.settle(batch);
     }
 }
 
-/// Orders for a part of this server from other threads, besides messages. The senders are few and
-/// wait for what comes of their orders, which bounds it.
+/// A queue of orders from other threads to a server component. It is bounded because the senders are few and wait
+/// for their results.
 pub struct Mail<T> {
     orders: Mutex<Vec<T>>,
     inbox: Arc<Inbox>,
@@ -71,10 +70,10 @@ impl<T> Mail<T> {
         Mail { orders: Mutex::new(Vec::new()), inbox }
     }
 
-    /// Leaves an order and wakes the thread. Gives it back if the thread takes no more.
+    /// Queues an order and wakes the thread.
     ///
     /// # Errors
-    /// The order, when the inbox is closed.
+    /// Returns the order if the inbox is closed.
     pub fn send(&self, order: T) -> Result<(), T> {
         if self.inbox.is_closed() {
             return Err(order);
@@ -84,22 +83,21 @@ impl<T> Mail<T> {
         Ok(())
     }
 
-    /// Whose orders these are.
+    /// The inbox of the thread that takes these orders.
     pub fn inbox(&self) -> &Arc<Inbox> {
         &self.inbox
     }
 
-    /// All orders that have come.
+    /// Takes all queued orders.
     pub fn take(&self) -> Vec<T> {
         std::mem::take(&mut *self.orders.lock())
     }
 }
 
-/// Starts a thread for a part of this server. It ends when the server closes its inbox at shutdown,
-/// and is waited for.
+/// Starts the thread of a server component. At shutdown, the server closes its inbox and joins it.
 ///
 /// # Errors
-/// When the system has no thread to give.
+/// The system cannot create a thread.
 pub fn spawn(
     server: &Arc<ServerCore>,
     name: &str,
@@ -115,7 +113,7 @@ pub fn spawn(
 /// waited for at shutdown.
 ///
 /// # Errors
-/// When the system has no thread to give.
+/// The system cannot create a thread.
 pub fn spawn_owner(
     server: &Arc<ServerCore>,
     name: &str,

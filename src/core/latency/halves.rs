@@ -1,6 +1,6 @@
 //! Services whose requestor and responder are on different servers: each of them measures a part (spec 04 §9).
 //!
-//! The server of the responder times the service itself and tells the other one, which knows the whole way.
+//! The responder's server times the service itself and reports to the requestor's server, which knows the total time.
 
 use super::{Measurement, Report, Responder, Tracked, sampling::HeaderMap};
 use crate::core::peers::ClientShared;
@@ -11,20 +11,20 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Requests of other servers that are measured at a time; more are not.
+/// The most cross-server requests measured at a time; further ones are not measured.
 const MAX_REQUESTS: usize = 1 << 14;
 /// Answers that take longer are not measured.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// What one of the two servers has measured.
 pub enum Half {
-    /// The way from the requestor to the answer, and the reply subject of the request.
+    /// The requestor's side: the time until the response, and the request's reply subject.
     Ours(Report, Vec<u8>),
-    /// The service, for the other server.
+    /// The responder's side: the service time, to be sent to the other server.
     Theirs(Told),
 }
 
-/// What the server of the responder tells.
+/// The measurement that the responder's server sends.
 #[derive(Serialize)]
 pub struct Told {
     account: String,
@@ -33,13 +33,13 @@ pub struct Told {
 }
 
 impl Told {
-    /// Where it is told: the reply subject ends with the name of the other server and `T`.
+    /// The subject to send it to, built from the other server's name hash, which precedes `.T` in the reply subject.
     pub fn subject(&self) -> Vec<u8> {
         let name = self.req_id.rsplit('.').nth(1).unwrap_or_default();
         format!("$SYS.LATENCY.M2.{name}").into_bytes()
     }
 
-    /// The message.
+    /// Serialises it with that event id.
     pub fn into_json(mut self, id: String) -> Vec<u8> {
         self.m2.id = id;
         // Plain structures in memory always serialise.
@@ -47,7 +47,7 @@ impl Told {
     }
 }
 
-/// The same as it comes from another server.
+/// A `Told` as received from another server.
 #[derive(Deserialize)]
 struct Heard {
     req_id: String,
@@ -75,7 +75,7 @@ impl Requests {
         reply.starts_with(b"_R_.") && reply.ends_with(b".T")
     }
 
-    /// A request was delivered.
+    /// Starts timing a request that was delivered to a local client.
     pub fn delivered(&self, reply: &[u8]) {
         let mut waiting = self.waiting.lock();
         if waiting.len() >= MAX_REQUESTS {
@@ -87,7 +87,7 @@ impl Requests {
         }
     }
 
-    /// A client answers it.
+    /// Ends the timing when a local client responds.
     pub fn answered(&self, account: &str, reply: &[u8], responder: &ClientShared) -> Option<Told> {
         if !self.any.load(Ordering::Acquire) {
             return None;
@@ -111,7 +111,7 @@ enum Known {
 pub struct Halves(HashMap<Vec<u8>, (Instant, Known)>);
 
 impl Halves {
-    /// What this server has measured. The whole, if the other half is there.
+    /// Adds this server's half. Returns the complete report if the other half has arrived.
     pub fn ours(&mut self, report: Report, reply: Vec<u8>, now: Instant) -> Option<Report> {
         match self.0.remove(&reply) {
             Some((_, Known::Theirs(theirs))) => Some(merged(report, theirs)),
@@ -122,10 +122,10 @@ impl Halves {
         }
     }
 
-    /// What another server has told.
+    /// Adds another server's half. Returns the complete report if this server's half is there.
     pub fn theirs(&mut self, message: &[u8], now: Instant) -> Result<Option<Report>, String> {
         let heard: Heard = serde_json::from_slice(message).map_err(|e| e.to_string())?;
-        // Servers of the reference name the request with the way back to this cluster.
+        // Reference servers include the gateway routing prefix in the request id.
         let named = heard.req_id.as_bytes();
         let reply = way_back(named).map_or(named, |way| way.subject).to_vec();
         Ok(match self.0.remove(&reply) {
@@ -152,7 +152,7 @@ impl Halves {
     }
 }
 
-/// What neither the service nor the way to its responder took is the system's time.
+/// Combines both halves. The system time is the total minus the service time and the responder's round trip.
 fn merged(mut report: Report, theirs: HeardMeasurement) -> Report {
     let measured = &mut report.measurement;
     let rtt = theirs.responder.get("rtt").and_then(serde_json::Value::as_i64).unwrap_or(0);

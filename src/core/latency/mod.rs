@@ -1,11 +1,10 @@
-//! How long services take to answer, as they want to know it (spec 03 §19, spec 04 §9).
+//! Latency tracking for exported services (spec 03 §19, spec 04 §9).
 //!
-//! A request to a service with `latency` may be picked by [`sampling`]; what is needed to measure it
-//! is [`Tracked`] beside the answer that is waited for. When the answer comes, or when it is known
-//! that none will, a [`Measurement`] is left to the thread of the system account, which publishes it
-//! in the account of the service. Nothing is built for a subject that nobody has subscribed to.
+//! [`sampling`] picks requests to a service with `latency`, and their state is [`Tracked`] beside the pending
+//! response. When the response arrives or the request fails, a [`Measurement`] goes to the system account's thread,
+//! which publishes it in the service's account. No measurement is built if its subject has no subscribers.
 //!
-//! Answers of parts of this server are not measured, as in the reference.
+//! Responses of internal clients are not measured, as in the reference.
 
 mod halves;
 pub mod sampling;
@@ -35,9 +34,9 @@ pub struct Tracked {
 /// Why there is no answer to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The request does not say where to answer.
+    /// The request has no reply subject.
     NoReply,
-    /// The requestor does not wait any longer.
+    /// The requestor has unsubscribed from the reply subject.
     InterestLost,
     /// Nobody got the request.
     NoDelivery,
@@ -57,8 +56,8 @@ impl Failure {
 }
 
 impl Tracked {
-    /// A request that comes now, with the headers that made it be measured. `share` tells that the
-    /// service may know all about the requestor.
+    /// Starts tracking a request; `header` holds the headers that triggered the sampling. `share` means that the
+    /// service receives full details of the requestor.
     pub fn new(requestor: Option<&Arc<ClientShared>>, share: bool, header: HeaderMap) -> Tracked {
         Tracked {
             requestor: requestor.cloned(),
@@ -69,12 +68,12 @@ impl Tracked {
         }
     }
 
-    /// The headers that made it be measured.
+    /// The headers that triggered the sampling.
     pub fn header(&self) -> &HeaderMap {
         &self.header
     }
 
-    /// The answer has come from another server, which measures the rest.
+    /// Measures a response that came from another server, which measures the service itself.
     fn answered_elsewhere(&self) -> Measurement {
         let elapsed = self.since.elapsed();
         let mut measured = self.measurement(200, "");
@@ -103,7 +102,7 @@ impl Tracked {
         }
     }
 
-    /// The answer has come from that client.
+    /// Measures a response from a local client.
     fn answered(&self, responder: &ClientShared) -> Measurement {
         let (now, elapsed) = (Instant::now(), self.since.elapsed());
         let responder = ClientInfo::shown(responder, true);
@@ -123,13 +122,13 @@ impl Tracked {
     }
 }
 
-/// Who has answered.
+/// The responder of a measured request.
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]
 enum Responder {
     /// A client of this server.
     Here(Box<ClientInfo>),
-    /// A client of another server, as that has described it.
+    /// A client of another server, as described by that server.
     Elsewhere(serde_json::Value),
 }
 
@@ -173,18 +172,18 @@ impl Report {
     }
 }
 
-/// Where results are left: one for all accounts of a server.
+/// The sink for latency measurements, shared by all accounts of a server.
 #[derive(Default)]
 pub struct Results {
     system: OnceLock<Arc<dyn Events>>,
-    /// What reply subjects of measured requests end with: the name of this server.
+    /// The suffix of measured requests' reply subjects, which holds the hash of this server's name.
     suffix: OnceLock<Vec<u8>>,
     /// Requests of other servers' clients that are measured.
     pub requests: Requests,
 }
 
 impl Results {
-    /// From now on results are published, by a server of that name.
+    /// Starts publishing results through `system`, under this server's name.
     pub fn connect(&self, system: Arc<dyn Events>, server_name: &str) {
         // A server starts once.
         let hash = crate::base::identity::node_hash(server_name);
@@ -192,13 +191,12 @@ impl Results {
         let _ = self.system.set(system);
     }
 
-    /// What the reply subject of a measured request ends with, so that another server that has the
-    /// responder knows whom to tell.
+    /// The suffix of a measured request's reply subject, which tells the responder's server where to report.
     pub fn suffix(&self) -> &[u8] {
         self.suffix.get().map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// The answer to a request of `export`, a service of `account`, has come.
+    /// Reports a local client's response to a request of `export`, a service of `account`.
     pub fn answered(
         &self,
         account: &Arc<Account>,
@@ -209,7 +207,7 @@ impl Results {
         self.leave(account, export, || tracked.answered(responder));
     }
 
-    /// The answer to a request of `export`, sent with that reply subject, has come from another server.
+    /// Reports a response from another server to a request of `export` that had that reply subject.
     pub fn answered_elsewhere(
         &self,
         account: &Arc<Account>,
@@ -223,7 +221,7 @@ impl Results {
         }
     }
 
-    /// A client answers a request; if another server measures it, that is told.
+    /// If another server is measuring the request that a local client responds to, sends it this server's half.
     #[cold]
     pub fn answers(&self, account: &Account, reply: &[u8], responder: &ClientShared) {
         if let Some(system) = self.system.get()
@@ -233,7 +231,7 @@ impl Results {
         }
     }
 
-    /// There is no answer.
+    /// Reports a request that got no response.
     pub fn failed(
         &self,
         account: &Arc<Account>,
@@ -258,7 +256,7 @@ impl Results {
         }
     }
 
-    /// A report, if somebody wants it.
+    /// Builds a report if the export's latency subject has interest.
     fn report(
         &self,
         account: &Arc<Account>,

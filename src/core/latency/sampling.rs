@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 pub type HeaderMap = BTreeMap<String, Vec<String>>;
 
 const UBER: &str = "Uber-Trace-Id";
-/// What headers begin with that go along with [`UBER`].
+/// The prefix of the baggage headers that accompany [`UBER`].
 const UBER_CONTEXT: &str = "Uberctx-";
 const B3_SAMPLED: &str = "X-B3-Sampled";
 const B3_TRACE: &str = "X-B3-Traceid";
@@ -18,8 +18,8 @@ const B3: &str = "B3";
 const TRACE_PARENT: &str = "Traceparent";
 const TRACE_STATE: &str = "Tracestate";
 
-/// Whether a request is measured, and the headers that made it so. `percent` is 0 where only headers
-/// decide; `random` is below 100. One percent too many is measured, as in the reference.
+/// Decides whether a request is measured, and returns the headers that triggered it. `percent` is 0 if only headers
+/// decide; `random` is below 100. As in the reference, one percent too many is sampled.
 pub fn sample(percent: u8, random: u64, header: &[u8]) -> Option<HeaderMap> {
     if percent >= 100 || (percent > 0 && random <= u64::from(percent)) {
         return Some(HeaderMap::new());
@@ -60,7 +60,8 @@ fn asked_for(all: &HeaderMap) -> Option<HeaderMap> {
     if is_sampled(parent.as_bytes()) { copy(&[TRACE_PARENT, TRACE_STATE]) } else { None }
 }
 
-/// Four parts, of which the last has flags in one or two hexadecimal digits.
+/// Whether a Jaeger trace id has the sampled flag. The id has four parts; the last holds the flags in one or two
+/// hexadecimal digits.
 fn is_uber_sampled(id: &str) -> bool {
     let parts: Vec<&str> = id.split(':').collect();
     let [_, _, _, flags] = parts[..] else { return false };
@@ -73,9 +74,9 @@ fn is_uber_sampled(id: &str) -> bool {
 /// The headers of a message under their canonical names: capital letters at the start and behind
 /// hyphens. Nothing if one of them is not well-formed.
 fn canonical(header: &[u8]) -> Option<HeaderMap> {
-    // What follows the last line end is no line.
+    // Ignore anything after the last line end.
     let mut lines = header.strip_suffix(b"\n")?.split(|b| *b == b'\n');
-    // The version.
+    // Skip the version line.
     lines.next()?;
     let mut joined: Vec<Vec<u8>> = Vec::new();
     let mut ended = false;
@@ -87,7 +88,7 @@ fn canonical(header: &[u8]) -> Option<HeaderMap> {
         }
         let text = line.trim_ascii();
         if matches!(line.first(), Some(b' ' | b'\t')) {
-            // It goes on from the line before.
+            // A continuation of the previous line.
             let before = joined.last_mut()?;
             before.push(b' ');
             before.extend_from_slice(text);

@@ -1,4 +1,4 @@
-//! What a trace tells (spec 04 §10.3). Field order is that of the JSON.
+//! The events of a message trace (spec 04 §10.3). Field order is that of the JSON.
 
 use super::HeaderMap;
 use crate::base::format::{Time, is_default};
@@ -9,14 +9,14 @@ use std::time::SystemTime;
 /// A trace of one server.
 #[derive(Clone, Debug, Serialize)]
 pub struct Message {
-    /// Who tells it.
+    /// The reporting server.
     pub server: ServerInfo,
     /// The message.
     pub request: Request,
-    /// Servers it was forwarded to.
+    /// The number of servers that it was forwarded to.
     #[serde(skip_serializing_if = "is_default")]
     pub hops: u32,
-    /// What became of it, in order.
+    /// The events, in order.
     pub events: Vec<Event>,
 }
 
@@ -37,7 +37,7 @@ pub struct Event {
     #[serde(rename = "type")]
     kind: &'static str,
     ts: Time,
-    /// What it was.
+    /// The event's details.
     #[serde(flatten)]
     pub detail: Detail,
 }
@@ -47,7 +47,7 @@ pub struct Event {
 #[serde(untagged)]
 #[expect(missing_docs, reason = "fields are those of the protocol")]
 pub enum Detail {
-    /// It came in.
+    /// It arrived at this server.
     Ingress {
         kind: u8,
         cid: u64,
@@ -64,7 +64,7 @@ pub enum Detail {
     StreamExport { acc: String, to: String },
     /// It crossed into an account that has a service.
     ServiceImport { acc: String, from: String, to: String },
-    /// It came to a stream.
+    /// It reached a stream.
     JetStream {
         stream: String,
         #[serde(skip_serializing_if = "String::is_empty")]
@@ -74,7 +74,7 @@ pub enum Detail {
         #[serde(skip_serializing_if = "String::is_empty")]
         error: String,
     },
-    /// It went out, or did not.
+    /// It was delivered or forwarded, or that failed.
     Egress {
         kind: u8,
         cid: u64,
@@ -107,7 +107,7 @@ impl Detail {
 }
 
 impl Event {
-    /// It happens now.
+    /// Creates an event with the current time.
     pub fn now(detail: Detail) -> Event {
         Event { kind: detail.kind(), ts: Time::local(SystemTime::now()), detail }
     }

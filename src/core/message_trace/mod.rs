@@ -1,8 +1,8 @@
-//! Message tracing: the way of one message, told to whoever asked for it in a header (spec 04 §10).
+//! Message tracing: reports the path of one message to the subject that a header names (spec 04 §10).
 //!
-//! [`trigger`] reads the headers; [`Tracer`] goes along with the message through the delivery path
-//! and notes what becomes of it; [`events`] is what is told. A message without the headers costs a
-//! look at the names of its headers, and one without headers nothing.
+//! [`trigger`] reads the headers; a [`Tracer`] accompanies the message through the delivery path and records what
+//! happens to it; [`events`] defines the report. An untraced message costs one scan of its header names, and a
+//! message without headers nothing.
 
 pub mod events;
 pub mod storing;
@@ -26,14 +26,14 @@ use std::sync::Arc;
 use storing::{Storage, Storing};
 use trigger::Headers;
 
-/// Traces of messages go there.
+/// The header that names the subject for a message's traces.
 pub const DESTINATION: &str = "Nats-Trace-Dest";
-/// The way of a message from server to server.
+/// The header that records a message's path from server to server.
 pub const HOP: &str = "Nats-Trace-Hop";
-/// The value of that header with which a message is not traced any further.
+/// The value of the destination header that stops further tracing.
 pub const DISABLED: &str = "trace disabled";
 
-/// Where an account wants traces of messages that others ask to be traced.
+/// An account's trace destination, for messages with an external trace header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccountDestination {
     /// The subject; empty if it wants none.
@@ -43,25 +43,24 @@ pub struct AccountDestination {
 }
 
 impl AccountDestination {
-    /// Whether a message is among those traced; `random` is below 100. One percent too many is, as
-    /// in the reference.
+    /// Whether a message is sampled; `random` is below 100. As in the reference, one percent too many is sampled.
     pub fn samples(&self, random: u64) -> bool {
         matches!(self.sampling, 0 | 100..) || random <= u64::from(self.sampling)
     }
 }
 
-/// Why a message did not reach somebody.
+/// Why a message was not delivered to a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Undelivered {
     /// It was the publisher's own.
     NoEcho,
-    /// The subscription's permissions.
+    /// The subscriber's permissions deny it.
     Denied,
     /// The subscription has ended.
     Closed,
-    /// The connection has.
+    /// The connection is closed.
     ClientClosed,
-    /// The subscription had all it wanted.
+    /// The subscription has reached its auto-unsubscribe limit.
     AutoUnsubscribe,
     /// The connection is too slow.
     Slow,
@@ -82,21 +81,21 @@ impl Undelivered {
     }
 }
 
-/// What a client's message with the trigger comes to.
+/// The result of checking a message's trace headers.
 pub enum Begun {
     /// It is not traced.
     Untraced,
-    /// It is not traced, here and behind: the header has to say so.
+    /// It is not traced, and its header must be changed so that later servers do not trace it either.
     Disabled,
-    /// It goes nowhere, and there is nothing to tell.
+    /// It is neither delivered nor traced.
     Dropped,
-    /// The publisher may not publish traces there; it goes nowhere.
+    /// The publisher may not publish to this trace destination; the message is dropped.
     Forbidden(String),
     /// It is traced.
     Traced(Box<Tracer>),
 }
 
-/// Where a message comes in that may be traced.
+/// The connection on which a possibly traced message arrives.
 pub struct Ingress<'a> {
     /// The kind of connection.
     pub kind: Kind,
@@ -112,7 +111,7 @@ pub struct Ingress<'a> {
 
 /// The trace of one message.
 pub struct Tracer {
-    /// Nothing is delivered to applications.
+    /// Trace only: the message is not delivered to applications.
     pub only: bool,
     destination: String,
     account: Arc<Account>,
@@ -124,9 +123,9 @@ pub struct Tracer {
     /// The subject of the subscription in the exporter's account, while the message is in one that
     /// imports it.
     imported: Option<String>,
-    /// The way of the message so far, as numbers of the servers that it went to.
+    /// The hop id of this server, such as `1.2`; empty on the first server.
     hop: String,
-    /// Servers that it went on to from here.
+    /// The number of servers that it was forwarded to from here.
     hops: u32,
     /// What is known of the streams that store the message.
     storing: Option<Arc<Storing>>,
@@ -185,7 +184,7 @@ impl Tracer {
             subj: text(subject),
             error: String::new(),
         };
-        // What a client says of hops is its own affair.
+        // A hop header from a client is not trusted.
         let hop = headers.first(HOP).filter(|_| from.kind != Kind::Client).unwrap_or_default();
         Begun::Traced(Box::new(Tracer {
             hop: hop.to_owned(),
@@ -202,45 +201,45 @@ impl Tracer {
         }))
     }
 
-    /// The message was refused.
+    /// Records that the message was refused.
     pub fn refused(&mut self, why: &str) {
         if let Some(Event { detail: Detail::Ingress { error, .. }, .. }) = self.events.first_mut() {
             why.clone_into(error);
         }
     }
 
-    /// The account maps the subject.
+    /// Records a subject mapping.
     pub fn mapped(&mut self, to: &[u8]) {
         self.events.push(Event::now(Detail::SubjectMapping { to: text(to) }));
     }
 
-    /// The message crosses into an account that imports it, by a subscription to `of`.
+    /// Records that the message crosses into an importing account, through a subscription to `of`.
     pub fn exported(&mut self, importer: &str, to: &[u8], of: &[u8]) {
         let acc = importer.to_owned();
         self.imported = Some(text(of));
         self.events.push(Event::now(Detail::StreamExport { acc, to: text(to) }));
     }
 
-    /// The message is back in the account of the exporter.
+    /// Records that delivery has returned to the exporting account.
     pub fn left_export(&mut self) {
         self.imported = None;
     }
 
-    /// The message is a request to another account.
+    /// Records a request to a service of another account.
     pub fn requested(&mut self, exporter: &str, from: &[u8], to: &[u8]) {
         let (acc, from, to) = (exporter.to_owned(), text(from), text(to));
         self.events.push(Event::now(Detail::ServiceImport { acc, from, to }));
     }
 
-    /// The message is a request to a service of the system account that does not let traces in.
-    /// Whether it ends here.
+    /// Records a request to a service of the system account, which does not allow tracing. Returns whether the
+    /// message ends here.
     pub fn requested_of_system(&mut self, subject: &[u8]) -> bool {
         let system = self.system.clone();
         self.requested(&system, subject, subject);
         self.only
     }
 
-    /// The message reached a client in that account, or not.
+    /// Records a delivery to a client in that account, or why it failed.
     pub fn reached(
         &mut self,
         client: &ClientShared,
@@ -261,7 +260,7 @@ impl Tracer {
         }));
     }
 
-    /// Where the next server that gets the message stands on its way.
+    /// Allocates the hop id of the next server that gets the message.
     pub fn next_hop(&mut self) -> String {
         self.hops += 1;
         if self.hop.is_empty() {
@@ -276,12 +275,12 @@ impl Tracer {
         &self.destination
     }
 
-    /// Servers that the message went on to from here.
+    /// The number of servers that the message was forwarded to from here.
     pub fn hops(&self) -> u32 {
         self.hops
     }
 
-    /// The message goes on to another server, or not.
+    /// Records forwarding to another server, or why it failed.
     pub fn forwarded(&mut self, link: &Link, account: &Account, hop: String, error: &'static str) {
         let other = link.kind == Kind::Leaf && account.id != self.account.id;
         self.events.push(Event::now(Detail::Egress {
@@ -296,7 +295,7 @@ impl Tracer {
         }));
     }
 
-    /// The message comes to a stream, which will tell [`Storage`] what becomes of it.
+    /// Records that the message reaches a stream, which reports the result through the returned [`Storage`].
     pub fn stored(&mut self) -> Storage {
         let storing = self.storing.get_or_insert_default();
         let event = self.events.len();
@@ -309,7 +308,7 @@ impl Tracer {
         storing.expect(event, self.only)
     }
 
-    /// The stream did not take it after all.
+    /// Withdraws the stream's event, because the message was not accepted after all.
     pub fn not_stored(&mut self, storage: &Storage) {
         if let Some(storing) = &self.storing {
             storing.forget(storage);
@@ -317,8 +316,7 @@ impl Tracer {
         }
     }
 
-    /// The message has been to everyone who matched. The trace, if no stream has it any more;
-    /// otherwise the last of these will get it.
+    /// Ends the delivery. Returns the tracer, unless streams still have to report; then the last of them gets it.
     pub fn delivered(mut self: Box<Tracer>) -> Option<Box<Tracer>> {
         match self.storing.take() {
             None => Some(self),
@@ -326,8 +324,8 @@ impl Tracer {
         }
     }
 
-    /// What is to be published, by the account's own client. Nothing without a system account:
-    /// then there is nobody to send it.
+    /// Builds the trace for the account's internal client to publish. Returns `None` without a system account,
+    /// which disables tracing.
     pub fn finish(self, server: &ServerCore) -> Option<Trace> {
         let stamp = ServerInfo::stamp(server, server.events()?.next_seq());
         let message =
@@ -352,7 +350,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Where it comes from, for the delivery.
+    /// The origin to deliver a trace with.
     pub fn origin() -> Origin<'static> {
         Origin { kind: Kind::Account, ..Origin::client(0, false) }
     }

@@ -1,29 +1,29 @@
 //! Traces of messages that streams store (spec 04 §10.7).
 //!
-//! A stream takes a message on a thread of its own. The trace is sent by whoever is done last: the
-//! thread that delivers the message, or the one that stores it.
+//! A stream stores a message on another thread. Whichever finishes last sends the trace: the delivering thread or
+//! the storing one.
 
 use super::Tracer;
 use super::events::{Detail, Event};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// A trace of which streams know something.
+/// The state of a trace that waits for results from streams.
 #[derive(Default)]
 pub struct Storing(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// The trace, once the message has been to everyone who matched.
+    /// The tracer, once delivery has finished.
     parked: Option<Box<Tracer>>,
-    /// Streams that have not told yet.
+    /// The number of streams that have not reported yet.
     waiting: usize,
-    /// What streams told, and which of the trace's events it belongs to.
+    /// The streams' reports, each with the index of its event in the trace.
     told: Vec<(usize, Event)>,
 }
 
 impl State {
-    /// The trace with all that was told, if nobody is waited for.
+    /// Returns the tracer with all reports filled in, if none is missing.
     fn complete(&mut self) -> Option<Box<Tracer>> {
         let mut tracer = self.parked.take_if(|_| self.waiting == 0)?;
         for (at, event) in self.told.drain(..) {
@@ -36,19 +36,19 @@ impl State {
 }
 
 impl Storing {
-    /// A stream will tell about that event.
+    /// Registers a stream that will report the event with that index.
     pub(super) fn expect(self: &Arc<Storing>, event: usize, only: bool) -> Storage {
         self.0.lock().waiting += 1;
         Storage { storing: self.clone(), event, only }
     }
 
-    /// A stream that was expected will tell nothing.
+    /// Unregisters a stream that will not report after all.
     pub(super) fn forget(&self, _: &Storage) {
         let mut state = self.0.lock();
         state.waiting = state.waiting.saturating_sub(1);
     }
 
-    /// The message has been to everyone who matched.
+    /// Stores the tracer after delivery, or returns it if all streams have reported.
     pub(super) fn park(&self, tracer: Box<Tracer>) -> Option<Box<Tracer>> {
         let mut state = self.0.lock();
         state.parked = Some(tracer);
@@ -56,7 +56,7 @@ impl Storing {
     }
 }
 
-/// What a stream that stores a traced message has of the trace.
+/// A stream's handle for reporting on a traced message.
 pub struct Storage {
     storing: Arc<Storing>,
     event: usize,
@@ -64,7 +64,7 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Whether the message is not to be stored.
+    /// Whether the message is trace-only and must not be stored.
     pub fn only(&self) -> bool {
         self.only
     }
@@ -74,7 +74,7 @@ impl Storage {
         self.event
     }
 
-    /// What became of the message. The trace, if it is complete now: it is to be sent.
+    /// Reports the storage result. Returns the tracer if it is now complete; the caller must send it.
     pub fn tell(&self, stream: &str, traced: &jetstream::stream::Traced) -> Option<Box<Tracer>> {
         let event = Event::now(Detail::JetStream {
             stream: stream.to_owned(),

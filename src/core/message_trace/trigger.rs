@@ -11,7 +11,7 @@ const TRACE_PARENT: &[u8] = b"traceparent";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Headers {
     map: HeaderMap,
-    /// It is asked for by `traceparent` alone: the account says where the trace goes.
+    /// Only `traceparent` requests the trace, so the account's trace destination applies.
     pub external: bool,
 }
 
@@ -28,20 +28,20 @@ fn next(block: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     Some((key, value.get(..end - blanks)?, rest.get(end + 2..)?))
 }
 
-/// Whether the value of `traceparent` says that the caller records.
+/// Whether a `traceparent` value has the sampled flag.
 pub fn is_sampled(value: &[u8]) -> bool {
     let mut parts = value.split(|b| *b == b'-');
     let flags = parts.nth(3).filter(|_| parts.next().is_none());
     let Some(&[high, low]) = flags else { return false };
     let digit = |b: u8| char::from(b).to_digit(16);
     match (digit(high), digit(low)) {
-        // The reference reads a number of eight bits with a sign.
+        // The reference parses the flags as a signed 8-bit number.
         (Some(high), Some(low)) => high < 8 && low & 1 == 1,
         _ => false,
     }
 }
 
-/// Whether a header block has a header that may ask for a trace. Cheap, and true too often.
+/// Whether a header block may request a trace. A cheap check with false positives.
 pub fn may_ask(header: &[u8]) -> bool {
     let Some(mut block) = header.strip_prefix(VERSION_LINE) else { return false };
     while let Some(colon) = memchr::memchr(b':', block) {
@@ -86,13 +86,13 @@ impl Headers {
         self.map.get(key)?.first().map(String::as_str)
     }
 
-    /// Whether nothing is to be delivered.
+    /// Whether `Nats-Trace-Only` is set, so that the message is not delivered.
     pub fn asks_for_trace_only(&self) -> bool {
         let value = self.first("Nats-Trace-Only").unwrap_or_default().to_lowercase();
         matches!(value.as_str(), "1" | "true" | "on")
     }
 
-    /// All of them.
+    /// Returns all headers.
     pub fn into_map(self) -> HeaderMap {
         self.map
     }

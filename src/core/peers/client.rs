@@ -27,7 +27,7 @@ use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// What a client said of itself and was authenticated as; shown by monitoring.
+/// A client's CONNECT details and authenticated identity, as monitoring shows them.
 #[derive(Clone, Debug, Default)]
 pub struct Details {
     /// Name of the application.
@@ -66,13 +66,13 @@ const HAS_SHADOWS: u8 = 8;
 const KNOWS_RTT: u8 = 16;
 const HAD_FIRST_PONG: u8 = 32;
 
-/// A client whose round-trip time is not known gets no PING for it this soon after it was accepted,
-/// unless it had its first PONG: many libraries wait for that one before anything else.
+/// A client gets no round-trip PING this soon after it was accepted, unless it has had its first PONG: many
+/// libraries expect that PONG before anything else.
 const NO_PING_BEFORE: Duration = Duration::from_secs(2);
 const TAKES_ASYNC_INFO: u8 = 64;
 const HAS_ENDED: u8 = 128;
 
-/// What deliveries have to know of a connection, read once per message.
+/// The flags of a connection that delivery needs, read once per message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Traits(u8);
 
@@ -103,16 +103,16 @@ impl Traits {
     }
 }
 
-/// Subscriptions that are looked at while others wait.
+/// The number of hash table buckets that monitoring scans under one lock.
 const PLACES_AT_A_TIME: usize = 1024;
-/// How often a look is begun anew because subscriptions have moved, before all of them wait.
+/// How often such a scan restarts after a rehash before it takes the lock for the whole table.
 const LOOKS: usize = 8;
 
 /// The subscriptions of a connection.
 #[derive(Default)]
 struct Subscriptions {
     by_id: HashTable<Arc<Subscription>>,
-    /// Changes whenever one may be at another place than before.
+    /// Incremented whenever the table may rehash.
     moves: u64,
 }
 
@@ -128,11 +128,11 @@ pub struct ClientShared {
     pub cid: u64,
     /// The socket's peer.
     pub socket_peer: SocketAddr,
-    /// The client's own address where a proxy told it.
+    /// The client's address from the PROXY header, if any.
     proxied: OnceLock<Box<SocketAddr>>,
     /// The key of the trusted proxy that vouched for the connection.
     proxy_key: OnceLock<Box<str>>,
-    /// What the TLS handshake came to, once it is complete.
+    /// The result of the TLS handshake, once it is complete.
     tls: OnceLock<Box<TlsState>>,
     /// Its output.
     pub egress: Arc<Egress>,
@@ -144,13 +144,13 @@ pub struct ClientShared {
     pub server: Arc<ServerCore>,
     /// When it was accepted.
     pub start: SystemTime,
-    /// What deliveries have to know of it, one bit each: looked at for every message.
+    /// The bits of `Traits`, read for every message.
     traits: AtomicU8,
-    /// Messages and bytes received, without what is being processed.
+    /// Messages received, not counting the read in progress.
     pub in_messages: AtomicI64,
-    /// See `in_messages`.
+    /// Bytes received, not counting the read in progress.
     pub in_bytes: AtomicI64,
-    /// Nanoseconds since the epoch.
+    /// When the client was last active, in nanoseconds since the epoch.
     last_activity: AtomicU64,
     rtt_nanos: AtomicU64,
     /// When the last PING was sent: nanoseconds after the start of the server, 0 for never.
@@ -161,7 +161,7 @@ pub struct ClientShared {
     /// Subscriptions in accounts whose streams its own imports, by the address of the
     /// subscription they belong to.
     shadows: Mutex<Option<Box<Shadows>>>,
-    /// What is checked at delivery; nothing for most connections, see [`Traits`].
+    /// The permission checks at delivery; `None` for most connections, see [`Traits`].
     screen: Mutex<Option<Box<Screen>>>,
     label: Mutex<ConnectionLabel>,
     details: Mutex<Details>,
@@ -179,7 +179,7 @@ impl fmt::Debug for ClientShared {
     }
 }
 
-/// What shadows are found by.
+/// The key of a subscription in the table of shadows.
 fn address(sub: &Arc<Subscription>) -> usize {
     Arc::as_ptr(sub).addr()
 }
@@ -227,7 +227,7 @@ impl ClientShared {
         self.server.notify(self.reactor, self.token(), notice);
     }
 
-    /// The same connected in that way.
+    /// Sets the connection type.
     #[must_use]
     pub fn connected_by(self, kind: ConnectionType) -> ClientShared {
         ClientShared { kind, ..self }
@@ -238,7 +238,7 @@ impl ClientShared {
         matches!(self.kind, ConnectionType::Leafnode | ConnectionType::LeafnodeWs)
     }
 
-    /// The word for what it is, as monitoring and events have it.
+    /// Its `kind` in monitoring and events.
     pub fn kind_name(&self) -> &'static str {
         if self.is_leafnode() { "Leafnode" } else { "Client" }
     }
@@ -253,7 +253,7 @@ impl ClientShared {
         !matches!(self.kind, ConnectionType::Mqtt | ConnectionType::MqttWs)
     }
 
-    /// The word for how it is connected, as monitoring and events have it.
+    /// Its client type in monitoring and events.
     pub fn client_type(&self) -> &'static str {
         match self.kind {
             ConnectionType::Mqtt | ConnectionType::MqttWs => "mqtt",
@@ -264,12 +264,12 @@ impl ClientShared {
         }
     }
 
-    /// The client's address: as told by a proxy, or the socket's peer.
+    /// The client's address: from the PROXY header, or else the socket's peer.
     pub fn peer(&self) -> SocketAddr {
         self.proxied.get().map_or(self.socket_peer, |peer| **peer)
     }
 
-    /// Records the address that a proxy told.
+    /// Records the client's address from the PROXY header.
     pub fn set_proxied(&self, peer: SocketAddr) {
         // A connection has one header; a second address would be a defect of the caller.
         let _ = self.proxied.set(Box::new(peer));
@@ -285,23 +285,23 @@ impl ClientShared {
         self.proxy_key.get_or_init(|| key.into());
     }
 
-    /// What the TLS handshake came to; `None` without TLS or before it is complete.
+    /// The result of the TLS handshake; `None` without TLS or before it is complete.
     pub fn tls(&self) -> Option<&TlsState> {
         self.tls.get().map(|state| &**state)
     }
 
-    /// Records what the TLS handshake came to.
+    /// Records the result of the TLS handshake.
     pub(crate) fn set_tls(&self, state: TlsState) {
-        // There is one handshake a connection.
+        // A connection has only one handshake.
         let _ = self.tls.set(Box::new(state));
     }
 
-    /// The connection's name in its reactor.
+    /// The connection's token in its reactor.
     pub fn token(&self) -> Token {
         self.egress.token()
     }
 
-    /// What deliveries have to know of it.
+    /// The flags that delivery needs.
     pub fn traits(&self) -> Traits {
         Traits(self.traits.load(Ordering::Relaxed))
     }
@@ -319,12 +319,12 @@ impl ClientShared {
         self.traits().takes_headers()
     }
 
-    /// Records what was negotiated.
+    /// Records whether headers were negotiated.
     pub fn set_takes_headers(&self, on: bool) {
         self.set_trait(TAKES_HEADERS, on);
     }
 
-    /// Whether it gets asynchronous INFO: it said so, and has had its first PONG.
+    /// Whether it gets asynchronous INFO: its CONNECT asked for that, and it has been sent its first PONG.
     pub fn takes_async_info(&self) -> bool {
         self.traits.load(Ordering::Relaxed) & TAKES_ASYNC_INFO != 0
     }
@@ -380,7 +380,7 @@ impl ClientShared {
         }
     }
 
-    /// A message was delivered that has a reply subject: it may be answered.
+    /// Grants permission to respond to a delivered message's reply subject.
     #[cold]
     pub fn delivered_reply(&self, reply: &[u8]) {
         if let Some(screen) = &mut *self.screen.lock() {
@@ -395,7 +395,7 @@ impl ClientShared {
         screen.as_mut().is_some_and(|screen| screen.takes_reply(subject, Instant::now()))
     }
 
-    /// Notes that something came from the client at that time, in nanoseconds since the epoch.
+    /// Records activity of the client at that time, in nanoseconds since the epoch.
     pub fn touch(&self, at: u64) {
         self.last_activity.store(at, Ordering::Relaxed);
     }
@@ -417,7 +417,7 @@ impl ClientShared {
         self.set_trait(KNOWS_RTT, true);
     }
 
-    /// The first PING after CONNECT was answered.
+    /// Records that the client's first PING after CONNECT was answered.
     pub fn set_had_first_pong(&self) {
         self.set_trait(HAD_FIRST_PONG, true);
     }
@@ -438,8 +438,7 @@ impl ClientShared {
         out.extend_from_slice(encode::PING);
     }
 
-    /// Appends a PING if its answer would tell the round-trip time of a client of which none is
-    /// known, and the client can be expected to answer (spec 01 §9.3).
+    /// Appends a PING to measure the round-trip time, if the client can be expected to answer yet (spec 01 §9.3).
     #[cold]
     pub fn ping_for_rtt(&self, out: &mut Vec<u8>) {
         let age = self.start.elapsed().unwrap_or_default();
@@ -459,7 +458,7 @@ impl ClientShared {
         (!sent.is_zero()).then(|| self.server.started.elapsed().saturating_sub(sent))
     }
 
-    /// A PONG came: all PINGs are answered.
+    /// Handles a PONG, which answers all outstanding PINGs.
     pub fn pong(&self) {
         self.pings_outstanding.store(0, Ordering::Relaxed);
         if let Some(rtt) = self.since_ping() {
@@ -486,8 +485,8 @@ impl ClientShared {
         self.subscriptions.lock().by_id.iter().cloned().collect()
     }
 
-    /// The same without holding up those who subscribe meanwhile: what they change may be in it or
-    /// not. For monitoring.
+    /// Returns its subscriptions for monitoring, without blocking the connection for the whole scan. Concurrent
+    /// changes may or may not be included.
     pub fn look_at_subscriptions(&self) -> Vec<Arc<Subscription>> {
         'again: for _ in 0..LOOKS {
             let (mut all, mut at) = (Vec::new(), 0);
@@ -536,7 +535,7 @@ impl ClientShared {
         }
     }
 
-    /// Adds a subscription that gets messages of another account for one of its own.
+    /// Records a shadow subscription, which receives another account's messages for the subscription `of`.
     pub fn remember_shadow(&self, of: &Arc<Subscription>, shadow: Arc<Subscription>) {
         self.set_trait(HAS_SHADOWS, true);
         let mut shadows = self.shadows.lock();
@@ -588,17 +587,17 @@ impl ClientShared {
         self.subscriptions.lock().by_id.drain().collect()
     }
 
-    /// Looks at what the client said of itself.
+    /// Calls `f` with the client's details.
     pub fn with_details<R>(&self, f: impl FnOnce(&Details) -> R) -> R {
         f(&self.details.lock())
     }
 
-    /// What the client said of itself.
+    /// Returns a copy of the client's details.
     pub fn details(&self) -> Details {
         self.details.lock().clone()
     }
 
-    /// Changes it.
+    /// Changes the client's details.
     pub fn update_details(&self, f: impl FnOnce(&mut Details)) {
         f(&mut self.details.lock());
     }
@@ -623,7 +622,7 @@ impl ClientShared {
         self.log(Level::Error, "", message);
     }
 
-    /// The same about a subject.
+    /// Logs an error about a subject.
     pub fn error_about(&self, subject: &[u8], message: fmt::Arguments<'_>) {
         self.log(Level::Error, &String::from_utf8_lossy(subject), message);
     }
@@ -721,7 +720,7 @@ impl ClientShared {
         self.trace_op(Direction::Internal, "DELSUB", Some(sub.sid()));
     }
 
-    /// Debug lines of an auto-unsubscribe limit that was reached (spec 01 §5.8).
+    /// Logs at debug level that an auto-unsubscribe limit was reached (spec 01 §5.8).
     pub fn reached_max(&self, sub: &Subscription, exceeded: bool) {
         if exceeded {
             self.debug(format_args!("Auto-unsubscribe limit [{}] exceeded", sub.max()));

@@ -1,5 +1,5 @@
-//! What is told of a client connection: in events, to services of other accounts, in measurements
-//! of their latency (spec 04 §5.1). Field order is that of the JSON.
+//! The description of a client connection in events, in requests to services of other accounts and in latency
+//! measurements (spec 04 §5.1). Field order is that of the JSON.
 
 use super::ClientShared;
 use crate::base::format::{Time, is_default, nanos};
@@ -8,7 +8,7 @@ use crate::core::peers::token::ShownToken;
 use serde::Serialize;
 use std::time::{Duration, SystemTime};
 
-/// A client connection, as others are told of it. What is not known or not told is left out.
+/// The description of a client connection. Fields that are unknown or not shared are omitted.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ClientInfo {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -51,8 +51,7 @@ pub struct ClientInfo {
 }
 
 impl ClientInfo {
-    /// What others than the system account are told: account and round-trip time, and all the rest
-    /// if it is shared.
+    /// Describes a client to other accounts: only account and round-trip time, or everything if `share` is set.
     pub fn shown(client: &ClientShared, share: bool) -> ClientInfo {
         let mut info = if share { ClientInfo::described(client) } else { ClientInfo::default() };
         info.rtt = nanos(client.rtt());
@@ -68,12 +67,12 @@ impl ClientInfo {
         info
     }
 
-    /// What is told of a part of this server: the account it acts in.
+    /// Describes an internal client by the account that it acts in.
     pub fn in_account(name: &str) -> ClientInfo {
         ClientInfo { acc: name.to_owned(), ..ClientInfo::default() }
     }
 
-    /// What events tell of a client that is in that account.
+    /// Describes a client of that account, for events.
     pub fn of_member(client: &ClientShared, account: &Account) -> ClientInfo {
         let mut info = ClientInfo { acc: account.name.clone(), ..ClientInfo::described(client) };
         info.token.name_tag = account.name_tag();
@@ -102,7 +101,7 @@ impl ClientInfo {
         info
     }
 
-    /// The same of a connection that ended at that time.
+    /// Adds the stop time and the last round-trip time of a closed connection.
     #[must_use]
     pub fn ended(mut self, at: SystemTime, rtt: Duration) -> ClientInfo {
         self.stop = Some(Time::local(at));
@@ -117,7 +116,7 @@ impl ClientInfo {
         self.cluster.clone_from(&info.cluster);
     }
 
-    /// The request goes on by way of a service of that account.
+    /// Records that the request is forwarded through a service import of that account.
     pub fn set_service(&mut self, account: &str) {
         account.clone_into(&mut self.svc);
     }

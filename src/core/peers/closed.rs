@@ -25,9 +25,9 @@ const MAX_BYTES: usize = 32 * 1024 * 1024;
 pub struct ClosedClient {
     /// The connection's id.
     pub cid: u64,
-    /// What it was.
+    /// Its `kind`, as monitoring shows it.
     pub kind: &'static str,
-    /// By which protocol the client spoke.
+    /// Its client type, as monitoring shows it.
     pub client_type: &'static str,
     /// The client's address.
     pub peer: SocketAddr,
@@ -45,11 +45,11 @@ pub struct ClosedClient {
     pub received: (i64, i64),
     /// Messages and bytes delivered.
     pub delivered: (i64, i64),
-    /// Bytes the client did not take.
+    /// Bytes of output that were still pending.
     pub pending_bytes: usize,
     /// How often a publisher was held back for it.
     pub stalls: i64,
-    /// What it said of itself.
+    /// Its CONNECT details and identity.
     pub details: Details,
     /// Version, cipher suite and whether the handshake came first, where it spoke TLS.
     pub tls: Option<(&'static str, String, bool)>,
@@ -57,12 +57,12 @@ pub struct ClosedClient {
     pub proxy_key: Option<Box<str>>,
     /// How many subscriptions it had.
     pub subscription_count: usize,
-    /// These, until their memory is needed for later connections.
+    /// Its subscriptions, until their memory is needed for later connections.
     subscriptions: Arc<ClosedSubscriptions>,
 }
 
 impl ClosedClient {
-    /// What is shown of a connection that ends now.
+    /// Takes a snapshot of a connection that is closing.
     pub fn new(
         client: &ClientShared,
         reason: ClosedState,
@@ -162,7 +162,7 @@ impl ClosedSubscriptions {
         let mut texts = Vec::with_capacity(bytes);
         let mut put = |text: &[u8]| {
             texts.extend_from_slice(text);
-            // Each is a part of one protocol line.
+            // Each comes from one protocol line, so its length fits.
             text.len() as u32
         };
         let entries = shown.map(|s| Entry {
@@ -223,8 +223,8 @@ impl ClosedClients {
         }
     }
 
-    /// Adds a connection. For its room, older ones give up their subscriptions, the oldest first,
-    /// and are forgotten only when none has any left.
+    /// Adds a connection. To make room, older ones drop their subscriptions, oldest first; whole entries are
+    /// dropped only when no subscriptions are left.
     pub fn push(&mut self, client: ClosedClient) {
         if self.capacity == 0 {
             return;

@@ -11,14 +11,14 @@ pub struct Level(Arc<AtomicU8>);
 const LEVELS: [Mode; 4] = [Mode::Uncompressed, Mode::Fast, Mode::Better, Mode::Best];
 
 impl Level {
-    /// Begins with that mode.
+    /// Creates a level with that mode.
     pub fn new(mode: Mode) -> Level {
         let level = Level(Arc::default());
         level.set(mode);
         level
     }
 
-    /// From now on.
+    /// Changes the mode.
     pub fn set(&self, mode: Mode) {
         let at = LEVELS.iter().position(|level| *level == mode).unwrap_or(1);
         self.0.store(at as u8, Ordering::Relaxed);

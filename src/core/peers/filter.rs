@@ -20,7 +20,7 @@ pub enum Rules {
     Gateway(Refusals),
 }
 
-/// See the module. A link without rules costs a publisher one look at a flag.
+/// The outgoing message rules of one link. A link without rules costs a publisher one flag check.
 #[derive(Default)]
 pub struct Filter {
     active: AtomicBool,

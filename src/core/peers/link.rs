@@ -1,4 +1,4 @@
-//! A connection to another server as messages are delivered to it, by any thread.
+//! A link to another server, as any thread delivers messages to it.
 
 use super::compression::Level;
 use super::filter::Filter;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-/// What monitoring shows of a connection, and nobody else looks at.
+/// The details of a link that monitoring shows.
 pub struct Shown {
     /// The other end of the socket.
     pub peer: SocketAddr,
@@ -33,30 +33,30 @@ pub struct Shown {
     pub cluster: String,
     /// The account at the other end of a leafnode connection.
     pub remote_account: String,
-    /// The other side has connected.
+    /// The connection was accepted rather than dialed.
     pub accepted: bool,
-    /// A leafnode that is told of nothing but subscriptions of this server.
+    /// The leafnode is isolated: it is not sent the interest of other leafnodes.
     pub isolated: bool,
     /// When it began.
     pub start: SystemTime,
-    /// What it came to with TLS.
+    /// The result of the TLS handshake.
     pub tls: Option<TlsState>,
     /// The level of compression, if there is any.
     pub level: Option<Level>,
-    /// What was agreed on where there is none.
+    /// The name of the negotiated mode if there is no compression.
     pub uncompressed: &'static str,
-    /// Messages that came, and their bytes.
+    /// Messages and bytes received.
     pub received: [AtomicI64; 2],
-    /// Subscriptions that the peer has told of.
+    /// The number of the peer's subscriptions.
     pub subscriptions: AtomicUsize,
-    /// Milliseconds since `start` until something came.
+    /// The time of the last input, in milliseconds since `start`.
     pub last_activity: AtomicU64,
-    /// Nanoseconds that an answer took.
+    /// The last round-trip time in nanoseconds.
     pub round_trip: AtomicU64,
 }
 
 impl Shown {
-    /// Of a connection to that peer.
+    /// Creates the details of a link to that peer.
     pub fn new(peer: SocketAddr, server_id: String, server_name: String) -> Shown {
         Shown {
             peer,
@@ -78,28 +78,28 @@ impl Shown {
         }
     }
 
-    /// Something came.
+    /// Records input from the peer.
     pub fn active(&self) {
         let since = self.start.elapsed().unwrap_or_default();
         self.last_activity.store(since.as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// When something came last.
+    /// When the peer last sent something.
     pub fn last_activity(&self) -> SystemTime {
         self.start + Duration::from_millis(self.last_activity.load(Ordering::Relaxed))
     }
 
-    /// An answer took that long.
+    /// Records a round-trip time.
     pub fn set_round_trip(&self, time: Duration) {
         self.round_trip.store(time.as_nanos() as u64, Ordering::Relaxed);
     }
 
-    /// How long the last answer took.
+    /// The last round-trip time.
     pub fn round_trip(&self) -> Duration {
         Duration::from_nanos(self.round_trip.load(Ordering::Relaxed))
     }
 
-    /// The same as a number to compare.
+    /// The last round-trip time in nanoseconds, for choosing the nearest gateway.
     pub fn distance(&self) -> u64 {
         self.round_trip.load(Ordering::Relaxed)
     }
@@ -114,19 +114,20 @@ impl Shown {
 /// become subjects of up to 128 KiB: such a message does not go out.
 const MAX_SUBJECT_BYTES: usize = 64 * 1024 - 1024;
 
-/// See the module. Nothing of it but its filter and what is shown changes while the connection is used.
+/// A registered route, gateway or leafnode connection. Only its filter and its monitoring details change while it
+/// is in use.
 pub struct Link {
     /// `Router`, `Gateway` or `Leaf`.
     pub kind: Kind,
     /// The connection's id.
     pub id: u64,
-    /// The reactor that has it.
+    /// The index of the reactor that owns it.
     pub reactor: usize,
     /// Its output.
     pub egress: Arc<Egress>,
     /// The peer takes headers.
     pub headers: bool,
-    /// It tells what becomes of messages that are traced.
+    /// The peer supports message tracing.
     pub traces: bool,
     /// A route for one account, whose name is left out.
     pub one_account: bool,
@@ -136,22 +137,22 @@ pub struct Link {
     pub hub: bool,
     /// The leaf cluster at the other end of a leafnode connection, or empty.
     pub cluster: Box<[u8]>,
-    /// Looked at for each message, where some may not go out.
+    /// The rules for which messages may be sent.
     pub filter: Filter,
-    /// Stands in `_GR_.` subjects for the server behind a route, or the cluster behind a gateway.
+    /// The hash that identifies the route's server, or the gateway's cluster, in `_GR_.` subjects.
     pub name_hash: String,
-    /// Put before reply subjects that another cluster may not have heard of; empty for other kinds.
+    /// The routing prefix for reply subjects whose interest the other cluster may not know yet; gateways only.
     pub reply_prefix: Box<[u8]>,
-    /// The same connection as services and monitoring see who asks, for leafnodes.
+    /// The connection as a client, by which services and monitoring identify it; leafnodes only.
     pub peer: Option<Arc<ClientShared>>,
-    /// For a leafnode that may answer where it may not publish: what it is asked.
+    /// For a leafnode with response permissions: the reply subjects that it may respond to.
     pub answers: Option<Mutex<screen::Screen>>,
     /// For monitoring.
     pub shown: Shown,
 }
 
 impl Link {
-    /// The connection, as the rules of forwarding see it.
+    /// The connection in the form that the forwarding rules take.
     pub fn side(&self) -> Side {
         match self.kind {
             Kind::Router => Side::Route,
@@ -161,8 +162,8 @@ impl Link {
         }
     }
 
-    /// A request whose `Nats-Request-Info` names the account of this leafnode connection, with the name that
-    /// the account has on the hub (spec 05 §4.3); nothing for other messages.
+    /// For a request whose `Nats-Request-Info` names this leafnode connection's account, returns a copy that has
+    /// the account's name on the hub (spec 05 §4.3). Returns `None` for other messages.
     fn with_remote_account(
         &self,
         account: &Account,
@@ -185,8 +186,8 @@ impl Link {
         Some(OwnedMessage::with_rest(&header, rest))
     }
 
-    /// Stages a message in the connection's own protocol, for these queue groups too. Returns the bytes of
-    /// headers and body that go out, or nothing if the message does not.
+    /// Stages a message in the link's protocol, listing these queue groups. Returns the bytes of headers and body
+    /// sent, or `None` if the message is not sent.
     pub fn send(
         &self,
         stager: &mut Stager,
@@ -220,7 +221,7 @@ impl Link {
         let with_headers = message.header_len > 0 && self.headers;
         let skip = if with_headers { 0 } else { message.header_len };
         let size = message.len() - skip;
-        // A route tells the name of the leaf cluster that a message comes from.
+        // On a route, a message from a leafnode carries its origin cluster.
         let from_leaf =
             self.takes_origins && origin.kind == Kind::Leaf && !origin.cluster.is_empty();
         let verb = match (self.kind, from_leaf, with_headers) {
@@ -231,7 +232,7 @@ impl Link {
         let prefixed;
         let reply = match (self.kind, message.far_reply) {
             (Kind::Router, Some(far)) => far,
-            // A leafnode finds the way back by its hub.
+            // Keep the routing prefix: the leafnode's reply comes back through this hub.
             (Kind::Leaf, Some(far)) if self.hub => far,
             (Kind::Gateway, _)
                 if !message.reply.is_empty() && account.waits_newly(message.reply) =>
@@ -269,7 +270,7 @@ impl Link {
             return Some(size);
         }
         if renamed {
-            // What the receiver is to see stands behind the reply (spec 05 §4.3).
+            // The subject shown to subscribers follows the reply subject, after an `@` (spec 05 §4.3).
             let reply = [reply, b"@", message.subject].concat();
             reply_and_queues(out, &reply, queues);
         } else {
@@ -299,14 +300,14 @@ impl Link {
 
 /// Where the messages of another server's subscription go.
 pub struct Remote {
-    /// The connection that told of it.
+    /// The link that the subscription arrived on.
     pub link: Arc<Link>,
-    /// Members of the queue group that it stands for.
+    /// The number of remote queue group members that it represents.
     weight: AtomicU32,
 }
 
 impl Remote {
-    /// A subscription told of on that connection.
+    /// Creates the destination of a subscription that arrived on that link.
     pub fn new(link: Arc<Link>, weight: u32) -> Remote {
         Remote { link, weight: AtomicU32::new(weight) }
     }
@@ -316,7 +317,7 @@ impl Remote {
         self.weight.store(weight, Ordering::Relaxed);
     }
 
-    /// Members of the queue group that it stands for.
+    /// The number of remote queue group members that it represents.
     pub fn weight(&self) -> u32 {
         self.weight.load(Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! The connections to other servers, for whoever shows or counts them.
+//! The registry of links to other servers, for monitoring and lookups.
 
 use crate::core::delivery::Kind;
 use crate::core::peers::link::Link;
@@ -6,22 +6,22 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Those that are in use, by id.
+/// The registered links, by id.
 #[derive(Default)]
 pub struct Links(Mutex<BTreeMap<u64, Arc<Link>>>);
 
 impl Links {
-    /// A connection is in use now.
+    /// Registers a link.
     pub fn add(&self, link: Arc<Link>) {
         self.0.lock().insert(link.id, link);
     }
 
-    /// It has ended.
+    /// Removes a closed link.
     pub fn remove(&self, id: u64) {
         self.0.lock().remove(&id);
     }
 
-    /// All of a kind, by id.
+    /// All links of a kind, ordered by id.
     pub fn of_kind(&self, kind: Kind) -> Vec<Arc<Link>> {
         self.0.lock().values().filter(|link| link.kind == kind).cloned().collect()
     }
@@ -31,7 +31,7 @@ impl Links {
         self.0.lock().values().filter(|link| link.kind == kind).count()
     }
 
-    /// The one with that id.
+    /// The link with that id.
     pub fn get(&self, id: u64) -> Option<Arc<Link>> {
         self.0.lock().get(&id).cloned()
     }

@@ -1,4 +1,4 @@
-//! What delivery knows of MQTT: where a subscription's messages go, and how a device published one.
+//! The MQTT types that delivery needs: a subscription's receiver, and the QoS and flags of a published message.
 
 use super::ClientShared;
 use crate::core::account::Account;
@@ -44,7 +44,7 @@ pub const MESSAGES_PREFIX: &str = "$MQTT.msgs.";
 /// How a client has published a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Published {
-    /// How surely it was to arrive.
+    /// The QoS that it was published with.
     pub qos: QoS,
     /// It was published to be retained.
     pub retain: bool,

@@ -1,19 +1,19 @@
-//! What several documents show of tokens: of a user's, or of an account's.
+//! The fields of user and account JWTs that several monitoring documents show.
 
 use crate::base::format::is_default;
 use serde::Serialize;
 use std::time::SystemTime;
 
-/// A token and what it says of its bearer. What there is none of is left out.
+/// A JWT and selected claims. Empty fields are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct ShownToken {
-    /// The token itself, unless it is good for anyone who bears it.
+    /// The JWT itself, unless it is a bearer token.
     #[serde(skip_serializing_if = "is_default")]
     pub jwt: String,
     /// Who signed it.
     #[serde(skip_serializing_if = "is_default")]
     pub issuer_key: String,
-    /// The name for people.
+    /// The human-readable name.
     #[serde(skip_serializing_if = "is_default")]
     pub name_tag: String,
     /// Tags.

@@ -51,10 +51,10 @@ impl ServerCore {
         found.unwrap_or_else(|| self.global_account().clone())
     }
 
-    /// Makes the accounts those of the options.
+    /// Adds, changes and removes accounts to match the options.
     ///
     /// # Errors
-    /// The text for the operator; nothing has changed then.
+    /// Returns a message for the operator; nothing is changed then.
     pub fn configure_accounts(&self, options: &Options) -> Result<(), String> {
         let changes = self.accounts.configure(options)?;
         for unlinked in changes.unlinked {

@@ -17,12 +17,12 @@ pub const TOO_MANY_CONNECTIONS: &str = "maximum account active connections excee
 const CLIENTS_AT_A_TIME: usize = 1024;
 
 impl ServerCore {
-    /// Registers a client. `false` if there are as many as there may be.
+    /// Registers a client. Returns `false` if `max_connections` is reached.
     pub fn client_opened(&self, client: &Arc<ClientShared>) -> bool {
         let max = self.settings().max_connections;
         self.stats.total_connections.fetch_add(1, Ordering::Relaxed);
         let mut clients = self.clients.lock();
-        // One that is refused takes no place while it is being told so.
+        // A refused client is not registered, so it takes no slot while it is sent the error.
         let room = usize::try_from(max).is_ok_and(|max| clients.len() < max);
         if room {
             clients.insert(client.cid, client.clone());
@@ -30,7 +30,7 @@ impl ServerCore {
         room
     }
 
-    /// A client connection has ended.
+    /// Moves a closed client connection to the list of closed connections.
     pub fn client_closed(
         &self,
         client: &Arc<ClientShared>,
@@ -42,7 +42,7 @@ impl ServerCore {
         self.closed.lock().push(closed);
     }
 
-    /// A leafnode connection has ended.
+    /// Adds a closed leafnode connection to the list of closed connections.
     pub fn leafnode_closed(&self, leafnode: &Arc<ClientShared>, reason: ClosedState) {
         self.closed.lock().push(ClosedClient::new(leafnode, reason, &[]));
     }
@@ -95,8 +95,8 @@ impl ServerCore {
         over
     }
 
-    /// Closes the newest connections of an account that are beyond its limits, which are those of the whole
-    /// cluster. Other servers do the same, so that more may go than have to; they come back.
+    /// Closes the newest connections of an account that exceed its cluster-wide limits. Other servers do the same,
+    /// so more than necessary may be closed; those reconnect.
     pub fn expel_over_limit(&self, account: &Account) {
         let (limits, elsewhere) = (account.limits(), account.elsewhere.total());
         let leafnodes = account.leafnodes.load(Ordering::Relaxed);
@@ -118,7 +118,7 @@ impl ServerCore {
         }
     }
 
-    /// Tells the connections of an account, and parts of this server in it, that it has changed.
+    /// Notifies an account's clients and leafnodes that it has changed, and updates its shadow subscriptions.
     pub fn tell_account_changed(&self, account: &Arc<Account>) {
         account.renew_shadows();
         for client in account.client_ids().into_iter().filter_map(|cid| self.client(cid)) {

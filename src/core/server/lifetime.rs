@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// See the module.
+/// The server's threads and its shutdown state.
 #[derive(Default)]
 pub struct Lifetime {
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -25,7 +25,7 @@ impl Lifetime {
     /// Starts a thread that shutdown waits for.
     ///
     /// # Errors
-    /// When the system has no thread to give.
+    /// The system cannot create a thread.
     pub fn spawn(&self, name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
         self.add_thread(std::thread::Builder::new().name(name.to_owned()).spawn(run)?);
         Ok(())
@@ -40,7 +40,7 @@ impl Lifetime {
     pub fn add_inbox(&self, inbox: Arc<Inbox>) {
         self.inboxes.lock().push(inbox.clone());
         if self.is_shutting_down() {
-            // Shutdown may have looked for inboxes before this one was there.
+            // Shutdown may have closed the inboxes before this one was added.
             inbox.close();
         }
     }
@@ -102,7 +102,7 @@ impl Lifetime {
     pub fn join_threads(&self) {
         let threads = std::mem::take(&mut *self.threads.lock());
         for thread in threads {
-            // A thread that panicked has said so; the others are still to be waited for.
+            // A panic has already been printed; keep joining the other threads.
             let _ = thread.join();
         }
     }

@@ -51,7 +51,7 @@ pub struct Hooks {
     pub callouts: OnceLock<Box<dyn Callouts>>,
 }
 
-/// See the module.
+/// The core layer of the server.
 pub struct ServerCore {
     /// The log.
     pub log: Arc<Logger>,
@@ -63,7 +63,7 @@ pub struct ServerCore {
     pub stats: Stats,
     /// When the server was made.
     pub start: SystemTime,
-    /// The same, for measuring.
+    /// The start time on the monotonic clock.
     pub started: Instant,
     /// Connections to other servers.
     pub links: Links,
@@ -74,7 +74,7 @@ pub struct ServerCore {
     /// What the layers above do for this one.
     pub hooks: Hooks,
     options: RwLock<Arc<Options>>,
-    /// When they were loaded.
+    /// When the options were loaded.
     configured: RwLock<SystemTime>,
     settings: RwLock<Arc<Settings>>,
     info: RwLock<Arc<Info>>,
@@ -100,7 +100,7 @@ impl ServerCore {
     /// The core of a server that does not listen yet. The options' baseline is set and validated.
     ///
     /// # Errors
-    /// The text for the operator: the accounts do not fit together, or the system gives no randomness.
+    /// Returns a message for the operator if the accounts are inconsistent or the system provides no randomness.
     pub fn new(options: Arc<Options>, log: Arc<Logger>) -> Result<Arc<ServerCore>, String> {
         let seed = random_bytes::<SEED_BYTES>;
         let identity = ServerIdentity::from_seeds(seed()?, seed()?).map_err(|e| e.to_string())?;
@@ -171,7 +171,7 @@ impl ServerCore {
         *self.configured.read()
     }
 
-    /// The options in force were loaded then.
+    /// Records when the current options were loaded.
     pub fn set_configured(&self, at: SystemTime) {
         *self.configured.write() = at;
     }
@@ -186,7 +186,7 @@ impl ServerCore {
         self.info.read().clone()
     }
 
-    /// Changes what new connections are told of this server.
+    /// Changes the INFO that new connections get.
     pub(crate) fn change_info(&self, change: impl FnOnce(&mut Info)) {
         let mut info = self.info.write();
         let mut changed = Info::clone(&info);
@@ -204,10 +204,10 @@ impl ServerCore {
         self.address.get().copied()
     }
 
-    /// The client listener is open at `address`.
+    /// Records the address of the client listener.
     ///
     /// # Errors
-    /// When `client_advertise` is no address.
+    /// `client_advertise` is not a valid address.
     pub(crate) fn listens(&self, address: SocketAddr) -> Result<(), HostPortError> {
         let _ = self.address.set(address);
         let (host, port) = self.advertised(&self.options())?;
@@ -224,7 +224,7 @@ impl ServerCore {
         }
     }
 
-    /// Replaces the options and what follows from them, for connections to come (spec 02 §11.6).
+    /// Replaces the options and the settings derived from them, for new connections (spec 02 §11.6).
     pub(crate) fn replace_options(&self, options: Arc<Options>, authenticator: Arc<Authenticator>) {
         *self.settings.write() = Arc::new(Settings::from_options(&options));
         let auth_required = authenticator.required();
@@ -263,7 +263,7 @@ impl ServerCore {
         self.lifetime.is_shutting_down()
     }
 
-    /// The reactors' clocks begin now.
+    /// Records that the reactors' clocks start now.
     pub(crate) fn start_ticks(&self) {
         let _ = self.ticks_from.set(Instant::now());
     }

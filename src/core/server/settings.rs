@@ -12,9 +12,9 @@ pub struct Settings {
     pub auth_timeout_ms: u64,
     /// Longest argument of a control line in bytes.
     pub max_control_line: u32,
-    /// The same over WebSocket.
+    /// The authentication timeout of WebSocket clients, in milliseconds.
     websocket_auth_timeout_ms: u64,
-    /// The same with MQTT.
+    /// The authentication timeout of MQTT clients, in milliseconds.
     mqtt_auth_timeout_ms: u64,
     /// Largest payload in bytes, negative for no limit.
     pub max_payload: i64,
@@ -28,7 +28,7 @@ pub struct Settings {
     pub max_connections: i64,
     /// Time between PINGs in milliseconds.
     pub ping_interval_ms: u64,
-    /// The same over WebSocket.
+    /// The ping interval of WebSocket clients, in milliseconds.
     websocket_ping_interval_ms: u64,
     /// PINGs that may be unanswered.
     pub ping_max: i64,
@@ -50,9 +50,9 @@ pub struct Settings {
     pub allow_non_tls: bool,
     /// Time a client has for the TLS handshake, in milliseconds.
     pub tls_timeout_ms: u64,
-    /// The same with MQTT.
+    /// The TLS handshake timeout of MQTT clients, in milliseconds.
     mqtt_tls_timeout_ms: u64,
-    /// The same at the HTTP gateway.
+    /// The TLS handshake timeout of the HTTP gateway, in milliseconds.
     http_tls_timeout_ms: u64,
     /// Reading from streams needs the right to subscribe.
     pub read_permissions: bool,

@@ -18,7 +18,7 @@ pub struct KindCounters {
 }
 
 impl KindCounters {
-    /// Counts one; kinds that are parts of this server have no connections to count.
+    /// Increments the counter of that kind; internal clients are not counted.
     pub fn count(&self, kind: Kind) {
         let counter = match kind {
             Kind::Client => &self.clients,
