@@ -32,9 +32,9 @@ const QUEUED_BYTES: usize = 4 * 1024;
 const COPIED_BYTES: usize = 16 * 1024;
 /// Bytes that one write deadline covers (spec 01 §8.1: batches of at most 64 MiB).
 const DEADLINE_BATCH_BYTES: usize = 64 * 1024 * 1024;
-/// A producer is held back while a destination has more than this pending ...
+/// A producer is held back while a destination has more than this pending.
 pub const HOLD_ABOVE_BYTES: usize = 512 * 1024;
-/// ... until it has drained to this.
+/// A held producer resumes once the destination has drained to this.
 pub const HOLD_UNTIL_BYTES: usize = 128 * 1024;
 
 /// Bytes on their way out.
@@ -80,12 +80,12 @@ impl Chunk {
         }
     }
 
-    /// How many there are.
+    /// The number of bytes.
     pub fn len(&self) -> usize {
         self.bytes().len()
     }
 
-    /// Whether there are none.
+    /// Whether it has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -104,7 +104,7 @@ pub enum WriteMode {
     Owner = 1,
 }
 
-/// What became of a hand-over.
+/// The result of a hand-over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HandOver {
     /// Everything was written.
@@ -114,19 +114,19 @@ pub enum HandOver {
     /// This much is pending, and only the owner can write it: the caller is the owner and does so
     /// at its next opportunity, or has left it a note.
     Owner(usize),
-    /// The limit of pending bytes was exceeded by this hand-over: the connection is a slow consumer
-    /// and has been closed to further output. Said to exactly one caller.
+    /// This hand-over exceeded the limit of pending bytes: the connection is a slow consumer and takes no further
+    /// output. Exactly one caller gets this result.
     SlowConsumer,
     /// The connection does not take output any more.
     Closed,
 }
 
-/// What the write deadline's timer found.
+/// The result of checking the write deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeadlineCheck {
     /// Nothing is blocked any more: no timer needed.
     Clear,
-    /// Look again at this tick.
+    /// Check again at this tick.
     Again(u64),
     /// The deadline passed with this much pending, in this many chunks; whether any byte of the
     /// batch was written.
@@ -188,11 +188,11 @@ struct Queue {
     socket: Option<Arc<TcpStream>>,
     /// A write failed: the connection is broken.
     broken: Option<io::Error>,
-    /// Set from a deadline that passed until the owner has heard of the recovery.
+    /// Set from a missed deadline until the owner has taken the recovery.
     kept: Option<Box<Kept>>,
     /// Bytes written since the start, wrapping: how far a blocked batch got.
     written: usize,
-    /// What other connections have handed over since [`Egress::raise_fence`].
+    /// Output that other connections have handed over since [`Egress::raise_fence`].
     fenced: Option<Vec<Chunk>>,
     /// Counts the calls of [`Egress::raise_fence`], wrapping.
     fences: u32,
@@ -208,7 +208,7 @@ pub struct FenceMark {
 /// Limits of a connection's output.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Slow consumer above this many pending bytes; `usize::MAX` for links.
+    /// The connection is a slow consumer above this many pending bytes; `usize::MAX` for no limit.
     pub max_pending_bytes: usize,
     /// Write deadline in milliseconds.
     pub write_deadline_ms: u64,
@@ -240,14 +240,14 @@ pub struct Egress {
     queue: Mutex<Queue>,
 }
 
-/// Who hands output over.
+/// The role of the caller that hands output over.
 #[derive(Clone, Copy)]
 pub(crate) struct Giver {
     /// It may write to the socket.
     pub write: bool,
     /// It is on the owner's thread.
     pub owned: bool,
-    /// It is the connection itself, which no fence holds up.
+    /// The output is the connection's own, which passes any fence.
     pub is_connection: bool,
 }
 
@@ -383,9 +383,9 @@ impl Egress {
         if max_pending == usize::MAX { usize::MAX } else { max_pending / 4 * 3 }
     }
 
-    /// Takes over `staged` (left empty) of `bytes` bytes, and writes if nobody else is at it and
-    /// `write` is set. Otherwise the owner is to do it: `owned` says that the caller is the owner, so
-    /// that no note is needed. Written buffers go to `recycle`.
+    /// Takes the `bytes` bytes of `staged`, leaving it empty, and writes them if `write` is set and no other thread
+    /// is writing. Otherwise the owning reactor must write them; `owned` means that the caller is that reactor and
+    /// needs no note. Written buffers go to `recycle`.
     pub fn hand_over(
         &self,
         staged: &mut Staged,
@@ -398,7 +398,7 @@ impl Egress {
         self.take_over(staged, bytes, Giver { write, owned, is_connection: owned }, now, recycle)
     }
 
-    /// The same, where the owner's thread may hand over for another connection.
+    /// Like `hand_over`, but the owner's thread may also be handing over for another connection.
     pub(crate) fn take_over(
         &self,
         staged: &mut Staged,
@@ -644,8 +644,7 @@ impl Egress {
         }
     }
 
-    /// The owner's part: writes what is queued (after a writable event or a flush note). `wrote` is
-    /// told how much of a blocked batch went out.
+    /// Writes what is queued. The owner calls this after a writable event or a flush note.
     pub fn flush(&self, now: u64, recycle: &mut dyn FnMut(Vec<u8>)) -> HandOver {
         let mut q = self.queue.lock();
         q.flush_noted = false;
@@ -691,7 +690,7 @@ impl Egress {
             return 0;
         }
         if q.chunks.is_empty() {
-            // The last look of each flush: an idle connection keeps no memory for its queue.
+            // Every flush ends here: free the queue's memory, so that an idle connection keeps none.
             q.chunks = VecDeque::new();
             return 0;
         }
@@ -724,7 +723,7 @@ impl Egress {
         bytes
     }
 
-    /// What [`Egress::take`] gave has another length in the form in which it is written.
+    /// Adjusts the pending count when encoding has changed the length of what [`Egress::take`] returned.
     pub(crate) fn recount(&self, taken: usize, encoded: usize) {
         if encoded >= taken {
             self.pending.fetch_add(encoded - taken, Ordering::Relaxed);
@@ -780,7 +779,7 @@ impl Egress {
         }
     }
 
-    /// The deadline's timer fired.
+    /// Checks the write deadline when its timer fires.
     pub fn check_deadline(&self, now: u64) -> DeadlineCheck {
         let mut q = self.queue.lock();
         let Some(b) = &q.blocked else {
@@ -838,8 +837,8 @@ impl Egress {
         deadline
     }
 
-    /// Asks for a [`Note::Resume`] to `waiter` once this queue has drained. `false` if there is
-    /// nothing to wait for, or no use in it.
+    /// Requests a [`Note::Resume`] to `waiter` once this queue has drained. Returns `false` if it is closed,
+    /// already drained or lagging.
     pub fn wait_for_drain(&self, waiter: &Arc<Mailbox>, token: Token) -> bool {
         if self.lagging.load(Ordering::Relaxed) && !self.is_gated() {
             return false;
@@ -854,10 +853,9 @@ impl Egress {
         true
     }
 
-    /// A producer was held back for this connection and it drained less than expected: nobody is
-    /// held back for it again until its queue has drained, or is so full that going on at full
-    /// speed would cost the connection (spec 01 §8.3). A client that merely got no processor for a
-    /// moment would otherwise be closed as a slow consumer.
+    /// Marks a connection that drained too slowly while a producer was held for it. No producer is held for it
+    /// again until its queue has drained or is nearly full (spec 01 §8.3). The second case keeps a client that
+    /// merely missed its CPU time from being closed as a slow consumer.
     pub fn mark_lagging(&self) {
         self.lagging.store(true, Ordering::Relaxed);
     }
@@ -873,7 +871,7 @@ impl Egress {
         }
     }
 
-    /// Why a write failed, if one did; said once.
+    /// Takes the error of a failed write, if any.
     pub fn take_write_error(&self) -> Option<io::Error> {
         self.queue.lock().broken.take()
     }
@@ -908,9 +906,8 @@ impl Egress {
     }
 }
 
-/// Queues what cannot be written now. A reader that has stopped can have thousands of small messages
-/// waiting: they are put together, so that they take the memory of their bytes and not of as many staging
-/// buffers.
+/// Queues what cannot be written now. A stalled reader can have thousands of small messages waiting, so they are
+/// coalesced instead of each keeping a staging buffer.
 fn queue(chunks: &mut VecDeque<Chunk>, staged: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>)) {
     for chunk in staged.drain(..) {
         let Chunk::Owned(buffer) = chunk else {
@@ -952,7 +949,7 @@ pub(crate) enum WriteResult {
 }
 
 impl WriteResult {
-    /// A socket that takes nothing although it is offered something is as good as closed.
+    /// Treats a write of zero bytes as a closed connection.
     fn nothing_taken() -> WriteResult {
         WriteResult::Broken(io::ErrorKind::WriteZero.into())
     }

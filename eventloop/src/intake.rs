@@ -1,18 +1,17 @@
 //! Queues inside the process as destinations: what one thread stages for another part of the
 //! application is handed over in batches, like the bytes for a connection.
 //!
-//! A [`Stager`](crate::Stager) collects one batch for each [`Intake`] while a read batch is worked
-//! on, and gives it away with everything else it hands over: one lock and at most one wake-up a
-//! batch. An intake that is full says so, and the connections whose input filled it are not read
-//! until it has room again. Unlike an egress queue it is waited for as long as it takes: its owner
-//! is a thread of this process, not a peer that may be slow for ever.
+//! A [`Stager`](crate::Stager) collects one batch for each [`Intake`] during a read batch, and hands it over with
+//! everything else: one lock and at most one wake-up per batch. When an intake is full, the connections whose input
+//! filled it are not read until it has room again. Unlike for an egress queue, this wait has no time limit: the
+//! owner is a thread of this process, not a peer that may stay slow forever.
 
 use crate::Token;
 use crate::mailbox::{Mailbox, Note};
 use std::any::Any;
 use std::sync::Arc;
 
-/// What an application queue takes in one hand-over. Its type is the queue's own affair.
+/// The batch that an intake receives in one hand-over. The intake chooses its concrete type.
 pub type Parcel = Box<dyn Any + Send>;
 
 /// A queue of the application that messages are staged for.
@@ -20,11 +19,11 @@ pub trait Intake: Send + Sync + 'static {
     /// An empty parcel, to be filled by the staging thread.
     fn parcel(&self) -> Parcel;
 
-    /// Takes a filled parcel over. Whether the queue is full now: who filled it should wait.
+    /// Takes a filled parcel. Returns whether the queue is now full, so that the producers should wait.
     fn hand_over(&self, parcel: Parcel) -> bool;
 
-    /// Remembers `waiter`, to be told by [`Waiter::resume`] once there is room. `false` if there is
-    /// room already, or nothing is taken any more.
+    /// Stores `waiter`, to call [`Waiter::resume`] once there is room. Returns `false` if there is room already or
+    /// the queue is closed.
     fn wait_for_room(&self, waiter: Waiter) -> bool;
 }
 
@@ -39,7 +38,7 @@ impl Waiter {
         Waiter { mailbox, token }
     }
 
-    /// There is room: the connection is read again.
+    /// Resumes reading the connection.
     pub fn resume(self) {
         self.mailbox.note(Note::Room(self.token));
     }

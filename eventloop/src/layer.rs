@@ -6,13 +6,12 @@
 //! egress queue goes down through them as chunks, so that payload need not be copied. Only the
 //! owner writes a connection that has layers ([`WriteMode::Owner`](crate::WriteMode::Owner)).
 //!
-//! TLS is no [`Layer`]: it has a handshake that may move to another thread, and working memory that
-//! belongs to the reactor. A connection without layers pays for them with one look at an empty
-//! option a read and a flush.
+//! TLS is not a [`Layer`]: its handshake may move to another thread, and its working memory belongs to the reactor.
+//! A connection without layers pays one check of an empty option per read and per flush.
 //!
 //! Invariants:
-//! - chunks leave the egress queue only when everything encoded before is written, so that what
-//!   waits encoded is bounded by [`FLUSH_BYTES`] and one chunk;
+//! - chunks leave the egress queue only when everything encoded before is written, so that pending encoded output
+//!   is bounded by [`FLUSH_BYTES`] plus one chunk;
 //! - the egress queue counts encoded bytes as pending, from the moment they are encoded.
 
 use crate::egress::{Chunk, Egress, Staged, WriteResult, write_chunks};
@@ -27,49 +26,48 @@ const FLUSH_BYTES: usize = 256 * 1024;
 /// much takes a few milliseconds.
 pub(crate) const TURN_BYTES: usize = 1024 * 1024;
 
-/// What became of received bytes.
+/// The result of decoding received bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Decoded {
     /// Bytes for the next layer, from the front of the buffer.
     pub filled: usize,
-    /// The layer holds more that found no room: it wants to be called again with nothing received.
+    /// The layer holds decoded bytes that did not fit, and must be called again with nothing received.
     pub more: bool,
-    /// The layer has something to say to the peer: [`Layer::encode`] is to be called soon.
+    /// The layer has output for the peer: call [`Layer::encode`] soon.
     pub answers: bool,
-    /// The peer has said goodbye: behind these bytes comes nothing.
+    /// The peer has closed the stream; no bytes follow these.
     pub ended: bool,
 }
 
-/// What the peer is told when the state machine closes the connection. What a layer makes of it is
-/// its own affair.
+/// The close code and reason for the peer, when the state machine closes the connection. Each layer decides how to
+/// send it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Farewell {
-    /// A number for the peer's software.
+    /// A status code.
     pub code: u16,
-    /// A text for people.
+    /// A human-readable reason.
     pub reason: &'static str,
 }
 
-/// One layer; see the module.
+/// A transformation of a connection's bytes in both directions.
 pub trait Layer: Send {
-    /// The first `received` bytes of `buffer` came from below. Puts what they mean at the front of
-    /// `buffer`, all of which may be used.
+    /// Decodes the first `received` bytes of `buffer`, which came from the layer below, and puts the result at the
+    /// front of `buffer`. The whole buffer may be used.
     ///
     /// # Errors
-    /// The text for the log when the bytes mean nothing. What was decoded before the mistake must
-    /// have been given out already, with [`Decoded::more`] set; [`Layer::close`] tells the peer.
+    /// Returns a message for the log if the bytes are invalid. Bytes decoded before the error must be returned by
+    /// an earlier call, with [`Decoded::more`] set; [`Layer::close`] reports the error to the peer.
     fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, String>;
 
-    /// Turns the chunks of one flush, of which there may be none, into what goes down. Chunks that
-    /// are not needed any more go to `recycle`.
+    /// Encodes the chunks of one flush, possibly none, in place for the layer below. Chunks that are no longer
+    /// needed go to `recycle`.
     fn encode(&mut self, chunks: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>));
 
-    /// Everything has been encoded: appends what tells the peer that this is the end. Chunks that
-    /// still come are to be dropped.
+    /// Appends the layer's closing bytes, after everything else is encoded. Later chunks must be dropped.
     fn close(&mut self, farewell: &Farewell, chunks: &mut Staged);
 }
 
-/// What the peer sent made no sense to a layer.
+/// A layer rejected the peer's input.
 #[derive(Debug)]
 pub(crate) struct LayerError(pub(crate) String);
 
@@ -81,14 +79,14 @@ impl fmt::Display for LayerError {
 
 impl std::error::Error for LayerError {}
 
-/// What writing came to.
+/// The result of a flush.
 #[derive(Debug)]
 pub(crate) enum Flushed {
     /// Everything is written.
     Done,
     /// The socket is full.
     Full,
-    /// There is more, but others have waited long enough.
+    /// More is pending, but this connection's turn is over.
     Later,
     /// The connection is gone.
     Broken(io::Error),
@@ -101,7 +99,7 @@ pub(crate) struct Layers {
     stack: SmallVec<[Box<dyn Layer>; 1]>,
     /// Layers that hold decoded bytes, a bit each.
     unread: u32,
-    /// The peer's goodbye or mistake was seen, and is told when all decoded bytes were.
+    /// The peer's close or protocol error, reported after all decoded bytes have been passed on.
     end: Option<Result<(), Box<str>>>,
     farewell: Option<Box<Farewell>>,
     /// Encoded chunks that the socket did not take, and how much of the first one it did.
@@ -123,14 +121,14 @@ impl Layers {
         self.unread <<= 1;
     }
 
-    /// Whether the layers have bytes to give without anything being read.
+    /// Whether the layers have bytes or an end to return without reading the socket.
     pub(crate) fn has_unread(&self) -> bool {
         self.unread != 0 || self.end.is_some()
     }
 
-    /// Takes `received` bytes at the front of `buffer` up through the layers. Returns how many are
-    /// there then, and whether the layers have something to say; no bytes mean the end, unless the
-    /// error says that there are none yet.
+    /// Decodes `received` bytes at the front of `buffer` through all layers. Returns the decoded length, and
+    /// whether the layers have output for the peer. `Ok(0)` is the end of the stream, and `WouldBlock` means no
+    /// bytes yet.
     pub(crate) fn decode(
         &mut self,
         buffer: &mut [u8],
@@ -139,7 +137,7 @@ impl Layers {
         let mut answers = false;
         let (mut from, mut filled) = (0, received);
         if self.unread != 0 {
-            // What is higher up came first.
+            // Drain the highest layer first: its bytes are the oldest.
             debug_assert_eq!(received, 0);
             from = (u32::BITS - 1 - self.unread.leading_zeros()) as usize;
             self.unread &= !(1 << from);
@@ -184,7 +182,7 @@ impl Layers {
         }
     }
 
-    /// Ends the connection with these words, once everything queued is encoded.
+    /// Sets the close message to send once everything queued is encoded.
     pub(crate) fn say_farewell(&mut self, farewell: Farewell) {
         self.farewell = Some(Box::new(farewell));
     }
@@ -246,7 +244,7 @@ impl Layers {
             }
         }
         let mut encoded = 0;
-        // With nothing pending only the end may still have to be said, which takes no time.
+        // With nothing pending, only the close message can remain, which is cheap.
         while encoded < TURN_BYTES || egress.pending_bytes() == 0 {
             let mut chunks = Staged::new();
             encoded += self.take(egress, &mut chunks, recycle);

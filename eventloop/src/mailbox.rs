@@ -4,9 +4,9 @@
 //! that), so the notes are bounded by the connections. Application messages are bounded by their
 //! senders (accepted sockets, control commands).
 //!
-//! It also carries buffers the other way: what other threads staged and the reactor wrote goes back to
-//! them ([`Mailbox::take_spare`]). Without that a thread that stages for connections of another one
-//! would get fresh memory from the system for every batch.
+//! It also returns buffers: those that other threads staged and the reactor has written go back to them
+//! ([`Mailbox::take_spare`]). Otherwise a thread that stages for another reactor's connections would allocate for
+//! every batch.
 
 use crate::Token;
 use mio::Waker;
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// Buffers that wait for other threads, and the largest one worth keeping.
+/// The number of spare buffers kept for other threads, and the largest size worth keeping.
 const SPARES_KEPT: usize = 8;
 const SPARE_BYTES: usize = 256 * 1024;
 
@@ -42,7 +42,7 @@ pub struct Mailbox {
     /// Set while a wake-up is on its way, so that a burst costs one system call.
     woken: AtomicBool,
     spares: Mutex<Vec<Vec<u8>>>,
-    /// How many there are, to be looked at without the lock.
+    /// The number of spare buffers, readable without the lock.
     spare_count: AtomicUsize,
 }
 

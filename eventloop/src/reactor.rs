@@ -51,13 +51,13 @@ const ACCEPT_PAUSE_MAX_MS: u64 = 1000;
 /// A connection whose messages take longer than this to stage makes room for others, and goes on in the
 /// next pass: one message can go to thousands of subscribers.
 const TURN: Duration = Duration::from_millis(2);
-/// Bytes staged between two looks at the clock for that.
+/// The bytes staged between two checks of the turn's clock.
 const TURN_CHECK_BYTES: usize = 64 * 1024;
 /// Connections with output of a wide fan-out, or of other threads, that are written to in one pass.
 const FLUSHES_PER_PASS: usize = 256;
 /// How often a closing connection's remaining output is looked at, in ticks.
 const DRAIN_CHECK_TICKS: u64 = 5;
-/// Of what a peer left behind that has closed, this much of each buffer is shown to its state machine.
+/// How many unprocessed bytes of each buffer a state machine is shown when its peer hangs up.
 const LEFT_SHOWN_BYTES: usize = 16;
 /// An idle reactor frees its buffers after this many ticks.
 const TRIM_TICKS: u64 = 5_000;
@@ -83,12 +83,12 @@ pub enum Cause {
     Read(io::Error),
     /// The peer broke the TLS protocol, or its certificate was refused.
     Tls {
-        /// What the session says of it.
+        /// The session's error.
         error: rustls::Error,
-        /// The peer's hello was understood: what came before spoke TLS.
+        /// The peer's hello was understood, so it does speak TLS.
         greeted: bool,
     },
-    /// What the peer sent made no sense to a layer, which has told the peer so.
+    /// A layer rejected the peer's input, and has reported that to the peer.
     Layer(String),
     /// A write failed.
     Write(io::Error),
@@ -116,7 +116,7 @@ pub enum DeadlineAction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListenerId(pub u16);
 
-/// Slots are small numbers, unique among the open connections of all reactors.
+/// The allocator of slots: small numbers that are unique among the open connections of all reactors.
 #[derive(Default)]
 pub struct Slots(Mutex<(Vec<u32>, u32)>);
 
@@ -161,7 +161,7 @@ impl<'a> Input<'a> {
     pub fn slice(&mut self, start: usize, len: usize) -> Bytes {
         let shared = self.shared.get_or_insert_with(|| match self.source {
             Source_::Block(block) => block.share(),
-            // Only a buffer that is shared from the start is given as carried.
+            // Not reached: carried input is always created with `shared` set.
             Source_::Carried => Bytes::copy_from_slice(self.bytes),
         });
         shared.slice(start..start + len)
@@ -202,12 +202,11 @@ pub trait Service: Sized {
     fn accept_failed(&mut self, listener: ListenerId, error: &io::Error, pause: Duration);
     /// Bytes arrived.
     fn input(&mut self, conn: &mut Self::Conn, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken;
-    /// A step of a handshake that [`Io::start_tls_elsewhere`] began is to be made where it may wait;
-    /// then [`Core::resume_handshake`] is to be called. A connection whose handshake does not come
-    /// back waits for it until somebody closes it.
+    /// Requests a step of a handshake begun by [`Io::start_tls_elsewhere`]. The service must run it on a thread
+    /// that may block, then call [`Core::resume_handshake`]. Otherwise the connection waits until it is closed.
     fn handshake(&mut self, token: Token, handshake: Handshake);
 
-    /// The TLS handshake that [`Io::start_tls`] began has ended well.
+    /// The TLS handshake that [`Io::start_tls`] began has succeeded.
     fn secured(&mut self, conn: &mut Self::Conn, io: &mut Io<'_>, session: &rustls::CommonState);
     /// A timer of the connection came due. Timers fire at or after the tick they were armed for;
     /// one that no longer matters is ignored or armed again.
@@ -244,27 +243,26 @@ pub trait Service: Sized {
     fn closed(&mut self, conn: Self::Conn, io: &mut Io<'_>, cause: Cause);
     /// A message arrived.
     fn message(&mut self, core: &mut Core<Self>, message: Self::Message);
-    /// A pass of the loop ended, which took that long from the end of its wait: time to publish
-    /// counters.
+    /// A pass of the loop has ended, `took` after its poll returned. This is the time to publish counters.
     fn pass_ended(&mut self, took: Duration);
 }
 
 /// How a connection was held back for destinations that were nearly full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stall {
-    /// How long.
+    /// How long the stall lasted.
     pub lasted: Duration,
-    /// How long it would have been at most, if it was not the destinations that ended it.
+    /// The time limit, if the stall ended by timeout rather than by the destinations draining.
     pub timed_out: Option<Duration>,
 }
 
 #[derive(Default)]
 struct Held {
-    /// Queues of this process waited for that have no room yet.
+    /// The number of full intakes that it still waits for.
     rooms: usize,
     /// Since when, if a destination was nearly full.
     stalled: Option<Instant>,
-    /// Destinations waited for that have not answered yet.
+    /// The number of destinations that have not drained yet.
     outstanding: usize,
     until: u64,
     /// Each destination with what it had pending when the hold began.
@@ -291,12 +289,11 @@ struct Entry<C> {
     held: Option<Box<Held>>,
     /// Not read until the state machine resumes: it waits for an answer from another thread.
     paused: bool,
-    /// Its last messages went to so many connections that it is not read on before this many of
-    /// `Core::flushed` were written to.
+    /// After a wide fan-out, the connection is not read until `Core::flushed` reaches this count.
     fans_out_until: u64,
     drain_until: u64,
     tls: Option<Box<Tls>>,
-    /// What changes the bytes above that.
+    /// The layers above TLS.
     layers: Option<Box<Layers>>,
     /// Another thread has the session; nothing is read, and nothing may be written in the clear.
     tls_away: bool,
@@ -310,12 +307,12 @@ struct Listener {
     /// Accepting failed and is tried again when a timer fires, not when somebody connects.
     paused: bool,
     ready: bool,
-    /// The last connection got a descriptor that is kept from connections.
+    /// The last accepted connection got a reserved file descriptor.
     is_short: bool,
 }
 
 impl Listener {
-    /// Accepts a connection, unless that would take one more descriptor from `kept_from` up.
+    /// Accepts a connection, unless that would take a second reserved descriptor, from `kept_from` up.
     fn accept(&mut self, kept_from: RawFd) -> io::Result<(TcpStream, SocketAddr)> {
         if self.is_short {
             // The system gives the lowest number that is free.
@@ -346,7 +343,7 @@ pub struct Io<'a> {
     egress: &'a Arc<Egress>,
     socket: &'a TcpStream,
     layers: &'a mut Option<Box<Layers>>,
-    /// A layer was added, which may have something to say.
+    /// A layer was added and may have output.
     is_layered: bool,
     farewell: Farewell,
     close: Option<bool>,
@@ -359,12 +356,12 @@ pub struct Io<'a> {
     turn: Turn,
 }
 
-/// How long the connection has been at it.
+/// Measures the length of a connection's turn.
 #[derive(Default)]
 struct Turn {
-    /// The first look at the clock.
+    /// The time of the first clock check.
     began: Option<Instant>,
-    /// Bytes staged at the last look.
+    /// The bytes staged at the last clock check.
     looked_at_bytes: usize,
 }
 
@@ -394,7 +391,7 @@ impl Io<'_> {
     /// This side's address of the connection.
     ///
     /// # Errors
-    /// When the system does not tell.
+    /// The system call fails.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         self.socket.local_addr()
     }
@@ -421,15 +418,14 @@ impl Io<'_> {
         self.start_tls = Some(session.into());
     }
 
-    /// The same for a session whose handshake may wait: [`Service::handshake`] is given each step.
+    /// Like `start_tls`, for a handshake that may block: each step goes to [`Service::handshake`].
     pub fn start_tls_elsewhere(&mut self, session: impl Into<TlsSession>) {
         self.start_tls(session);
         self.tls_elsewhere = true;
     }
 
-    /// Puts a layer on top of those there are. What has been staged before goes out without it;
-    /// the bytes of the input that is being processed are not for it. The layer is asked soon whether it has
-    /// something to say, also if nothing is staged.
+    /// Adds a layer on top. It applies neither to output staged earlier nor to the input being processed. The layer
+    /// is flushed soon, even if nothing is staged.
     pub fn add_layer(&mut self, layer: Box<dyn Layer>) {
         self.hand_over_now();
         self.egress.set_mode(WriteMode::Owner);
@@ -446,7 +442,7 @@ impl Io<'_> {
         self.is_layered = true;
     }
 
-    /// What the layers tell the peer at the end, if the connection ends with a flush.
+    /// Sets the close message that the layers send if the connection closes with a flush.
     pub fn set_farewell(&mut self, farewell: Farewell) {
         self.farewell = farewell;
     }
@@ -488,8 +484,8 @@ impl Io<'_> {
         self.hand_over.heavy.is_empty() && !self.stager.has_full_intakes()
     }
 
-    /// Hands over what is staged so far, unless it is for this connection alone: what is staged
-    /// for the connection after this arrives when all that is on its way.
+    /// Hands over everything staged so far, unless it is all for this connection. Output staged for the connection
+    /// afterwards is thus sent after those deliveries.
     pub fn hand_over_others(&mut self) {
         if self.stager.has_others(self.egress) {
             self.hand_over_now();
@@ -528,15 +524,15 @@ pub struct Core<S: Service> {
     started: Instant,
     now: u64,
     ready: Vec<Token>,
-    /// Connections to be written to, a bounded number in each pass. Their queues see to it that each is
-    /// here about once.
+    /// Connections to flush, a bounded number in each pass. Their egress queues keep each from being listed more
+    /// than about once.
     to_flush: VecDeque<Token>,
-    /// How many were taken out of that since the start.
+    /// The number of entries taken from `to_flush` since the start.
     flushed: u64,
     /// Connections that staged something for queues of this process since the last hand-over.
     fillers: Vec<Token>,
     listeners: Vec<Option<Listener>>,
-    /// Connections take no descriptor from this one up.
+    /// File descriptors from this number up are reserved for other uses than connections.
     kept_from: RawFd,
     stop: bool,
     stop_when_drained: bool,
@@ -589,8 +585,8 @@ impl<S: Service> Core<S> {
         Ok(())
     }
 
-    /// Keeps descriptors from connections: those from `first` up are for the rest of the process. While
-    /// no lower one is free, accepting pauses as it does when there is none at all.
+    /// Reserves the file descriptors from `first` up for the rest of the process. While no lower one is free,
+    /// accepting pauses as if there were none at all.
     pub fn keep_descriptors(&mut self, first: RawFd) {
         self.kept_from = first;
     }
@@ -836,7 +832,7 @@ impl<S: Service> Core<S> {
         let rooms = entry.held.as_ref().map_or(0, |held| held.rooms);
         let mut held = Held { rooms, until, ..Held::default() };
         for (egress, bytes, gated) in log.heavy {
-            // A connection cannot wait for itself: it may be what has to be read to go on.
+            // A connection must not wait for itself: its output may drain only if its input is read.
             if Arc::ptr_eq(&egress, &entry.egress) {
                 continue;
             }
@@ -978,7 +974,7 @@ impl<S: Service> Core<S> {
             }
         }
         if entry.tls.is_some() || (flush && entry.layers.is_some()) {
-            // Without a flush an alert still tells the peer why, where the socket takes it.
+            // Even without a flush, try to send the TLS alert that tells the peer why.
             self.flush(token);
         }
         self.flush_own();
@@ -1026,7 +1022,7 @@ impl<S: Service> Core<S> {
         if elsewhere {
             tls.step_elsewhere();
         }
-        // What the state machine left unused before now; `feed` knows if this is about an input.
+        // Replay the input that the state machine left unused; `feed` does so for the input being processed.
         tls.replay(std::mem::take(&mut entry.carry));
         entry.carry_more = false;
         entry.egress.set_mode(WriteMode::Owner);
@@ -1036,8 +1032,8 @@ impl<S: Service> Core<S> {
         self.make_ready(token);
     }
 
-    /// Goes on with a connection whose handshake was taken a step further. Nothing happens if the
-    /// connection has ended meanwhile.
+    /// Resumes a connection after a handshake step on another thread. Does nothing if the connection has closed
+    /// meanwhile.
     pub fn resume_handshake(&mut self, service: &mut S, token: Token, handshake: Handshake) {
         let Some(entry) = self.entry(token).filter(|e| e.tls_away && e.conn.is_some()) else {
             return;
@@ -1054,7 +1050,7 @@ impl<S: Service> Core<S> {
         self.make_ready(token);
     }
 
-    /// Tells the state machine that the handshake has ended well.
+    /// Tells the state machine that the handshake has succeeded.
     fn secured(&mut self, service: &mut S, token: Token) {
         self.run(service, token, |service, conn, io, session| {
             if let Some(session) = session {
@@ -1093,7 +1089,7 @@ impl<S: Service> Core<S> {
             return;
         }
         let (pool, buffers) = (&mut self.stager.pool, &mut self.tls_buffers);
-        // What waits for the owner mostly comes from other threads, which go on needing buffers.
+        // These buffers mostly came from other threads, which will need buffers again.
         let mailbox = &self.mailbox;
         let mut recycle = |buffer| {
             if let Some(buffer) = mailbox.keep_spare(buffer) {
@@ -1221,7 +1217,7 @@ impl<S: Service> Core<S> {
             // A payload larger than a block is gathered in a buffer of its own, which grows with
             // what has really arrived, and is then shared as it is.
             if !feed_carried {
-                // What is wanted of a payload is known; the end of a long line is not.
+                // A payload's length is known; the length of a long line is not.
                 let target = if wanted > carried + 1 { wanted } else { carried + BLOCK_BYTES };
                 let limit = target.min((carried * 2).max(BLOCK_BYTES));
                 carry.resize(limit, 0);
@@ -1253,7 +1249,7 @@ impl<S: Service> Core<S> {
         // The freed buffer goes to the allocator: an idle connection holds none.
         drop(carry);
         let mut n = 0;
-        // Commands that were left come first: behind them the connection may have ended.
+        // Process leftover commands before reading, since the read may find the connection closed.
         if !feed_carried {
             match self.read_some(service, token, &socket, &mut room[carried..]) {
                 Some(got) => n = got,
@@ -1281,7 +1277,7 @@ impl<S: Service> Core<S> {
         }
     }
 
-    /// What was carried over has been used without a look at the socket, which may have more.
+    /// Schedules another read after carried input was processed without reading the socket.
     fn read_on(&mut self, token: Token) {
         if self.entry(token).is_some_and(|entry| entry.readable) {
             self.make_ready(token);
@@ -1329,7 +1325,7 @@ impl<S: Service> Core<S> {
         let established = tls.just_established();
         let handshaking = tls.session().is_handshaking();
         if established || handshaking || read.plaintext.is_err() {
-            // The session may have something to say: the handshake, an alert, new keys.
+            // The session may have output: handshake messages, an alert or a key update.
             self.flush(token);
         }
         if established {
@@ -1338,7 +1334,7 @@ impl<S: Service> Core<S> {
         self.read_result(service, token, read.plaintext, read.more)
     }
 
-    /// The same where there are layers. TLS has shaken hands before they were added.
+    /// Like `read_some`, for a connection with layers. Any TLS handshake was completed before they were added.
     fn read_layered(
         &mut self,
         service: &mut S,
@@ -1350,7 +1346,7 @@ impl<S: Service> Core<S> {
             self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)?;
         let layers = entry.layers.as_mut()?;
         let below = if layers.has_unread() {
-            // The socket is looked at when these bytes are used.
+            // Read the socket only after the layers' buffered bytes are consumed.
             TlsRead { plaintext: Ok(0), more: true, elsewhere: false }
         } else {
             let read = match &mut entry.tls {
@@ -1371,7 +1367,7 @@ impl<S: Service> Core<S> {
         };
         let received = below.plaintext.unwrap_or(0);
         let (read, answers) = layers.decode(into, received);
-        // Without a result the end of the stream may stand right behind what was read.
+        // If nothing was decoded, read again: the end of the stream may follow directly.
         let more = below.more || layers.has_unread() || read.is_err();
         if answers {
             self.flush(token);
@@ -1445,7 +1441,7 @@ impl<S: Service> Core<S> {
             tls.replay(rest.to_vec());
             return self.make_ready(token);
         }
-        // What was left early has not been looked at: anything may be enough for it.
+        // Input that was left early has not been parsed, so it may already hold a complete command.
         entry.wanted = if taken.more { 0 } else { taken.wanted };
         if !rest.is_empty() {
             let mut carry = Vec::new();
@@ -1469,7 +1465,7 @@ fn wall_nanos() -> u64 {
 /// default, which ends a drain without progress anyway.
 const DRAIN_LIMIT_TICKS: u64 = 10_000;
 
-/// A reactor: see the module.
+/// One event loop thread with its connections.
 pub struct Reactor<S: Service> {
     poll: Poll,
     core: Core<S>,

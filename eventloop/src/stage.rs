@@ -17,8 +17,8 @@ use std::sync::Arc;
 /// Above this many destinations in one hand-over, each reactor writes to its own connections
 /// instead of the staging thread writing to all of them.
 const WIDE_DESTINATIONS: usize = 32;
-/// Of the connections that the staging thread owns, so many are written to at once; the others follow bit
-/// by bit, so that those who wait for something else do not wait for thousands of writes.
+/// The most connections of the staging thread that are written to at once. The rest are flushed over the following
+/// passes, so that other work does not wait for thousands of writes.
 const WRITES_AT_ONCE: usize = 256;
 /// Once this much is staged it is handed over even in the middle of a read batch. It bounds the
 /// memory of a wide fan-out; a smaller budget costs more and smaller writes (128 B to 100
@@ -73,19 +73,19 @@ pub struct Stager {
     staged_bytes: usize,
     /// What is staged for queues of this process; a handful of them.
     parcels: Vec<(Arc<dyn Intake>, Parcel)>,
-    /// Something was staged for a queue since it was last asked.
+    /// Something was staged for an intake since the flag was last taken.
     touched_intake: bool,
     /// See [`Stager::keep_behind_fence`].
     meets_fence: bool,
-    /// Queues that were full after a hand-over, until somebody deals with it.
+    /// Intakes that were full after a hand-over, until the list is taken.
     full_intakes: SmallVec<[Arc<dyn Intake>; 2]>,
     mailbox: Option<Arc<Mailbox>>,
     /// Connections of this reactor whose transport has something to write.
     pub(crate) to_flush: Vec<Token>,
-    /// The same for what need not be written at once.
+    /// Connections of this reactor that can be flushed in a later pass.
     pub(crate) to_flush_later: Vec<Token>,
-    /// The time noted for what is handed over, in nanoseconds since the epoch. Whoever runs the
-    /// thread keeps it up to date; a reactor does so every pass.
+    /// The timestamp for deliveries, in nanoseconds since the epoch. The thread's owner keeps it current; a reactor
+    /// updates it every pass.
     pub wall_nanos: u64,
     /// The thread's buffers.
     pub pool: Pool,
@@ -110,7 +110,7 @@ impl Stager {
         }
     }
 
-    /// Bytes staged since the last hand-over, as far as [`Stager::account`] was told.
+    /// Bytes staged since the last hand-over, as reported to [`Stager::account`].
     pub fn staged_bytes(&self) -> usize {
         self.staged_bytes
     }
@@ -184,8 +184,8 @@ impl Stager {
         !self.parcels.is_empty() || self.stages.iter().any(|s| !Arc::ptr_eq(&s.egress, own))
     }
 
-    /// To be called with what is staged for another connection that may have a fence. It is then handed over at
-    /// the end of this turn: later it could not be told from that connection's own output, which passes.
+    /// Call this when staging for another connection that may have a fence. The output is then handed over at the
+    /// end of this turn; later it would be mistaken for that connection's own output, which passes the fence.
     #[inline]
     pub fn keep_behind_fence(&mut self, egress: &Egress) {
         self.meets_fence |= egress.is_fenced();
@@ -268,7 +268,7 @@ impl Stager {
             pool.put_staging(v);
         });
         if !giver.owned && matches!(outcome, HandOver::Pending(_)) {
-            // The buffers stay with the owner's thread, which has others to give back.
+            // The owner's thread keeps these buffers, so take one of its spares in exchange.
             if let Some(spare) = stage.egress.owner().take_spare() {
                 self.pool.put_staging(spare);
             }

@@ -8,8 +8,8 @@
 //!
 //! Invariants:
 //! - the session holds no plaintext between two calls, and every whole record has been processed;
-//! - the session is always shown the bytes it has not released, from their beginning: it keeps places
-//!   in them, and one that failed is not shown any at all;
+//! - the session is always given the bytes that it has not released, from their start, because it keeps offsets
+//!   into them; a failed session is given none;
 //! - plaintext leaves the egress queue only while nothing encrypted waits for the socket, so that
 //!   what waits encrypted is bounded by [`ENCRYPT_BYTES`] and the queue's own limits apply;
 //! - `unsettled` counts the plaintext behind the encrypted bytes that are not written yet.
@@ -69,7 +69,7 @@ trait Side {
         incoming: &'i mut [u8],
     ) -> UnbufferedStatus<'c, 'i, Self::Data>;
 
-    /// Whether something of its own waits to be encoded.
+    /// Whether the session has TLS records of its own to send.
     fn has_to_say(&self) -> bool;
 }
 
@@ -154,9 +154,9 @@ impl Decrypted<'_> {
     }
 }
 
-/// What processing the peer's bytes came to.
+/// The result of processing the peer's bytes.
 struct Processed {
-    /// Bytes that are done with.
+    /// The number of bytes consumed.
     used: usize,
     /// The peer has ended its side.
     ended: bool,
@@ -210,8 +210,8 @@ fn process<S: Side>(
             }
         };
         done.used += discard;
-        // A session that failed is asked for the alert that tells the peer, and for nothing else:
-        // while it has something to say it does not look at the bytes it failed on.
+        // After a failure, call the session only to get its alert: while it has output, it does not reread the
+        // bytes that it failed on.
         let more = if done.result.is_err() { side.has_to_say() } else { more };
         if !more {
             return done;
@@ -219,9 +219,9 @@ fn process<S: Side>(
     }
 }
 
-/// Puts what the session has to say by itself into `outgoing`, then lets `write` use its state for
-/// writing. `None` if the session does not write, or not any more. The session has to see what it
-/// holds of the peer's bytes each time: it knows messages in them by their places.
+/// Appends the session's own pending records to `outgoing`, then calls `write` with its traffic state. Returns
+/// `None` if the session cannot write. `incoming` must be passed each time, because the session keeps offsets into
+/// it.
 fn with_traffic<S: Side, R>(
     side: &mut S,
     incoming: &mut Vec<u8>,
@@ -238,7 +238,7 @@ fn with_traffic<S: Side, R>(
             }
             Ok(ConnectionState::EncodeTlsData(data)) => encode(data, outgoing),
             Ok(ConnectionState::TransmitTlsData(data)) => data.done(),
-            // Said once; whoever reads has been told.
+            // Reported only once, and the read path has already seen it.
             Ok(ConnectionState::PeerClosed) => {}
             _ => return None,
         }
@@ -275,7 +275,7 @@ fn encrypt<S: Side>(
 }
 
 fn close_notify<S: Side>(side: &mut S, incoming: &mut Vec<u8>, outgoing: &mut Outgoing) {
-    // A goodbye that cannot be said is no loss: the socket is closed all the same.
+    // A failed `close_notify` is harmless: the socket is closed anyway.
     let _ = with_traffic(side, incoming, outgoing, |traffic, outgoing| {
         let n = traffic.queue_close_notify(outgoing.room(RECORD_OVERHEAD_BYTES));
         outgoing.end += n.unwrap_or(0);
@@ -310,7 +310,7 @@ pub(crate) struct Tls {
     failed: Option<Error>,
     /// The session has failed: it is not used any more.
     dead: bool,
-    /// The peer is told that this is the end, once everything is written.
+    /// Send `close_notify` once everything is written.
     closing: bool,
     /// Steps of the handshake may wait, and are made on another thread.
     elsewhere: bool,
@@ -346,9 +346,9 @@ impl Handshake {
     }
 }
 
-/// What a read brought.
+/// The result of a TLS read.
 pub(crate) struct TlsRead {
-    /// Bytes of plaintext, none for the end of the stream, or why there are none.
+    /// The number of plaintext bytes, 0 for the end of the stream, or the error.
     pub plaintext: io::Result<usize>,
     /// Another read may bring more without another event.
     pub more: bool,
@@ -384,19 +384,19 @@ impl Tls {
         }
     }
 
-    /// Greets the peer, if that is for this side to do.
+    /// Starts the handshake, if this side is the client.
     pub(crate) fn greet(&mut self) {
         if let TlsSession::Client(_) = &self.session {
             self.process_alone();
         }
     }
 
-    /// Has the steps of the handshake made on another thread.
+    /// Makes the handshake steps run on another thread.
     pub(crate) fn step_elsewhere(&mut self) {
         self.elsewhere = true;
     }
 
-    /// Bytes that were read before the session began.
+    /// Sets the bytes that were read before the session began.
     pub(crate) fn replay(&mut self, bytes: Vec<u8>) {
         self.replay = !bytes.is_empty();
         self.incoming = bytes;
@@ -410,7 +410,7 @@ impl Tls {
         }
     }
 
-    /// Whether the handshake has just ended; says so once.
+    /// Returns `true` once, when the handshake has just completed.
     pub(crate) fn just_established(&mut self) -> bool {
         let now = !self.established && !self.session().is_handshaking();
         self.established |= now;
@@ -494,7 +494,7 @@ impl Tls {
             if self.ended {
                 return TlsRead::of(Ok(0), false);
             }
-            // Bytes came, if no plaintext: the end of the stream may stand right behind them.
+            // Bytes arrived but no plaintext; read again, since the end of the stream may follow directly.
             let more = more || read > 0;
             return TlsRead::of(Err(io::ErrorKind::WouldBlock.into()), more);
         }
@@ -519,13 +519,13 @@ impl Tls {
         n
     }
 
-    /// The same with the bytes that are kept, away from the reactor.
+    /// Processes the buffered bytes without the reactor's working memory.
     fn process_alone(&mut self) {
         let mut incoming = std::mem::take(&mut self.incoming);
         self.process(&mut incoming, &mut []);
     }
 
-    /// Says goodbye when everything queued is written.
+    /// Arranges to send `close_notify` when everything queued is written.
     pub(crate) fn close(&mut self) {
         self.closing = true;
     }
@@ -571,7 +571,7 @@ impl Tls {
                 buffers.outgoing.memory = memory;
             }
             if self.dead {
-                // Nothing can be encrypted any more; whoever reads reports why.
+                // Nothing can be encrypted any more; the read path reports the error.
                 return Flushed::Done;
             }
             if self.session().is_handshaking() {
@@ -581,7 +581,7 @@ impl Tls {
             if self.staged.is_empty() {
                 match &mut layers {
                     None => egress.take(&mut self.staged, usize::MAX),
-                    // With nothing pending only the end may still have to be said.
+                    // With nothing pending, only the close message can remain.
                     Some(_) if encoded >= TURN_BYTES && egress.pending_bytes() > 0 => {
                         return Flushed::Later;
                     }
