@@ -10,11 +10,11 @@ use std::io;
 pub enum StartError {
     /// A listener could not be opened; the text is what the reference prints.
     Listen(ListenError),
-    /// The accounts do not fit together; the text is what the reference prints.
+    /// The accounts are inconsistent; the text is what the reference prints.
     Accounts(String),
     /// The monitoring port cannot be served.
     Monitor(MonitorError),
-    /// `client_advertise` is no address.
+    /// `client_advertise` is not a valid address.
     Advertise(String, HostPortError),
     /// TLS is configured in a way that cannot work.
     Tls(String),
@@ -57,7 +57,7 @@ impl std::fmt::Display for StartError {
 }
 
 impl StartError {
-    /// What to do about it.
+    /// A hint for the operator on how to fix the error.
     pub fn hint(&self) -> Option<String> {
         match self {
             StartError::Listen(e) => e.hint("-p, or `port` in the configuration"),

@@ -1,4 +1,4 @@
-//! How the process was started: what a reload needs to know again, and the ports file.
+//! The process's command line, which a reload evaluates again, and the ports file.
 
 use super::Server;
 use crate::base::process::errno::PathError;
@@ -14,12 +14,12 @@ pub struct Launch {
     pub arguments: Vec<String>,
     /// The program's name.
     pub argv0: String,
-    /// The ports file that is there.
+    /// The path of the ports file, once it is written.
     ports_file: Mutex<Option<PathBuf>>,
 }
 
 impl Launch {
-    /// A process started like that.
+    /// Records the command line of the process.
     pub fn new(arguments: Vec<String>, argv0: String) -> Launch {
         Launch { arguments, argv0, ports_file: Mutex::new(None) }
     }

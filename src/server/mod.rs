@@ -30,7 +30,7 @@ pub struct Server {
     /// Held during a reload.
     reloading: Mutex<()>,
     launch: OnceLock<Launch>,
-    /// Where claims of accounts come from, until the desk takes it over.
+    /// The account resolver, until its thread takes it over.
     resolver: Mutex<Option<Resolver>>,
     /// The system account's claims are still to be fetched.
     bootstraps: bool,
@@ -86,7 +86,7 @@ impl Server {
         self.launch.get()
     }
 
-    /// Says how the process was started.
+    /// Records how the process was started.
     pub fn set_launch(&self, launch: Launch) {
         // A process is started once.
         let _ = self.launch.set(launch);

@@ -190,10 +190,10 @@ impl Server {
         self.lifetime.spawn("leafnodes", move || leafnodes.keep_time(&server))
     }
 
-    /// The first remotes have been configured by a reload.
+    /// Starts leafnode support when a reload configures the first remotes.
     ///
     /// # Errors
-    /// The text for the operator.
+    /// Returns a message for the operator.
     pub fn become_leafnode(self: &Arc<Server>, options: &Options) -> Result<(), String> {
         if let Some(leafnodes) = Leafnodes::new(self, options, None)? {
             let _ = self.leafnodes.set(Arc::new(leafnodes));
@@ -202,7 +202,7 @@ impl Server {
         Ok(())
     }
 
-    /// An operator who has switched off all checks hears of it at every start.
+    /// Warns that certificate verification is disabled for this kind of link.
     pub(super) fn warn_of_insecure_links(&self, what: &str, insecure: bool) {
         if insecure {
             self.log.warnf(format_args!(

@@ -7,29 +7,29 @@ use crate::core::auth::Authenticator;
 use parking_lot::MutexGuard;
 use std::sync::Arc;
 
-/// What comes in the place of what a server has.
+/// The new options, and the TLS configurations and authenticator built from them.
 pub struct Replacement {
     /// The options, with their baseline set and validated.
     pub options: Arc<Options>,
-    /// TLS for the handshakes to come.
+    /// The client port's TLS configuration for new handshakes.
     pub tls: Option<Arc<ServerTls>>,
-    /// The same for clients over WebSocket.
+    /// The WebSocket port's TLS configuration.
     pub websocket_tls: Option<Arc<ServerTls>>,
-    /// The same for clients of MQTT.
+    /// The MQTT port's TLS configuration.
     pub mqtt_tls: Option<Arc<ServerTls>>,
-    /// The same for the HTTP gateway.
+    /// The HTTP gateway's TLS configuration.
     pub http_tls: Option<Arc<ServerTls>>,
     /// Who may connect.
     pub authenticator: Arc<Authenticator>,
 }
 
 impl Server {
-    /// Waits for its turn to reload.
+    /// Takes the lock that serialises reloads.
     pub fn begin_reload(&self) -> MutexGuard<'_, ()> {
         self.reloading.lock()
     }
 
-    /// Replaces options and all that follows from them, for connections to come.
+    /// Replaces the options and everything built from them, for new connections.
     pub fn replace(&self, new: Replacement) {
         self.replace_options(new.options.clone(), new.authenticator);
         self.replace_tls(new.tls);

@@ -37,7 +37,7 @@ impl Server {
                 .upgrade()
                 .map_or_else(|| Err("server has stopped".to_owned()), |server| reload(&server))
         }));
-        // First, so that the rest of the start can be watched.
+        // Start monitoring first, so that the rest of the startup can be observed.
         if let Some((port, thread)) = monitoring::start(self).map_err(StartError::Monitor)? {
             self.lifetime.add_thread(thread);
             let _ = self.monitor.port.set(port);
@@ -123,7 +123,7 @@ impl Server {
             self.lifetime.spawn(&format!("reactor-{index}"), move || {
                 let mut worker = Worker::new(server.clone(), index);
                 if let Err(e) = reactor.run(&mut worker) {
-                    // Only a poll that fails for good ends here: its connections are lost.
+                    // Only a permanent poll failure gets here; the reactor's connections are lost.
                     server.log.errorf(format_args!("Reactor {index} failed: {e}"));
                 }
             })?;
@@ -176,7 +176,7 @@ impl Server {
         Ok(())
     }
 
-    /// Keeps the status of the certificates fresh, where it is handed out.
+    /// Starts refreshing the OCSP staples of these TLS configurations.
     pub fn start_staples(self: &Arc<Server>, of: &[Arc<ServerTls>]) {
         for staple in of.iter().filter_map(|tls| tls.staple.as_ref()) {
             let server = self.clone();
@@ -186,7 +186,7 @@ impl Server {
         }
     }
 
-    /// Says every second how many connections the limit of TLS handshakes has rejected, if any.
+    /// Logs every second how many connections the TLS handshake rate limit has rejected, if any.
     fn report_tls_rejections(&self) {
         let Some(rate) = self.tls_rate() else { return };
         while !self.lifetime.sleep_unless_stopped(Duration::from_secs(1)) {
@@ -199,7 +199,7 @@ impl Server {
         }
     }
 
-    /// Notes the traffic for the status page, and takes certificates that are new.
+    /// Runs the `upkeep` thread: samples traffic for the status page, and picks up renewed certificates.
     fn look_around(self: &Arc<Server>) {
         let mut certificates = CertificateFiles::default();
         loop {

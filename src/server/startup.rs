@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Whether a password stands in the configuration as it is.
+/// Whether the configuration has a password in plain text.
 fn has_plaintext_password(o: &Options) -> bool {
     let plain = |password: &Secret| !banner::is_bcrypt(password.expose());
     let maps_certificates = o.tls.as_ref().is_some_and(|tls| tls.verify_and_map);
@@ -56,7 +56,7 @@ pub fn log_options(o: &Options) -> LogOptions {
     }
 }
 
-/// What the signal thread works on; signals that come before the server exists wait for it.
+/// The target of the signal thread. Signals that arrive before the server exists are queued.
 #[derive(Default)]
 struct Target {
     server: Option<Arc<Server>>,
@@ -76,7 +76,7 @@ fn obey(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
         }
         ServerSignal::User2 => {
             let server = server.clone();
-            // Later signals must be heard while the clients are being closed.
+            // Use another thread, so that later signals are handled while the clients are being closed.
             let thread = std::thread::Builder::new().name("lame-duck".to_owned());
             if let Err(e) = thread.spawn(move || server.lame_duck_shutdown()) {
                 log.errorf(format_args!("Lame duck mode could not be entered: {e}"));
@@ -94,7 +94,7 @@ fn obey(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
 /// not set yet; `launch` says how the process was started.
 ///
 /// # Errors
-/// How the process ends when the server cannot start.
+/// Returns the exit status and message if the server cannot start.
 pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     options.set_baseline();
     validate(&mut options, &VerifiedClaims).map_err(|e| refused(&e, &options))?;
@@ -170,13 +170,13 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Where systemd lets a service write files of a kind; it names the place in a variable.
+/// Returns a hint that names the directory which systemd provides in this environment variable, if it is set.
 fn own_directory(variable: &str) -> Option<String> {
     let directory = std::env::var(variable).ok().filter(|directory| !directory.is_empty())?;
     Some(format!("systemd lets this service write such a file to {directory}"))
 }
 
-/// Options that no server is started with.
+/// Builds the exit for options that failed validation.
 fn refused(why: &str, options: &Options) -> Exit {
     let file = &options.config_file;
     if file.is_empty() {
@@ -185,14 +185,14 @@ fn refused(why: &str, options: &Options) -> Exit {
     Exit::failure(&format!("{why}\n  nats-server -t -c {file} tells where, and what else is wrong"))
 }
 
-/// Logs why the start failed; the log has said it all.
+/// Logs why startup failed, and returns an exit without a further message.
 fn fatal(log: &Logger, text: &str) -> Exit {
-    // A start that failed ends the process, wherever the line went.
+    // A failed start ends the process, whatever the log's destination.
     let (AfterFatal::Exit | AfterFatal::Continue) = log.fatalf(format_args!("{text}"));
     Exit { code: 1, ..Exit::default() }
 }
 
-/// Logs who starts.
+/// Logs the startup banner with the server's name and id.
 fn introduce(server: &Server, options: &Options, log: &Logger) {
     let info = server.info();
     let flags: Vec<(String, bool)> =
@@ -216,7 +216,7 @@ fn say(log: &Logger, lines: Vec<banner::Line>) {
     }
 }
 
-/// Logs what the configuration gives reason to say.
+/// Logs the notices and warnings about the configuration.
 fn announce(server: &Server, options: &Options, log: &Logger) {
     let file = (!options.config_file.is_empty())
         .then_some((options.config_file.as_str(), options.config_digest.as_str()));

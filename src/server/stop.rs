@@ -14,7 +14,7 @@ impl Server {
             return self.wait_for_shutdown();
         }
         self.log.noticef(format_args!("Initiating Shutdown..."));
-        // Connections are closed after that, so that those who listen hear of it.
+        // Before closing connections, so that subscribers still receive the shutdown event.
         if let Some(system) = self.system() {
             system.shut_down();
         }
@@ -35,8 +35,7 @@ impl Server {
         if let Some(gateways) = self.gateways() {
             gateways.stop();
         }
-        // What they still say reaches connections that are there: JetStream tells those that wait for
-        // messages.
+        // Stop services while connections are still open: JetStream notifies waiting pull requests.
         self.stop_jetstream();
         self.lifetime.close_inboxes();
         self.reactors.tell_all(|| Message::Shutdown);
@@ -68,7 +67,7 @@ impl Server {
             system.lame_duck();
         }
         self.reactors.tell_all(|| Message::LameDuck);
-        // First, so that a kill at the end of a short grace period finds nothing led here.
+        // Do this first, so that the server leads no group if it is killed after a short grace period.
         self.hand_over_leadership();
         if let Some(cluster) = self.cluster() {
             cluster.lame_duck(self);

@@ -1,5 +1,5 @@
-//! New certificates are in use as soon as their files have changed: whoever renews them need not ask
-//! for a reload, as the reference wants it.
+//! Reloads certificates as soon as their files change. Unlike with the reference, renewing them needs no
+//! configuration reload.
 
 use super::{made_http_tls, made_mqtt_tls, made_websocket_tls, make_tls, restart_ocsp};
 use crate::base::config::environment::ProcessEnvironment;
@@ -9,19 +9,19 @@ use crate::server::{Replacement, Server};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
-/// What tells one state of a file from another, without its content: device, inode, size and time of
-/// the last change in seconds and nanoseconds. `None` if it is not there.
+/// Identifies a version of a file without reading it: device, inode, size, and modification time in seconds and
+/// nanoseconds. `None` if the file is missing.
 type Stamp = Option<(u64, u64, u64, i64, i64)>;
 
-/// Looks at the files of the `tls {}` blocks for clients.
+/// Watches the files of the client-facing `tls {}` blocks.
 #[derive(Debug, Default)]
 pub struct CertificateFiles {
     seen: Vec<Stamp>,
 }
 
 impl CertificateFiles {
-    /// Takes new certificates, keys and authorities, if the files have changed since the last call.
-    /// What cannot be used is told of once, and the old ones stay.
+    /// Loads new certificates, keys and CAs if the files have changed since the last call. Unusable files are
+    /// logged once, and the old certificates stay in use.
     pub fn follow(&mut self, server: &Arc<Server>) {
         let now: Vec<Stamp> = blocks(&server.options()).flat_map(files).map(stamp).collect();
         if now == self.seen {
@@ -55,7 +55,7 @@ fn stamp(file: &str) -> Stamp {
     Some((found.dev(), found.ino(), found.size(), found.mtime(), found.mtime_nsec()))
 }
 
-/// Reads the files again. Tells whether they say anything new.
+/// Reads the files again and applies them. Returns whether their content changed.
 fn renew(server: &Arc<Server>) -> Result<bool, String> {
     let _one_at_a_time = server.begin_reload();
     let old = server.options();
@@ -69,7 +69,7 @@ fn renew(server: &Arc<Server>) -> Result<bool, String> {
     if blocks(&old).eq(blocks(&new)) {
         return Ok(false);
     }
-    // What did not change stays, so that sessions can be resumed.
+    // Keep an unchanged configuration, so that TLS sessions can be resumed.
     let tls = match new.tls == old.tls {
         true => server.tls(),
         false => make_tls(server, new.tls.as_ref(), &new)?,

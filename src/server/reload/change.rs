@@ -1,10 +1,10 @@
-//! One option that has changed, and what the log says of it (spec 02 §11.5).
+//! A changed option, and its lines in the log (spec 02 §11.5).
 
 use crate::base::config::options::{LogFormat, Options};
 use crate::base::config::text::{duration, float, quote_list};
 use jetstream::text::friendly_bytes;
 
-/// A change that a running server takes over.
+/// A change that a running server can apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each is named as its option")]
 pub enum Change {
@@ -64,7 +64,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// Whether the log has to be made anew.
+    /// Whether the log must be reopened.
     pub fn concerns_log(&self) -> bool {
         matches!(
             self,

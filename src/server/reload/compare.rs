@@ -1,12 +1,11 @@
-//! Which options changed, and whether a running server can take them over (spec 02 §11.3, §11.4).
+//! Finds the changed options, and checks that a running server can apply them (spec 02 §11.3, §11.4).
 //!
-//! Pure: two options in, changes or the reference's refusal out. Options are looked at in the
-//! reference's order, because the first that cannot be changed is the one the operator is told of.
+//! A pure function from old and new options to the changes or the reference's error. Options are compared in the
+//! reference's order, because only the first unsupported change is reported.
 //!
-//! Where this differs from the reference: a missing `proxies {}` block counts as an empty list
-//! (the reference crashes when the block comes or goes), and of blocks of which nothing can be
-//! changed the refusal names the field, where the reference prints both blocks with addresses of
-//! memory in them.
+//! Differences from the reference: a missing `proxies {}` block counts as an empty list (the reference crashes when
+//! the block is added or removed). For a block that cannot be changed, the error names the field; the reference
+//! prints both blocks, including memory addresses.
 
 use super::change::Change;
 use crate::base::advertise::parse_host_port;
@@ -20,7 +19,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::time::Duration;
 
-/// What a running server has, where the options in force do not tell.
+/// Facts about the running server that its options do not show.
 #[derive(Clone, Copy, Debug)]
 pub struct Running {
     /// The port that clients connect to.
@@ -29,7 +28,7 @@ pub struct Running {
     pub jetstream: bool,
 }
 
-/// The refusal of a change.
+/// Formats the error for an unsupported change.
 fn refused(field: &str, old: impl Display, new: impl Display) -> String {
     format!("config reload not supported for {field}: old={old}, new={new}")
 }
@@ -112,10 +111,10 @@ fn handshake(tls: &TlsOptions) -> TlsOptions {
     }
 }
 
-/// What has changed, in the reference's order. The baseline of both is set, and `new` is validated.
+/// Lists the changes in the reference's order. Both options must have their baseline set, and `new` must be validated.
 ///
 /// # Errors
-/// The text for the operator, naming the first change that a running server cannot take over.
+/// Returns a message for the operator that names the first unsupported change.
 pub fn compare(old: &Options, new: &Options, running: Running) -> Result<Vec<Change>, String> {
     let mut changes = Vec::new();
     listening(old, new, running, &mut changes)?;
@@ -194,7 +193,7 @@ fn authentication(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Re
     if by_nkey(old) != by_nkey(new) {
         changes.push(Change::Nkeys);
     }
-    // Users and accounts are never compared: every reload looks at all connections again.
+    // Users and accounts are not compared: every reload rechecks all connections.
     changes.push(Change::Users);
     changes.push(Change::Accounts);
     if old.no_auth_user != new.no_auth_user {
@@ -325,7 +324,8 @@ fn links(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), 
     if was.port != is.port && !is.port.is_random() {
         return Err(leafnode("Port", &was.port, &is.port));
     }
-    // Remotes come and go. What holds for leafnodes that connect is agreed on when they do.
+    // Remotes can be added and removed. The settings for accepted leafnodes are negotiated at connect time and
+    // cannot change.
     for (field, changed) in [
         ("Username", was.username != is.username),
         ("Password", was.password != is.password),
@@ -376,7 +376,7 @@ fn jetstream(
     fixed("JetStreamDomain", &was.domain, &is.domain)?;
     fixed("JetStreamExtHint", &was.extension_hint, &is.extension_hint)?;
     let key = |field: &str, differs: bool| {
-        // A key is not to be shown.
+        // Never print a key.
         if differs { Err(refused(field, "[REDACTED]", "[REDACTED]")) } else { Ok(()) }
     };
     key("JetStreamKey", was.key != is.key)?;
@@ -516,7 +516,7 @@ fn rest(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), S
     if old.max_traced_msg_len != new.max_traced_msg_len {
         changes.push(Change::MaxTracedMsgLen);
     }
-    // With operators these are their keys, and the operators are what has changed.
+    // In operator mode the trusted keys derive from the operators, so report the operators instead.
     let by_operators = !old.operators.is_empty() && !old.trusted_keys.is_empty();
     if !by_operators && old.trusted_keys != new.trusted_keys {
         return Err(refused("TrustedKeys", List(&old.trusted_keys), List(&new.trusted_keys)));

@@ -1,16 +1,16 @@
 //! Reloading the configuration of a running server (spec 02 §11).
 //!
-//! * [`compare`]: which options changed, and whether they can;
-//! * [`change`]: one of them, and what the log says of it;
-//! * [`certificates`]: those whose files have changed, without a reload;
-//! * this file: the sequence. Everything that can fail is made before anything is changed, so that
-//!   a file that cannot be used changes nothing.
+//! * [`compare`]: finds the changed options and rejects unsupported changes;
+//! * [`change`]: one change, and its lines in the log;
+//! * [`certificates`]: picks up changed certificate files without a reload;
+//! * this file: the sequence. Every step that can fail runs before anything is changed, so an unusable file changes
+//!   nothing.
 //!
-//! What a reload means for one connection stands in `client::reload`.
+//! `client::reload` applies a reload to one connection.
 //!
 //! Where this differs from the reference:
-//! * The file is laid under the whole command line again, as at the start. The reference forgets
-//!   most flags here: one that was started with `-n` or `-tls` refuses every reload.
+//! * The whole command line overrides the file again, as at startup. The reference forgets most flags here: a
+//!   server started with `-n` or `-tls` refuses every reload.
 //! * A log file that cannot be opened is an error of the reload; the reference exits.
 
 pub mod certificates;
@@ -43,17 +43,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// Reads the configuration file again and puts it in force. Returns when all connections have been
-/// looked at. Only one reload is made at a time.
+/// Reads the configuration file again and applies it. Returns when all connections have been updated. Only one
+/// reload runs at a time.
 ///
 /// # Errors
-/// The text for the operator; nothing has changed then.
+/// Returns a message for the operator; nothing is changed then.
 pub fn reload(server: &Arc<Server>) -> Result<(), String> {
     let _one_at_a_time = server.begin_reload();
     let old = server.options();
     let mut new = load(server)?;
     if !new.jetstream.enabled {
-        // What cannot be changed is as it was when JetStream comes back.
+        // Keep this non-reloadable value for when JetStream is enabled again.
         new.jetstream.max_concurrent_io = old.jetstream.max_concurrent_io;
     }
     let running = Running {
@@ -177,8 +177,7 @@ fn load(server: &Server) -> Result<Options, String> {
     Ok(options)
 }
 
-/// Asks for the status of certificates anew: of the server's own, where TLS was made anew, and of
-/// clients'.
+/// Restarts OCSP: stapling for new TLS configurations, and the cache of peer certificate status.
 fn restart_ocsp(server: &Arc<Server>, before: &[Arc<ServerTls>]) {
     let without = |all: &[Arc<ServerTls>], known: &[Arc<ServerTls>]| -> Vec<Arc<ServerTls>> {
         let is_new = |tls: &&Arc<ServerTls>| !known.iter().any(|other| Arc::ptr_eq(other, tls));
@@ -196,8 +195,8 @@ fn restart_ocsp(server: &Arc<Server>, before: &[Arc<ServerTls>]) {
     server.restart_ocsp_cache();
 }
 
-/// TLS as it is to be from now on. What did not change stays, so that sessions can be resumed; what
-/// has to do with the status of certificates is always made anew.
+/// Returns the client port's TLS configuration after the reload. An unchanged one is kept, so that sessions can be
+/// resumed; one with OCSP stapling is always rebuilt.
 fn made_tls(
     server: &Server,
     old: &Options,
@@ -220,7 +219,7 @@ fn made_tls(
     make_tls(server, new.tls.as_ref(), new)
 }
 
-/// The same for clients over WebSocket.
+/// Like `made_tls`, for the WebSocket port.
 fn made_websocket_tls(
     server: &Server,
     old: &Options,
@@ -233,7 +232,7 @@ fn made_websocket_tls(
     make_tls(server, new.websocket.tls.as_ref(), new)
 }
 
-/// The same for clients of MQTT.
+/// Like `made_tls`, for the MQTT port.
 fn made_mqtt_tls(
     server: &Server,
     old: &Options,
@@ -246,7 +245,7 @@ fn made_mqtt_tls(
     make_tls(server, new.mqtt.tls.as_ref(), new)
 }
 
-/// The same for the HTTP gateway.
+/// Like `made_tls`, for the HTTP gateway.
 fn made_http_tls(
     server: &Server,
     old: &Options,
@@ -259,7 +258,7 @@ fn made_http_tls(
     make_tls(server, new.http_gateway.tls.as_ref(), new)
 }
 
-/// Whether the status of the certificate is handed out, or was.
+/// Whether OCSP stapling is or was in use.
 fn is_stapled(tls: Option<Arc<ServerTls>>, old: &Options, new: &Options) -> bool {
     old.ocsp != new.ocsp
         || new.ocsp.as_ref().is_some_and(|ocsp| ocsp.mode != OcspMode::Never)
@@ -279,7 +278,7 @@ fn make_tls(
     Ok(made)
 }
 
-/// What a change asks for besides the new options being there, and its lines in the log.
+/// Performs a change's side effects after the new options are installed, and logs the change.
 fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
     match change {
         Change::MaxConnections => {
@@ -318,7 +317,7 @@ fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
         Change::JetStreamMaxMemory | Change::JetStreamMaxStore => {
             if let Some(jetstream) = server.jetstream() {
                 let (o, usage) = (&new.jetstream, jetstream.usage());
-                // What is not configured stays what the machine gave.
+                // A limit that is not configured keeps its automatically chosen value.
                 let memory = o.memory_limit().unwrap_or_else(|| usage.max(StorageType::Memory));
                 let store = o.store_limit().unwrap_or_else(|| usage.max(StorageType::File));
                 usage.set_max(memory, store);

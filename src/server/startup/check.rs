@@ -1,7 +1,7 @@
-//! `-t`: everything that a start checks, all at once, and without leaving a trace (spec 02 §7).
+//! `-t`: runs all startup checks at once, without side effects (spec 02 §7).
 //!
-//! What only a start can tell is left to it: whether ports are free, which a running server holds,
-//! and whether servers that are asked at start (resolvers, OCSP responders) answer.
+//! It does not check whether ports are free, since a running server may hold them, or whether resolvers and OCSP
+//! responders are reachable.
 
 use crate::base::advertise::parse_host_port;
 use crate::base::config::cli::{Exit, PROGRAM, Startup};
@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, absolute};
 use std::sync::Arc;
 
-/// Whether a server would start like that.
+/// Checks whether a server would start with this configuration.
 pub fn check(startup: Startup) -> Exit {
     let Startup { mut options, mut report } = startup;
     options.set_baseline();
@@ -52,7 +52,7 @@ fn conclude(options: &Options, report: &Report) -> Exit {
     Exit { stderr, ..Exit::default() }
 }
 
-/// Where the server would listen, and what it would tell of that.
+/// Checks the listen and advertise addresses.
 fn addresses(options: &Options) -> Vec<Finding> {
     const WEBSOCKET: &str = "websocket.port|websocket.listen|websocket|ws";
     const MONITOR: &str = "http_port|monitor_port|http|https_port|https";
@@ -76,8 +76,7 @@ fn addresses(options: &Options) -> Vec<Finding> {
         if !port.is_set() {
             continue;
         }
-        // Any port tells whether the host is this machine; the configured one may be in use by the
-        // server that is to be replaced.
+        // Bind a random port to check that the host is local; the server to be replaced may hold the configured port.
         let possible = match port.to_bind() {
             Some(_) => listen(host, Port::RANDOM).err(),
             None => listen(host, port).err(),
@@ -109,10 +108,10 @@ fn addresses(options: &Options) -> Vec<Finding> {
     found
 }
 
-/// Parts that are made from the options alone.
+/// Checks the components that are built from the options alone.
 fn parts(options: &Options) -> Vec<Finding> {
     let mut found = Vec::new();
-    // Without stapling nobody is asked.
+    // Disable stapling, so that no OCSP responder is contacted.
     let alone = Options { ocsp: None, ..options.clone() };
     let ocsp = Ocsp::new(Arc::new(Logger::new()));
     for (about, tls) in [
@@ -141,7 +140,7 @@ fn parts(options: &Options) -> Vec<Finding> {
     }
     let tokens = &options.resolver_preload;
     let now = jiff::Timestamp::now().as_second();
-    // Whatever the resolver, what is preloaded has to be claims.
+    // With any resolver, the preloaded entries must be valid claims.
     let resolver = match &options.account_resolver {
         Some(AccountResolver::Url(_)) => Resolver::configured(options, now),
         _ => Ok(Some(Resolver::Memory(BTreeMap::new()))),
@@ -156,7 +155,7 @@ fn parts(options: &Options) -> Vec<Finding> {
     found
 }
 
-/// Files that the server would write.
+/// Checks the files that the server would write.
 fn files(options: &Options) -> Vec<Finding> {
     let mut found = Vec::new();
     let written =

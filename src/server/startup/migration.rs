@@ -27,7 +27,7 @@ const FEW_FILES: u64 = 4096;
 const LITTLE_DISK_BYTES: u64 = 1 << 30;
 /// A Go server of 2.15 allows a stream this many consumers, unless a limit is configured.
 const GO_MAX_CONSUMERS: usize = 1000;
-/// Directories that systems empty.
+/// Directories that the operating system may clear.
 const TEMPORARY: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/run"];
 /// Keys that a Go server refuses as unknown fields, as [`Places::find`] takes them.
 const OWN_KEYS: [&str; 5] =
