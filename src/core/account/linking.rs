@@ -4,7 +4,7 @@
 //! connections unaffected by a change lose no messages. An import that is not possible, or no longer, is left out
 //! and reported.
 //!
-//! Only one thread links at a time: see `Accounts::linking`.
+//! Only one thread links at a time: see `Accounts::changing`.
 
 use super::Account;
 use super::imports::{ServiceImport, StreamImport};
