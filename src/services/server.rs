@@ -16,10 +16,10 @@ use std::sync::{Arc, OnceLock};
 /// Reloads the configuration; the error is the text for the operator.
 pub type Reload = Box<dyn Fn() -> Result<(), String> + Send + Sync>;
 
-/// See the module.
+/// The services layer of the server.
 pub struct ServerServices {
     connections: Arc<ServerConnections>,
-    /// What monitoring keeps.
+    /// The state of monitoring.
     pub monitor: Monitor,
     /// JetStream, while it runs.
     jetstream: RwLock<Option<Arc<Handle>>>,
@@ -29,7 +29,7 @@ pub struct ServerServices {
     pub(crate) system: OnceLock<Arc<System>>,
     /// Orders for the desk, in operator mode.
     pub(crate) desk: OnceLock<Arc<Mail<Order>>>,
-    /// Set by the layer above, for requests in the system account.
+    /// Set by the server layer, for reload requests in the system account.
     pub(crate) reload: OnceLock<Reload>,
 }
 
@@ -124,7 +124,7 @@ impl ServerServices {
     /// Reloads the configuration, as SIGHUP does.
     ///
     /// # Errors
-    /// The text for the operator.
+    /// Returns a message for the operator.
     pub fn request_reload(&self) -> Result<(), String> {
         self.reload
             .get()

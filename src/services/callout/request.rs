@@ -1,4 +1,4 @@
-//! What the service is told of a connection (spec 03 §26.3).
+//! The authorization request that describes a connection to the service (spec 03 §26.3).
 
 use crate::base::config::options::auth::ConnectionType;
 use crate::base::jwt::authorization::{
@@ -15,8 +15,8 @@ use eventloop::rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-/// A request about a connection. `subject` is who is expected to answer, `user_key` the key under
-/// which the user is to be known, and times are seconds since the epoch.
+/// Builds the request for a connection. `subject` is the expected issuer of the response, `user_key` the key
+/// generated for the user, and `expires` is in seconds since the epoch.
 #[must_use]
 pub fn build(
     server: &ServerCore,
@@ -75,8 +75,8 @@ pub fn build(
     }
 }
 
-/// Clients of MQTT have a password where others have a token, and the service may know what to do with one that
-/// the server does not ask for.
+/// Returns the JWT to report. MQTT clients send it as their password, and the service may use it even if the server
+/// does not.
 fn token_of(client: &ClientShared, o: &ConnectOptions) -> String {
     let is_token = || !client.speaks_nats() && decode_user(&o.pass).is_ok();
     if o.jwt.is_empty() && is_token() { o.pass.clone() } else { o.jwt.clone() }
@@ -110,8 +110,7 @@ fn tls(server: &ServerCore, client: &ClientShared) -> Option<TlsInformation> {
     Some(information)
 }
 
-/// From the certificate presented to the authority that it goes back to, as far as the ones in
-/// between are known.
+/// Builds the chain from the presented certificate to its CA, as far as the intermediates are known.
 fn verified_chain<'a>(
     presented: &'a [Box<[u8]>],
     authorities: &'a [CertificateDer<'static>],

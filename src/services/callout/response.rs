@@ -1,7 +1,6 @@
-//! What the answer of an authorization service means (spec 03 §26.4).
+//! Validation of an authorization service's response (spec 03 §26.4).
 //!
-//! [`judge`] is everything that can be said before the account is looked up into which the user is
-//! put; [`place`] is the rest.
+//! [`judge`] makes all checks that do not need the user's target account; [`place`] makes the rest.
 
 use crate::base::closed::ClosedState;
 use crate::base::config::options::auth::ConnectionType;
@@ -18,7 +17,7 @@ use jiff::Timestamp;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Whose answer is expected, and about whom.
+/// What a response must match: its signer, the user and the server.
 pub struct Expectation<'a> {
     /// The account in which the service was asked.
     pub account: &'a str,
@@ -28,22 +27,22 @@ pub struct Expectation<'a> {
     pub server_id: &'a str,
     /// Who may answer.
     pub authority: Authority<'a>,
-    /// How the connection came.
+    /// How the client connected.
     pub arrival: Arrival,
     /// What time it is.
     pub now: Timestamp,
 }
 
-/// How a connection came: its user may be restricted to some ways.
+/// How a client connected, which its user's claims may restrict.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
     /// What kind of connection it is.
     pub kind: ConnectionType,
-    /// Where it comes from.
+    /// The client's address.
     pub address: IpAddr,
-    /// Only through a trusted proxy, whatever the service says.
+    /// A trusted proxy is required, whatever the service says.
     pub proxy_required: bool,
-    /// It came through one.
+    /// The client came through a trusted proxy.
     pub trusted_proxy: bool,
 }
 
@@ -68,7 +67,7 @@ impl Refusal {
     fn because(text: impl Into<String>) -> Refusal {
         let text: String = text.into();
         let mut letters = text.chars();
-        // The first letter is a large one.
+        // Capitalize the first letter.
         let text = match letters.next() {
             Some(first) => first.to_uppercase().chain(letters).collect(),
             None => text,
@@ -77,11 +76,11 @@ impl Refusal {
     }
 }
 
-/// What an answer says, checked as far as that is possible without the account.
+/// A response that has passed the checks that do not need the target account.
 pub struct Judged {
     /// The user.
     pub claims: UserClaims,
-    /// The account into which it is put.
+    /// The name of the target account.
     pub placement: String,
 }
 
@@ -91,7 +90,7 @@ pub type Open<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<u8>, String>;
 /// Checks an answer. `open` is there if the request was sealed.
 ///
 /// # Errors
-/// The connection is refused.
+/// Returns the reason if the connection is refused.
 pub fn judge(
     body: &[u8],
     open: Option<Open<'_>>,
@@ -178,8 +177,7 @@ fn check_proxy(user: &UserPermissions, arrival: &Arrival) -> Result<(), Refusal>
     Ok(())
 }
 
-/// Whether the user may connect now, from there and in this way. The reference looks at the times
-/// alone.
+/// Checks the user's time, connection type and source restrictions. The reference checks only the times.
 fn check_arrival(
     claims: &UserClaims,
     arrival: &Arrival,
@@ -239,7 +237,7 @@ fn placement(claims: &UserClaims, expected: &Expectation<'_>) -> Result<String, 
     }
 }
 
-/// The account into which a user was to be put is not there.
+/// The refusal for a target account that does not exist.
 #[must_use]
 pub fn no_account(placement: &str, account: &str, error: &str) -> Refusal {
     let (placement, account) = (quote(placement), quote(account));
@@ -248,10 +246,10 @@ pub fn no_account(placement: &str, account: &str, error: &str) -> Refusal {
     ))
 }
 
-/// Makes the user of an answer one of that account. `asked` is the account of the service.
+/// Creates the response's user in its target account. `asked` is the account of the service.
 ///
 /// # Errors
-/// The connection is refused.
+/// Returns the reason if the connection is refused.
 pub fn place(
     mut claims: UserClaims,
     account: Arc<Account>,
@@ -290,7 +288,7 @@ pub fn place(
         }
     }
     let range = times::allows_time(&claims.user, now).unwrap_or(None);
-    // Limits of subscriptions, payload and bytes are not those of the token.
+    // The JWT's subscription and payload limits do not apply.
     claims.user.max_subscriptions = crate::base::jwt::user::UNLIMITED;
     claims.user.max_payload = crate::base::jwt::user::UNLIMITED;
     claims.user.bearer_token = false;

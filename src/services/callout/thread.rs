@@ -29,15 +29,15 @@ use std::time::{Duration, Instant};
 const SEAL_VERSION: &[u8] = b"xkv1";
 const SEAL_HEAD_BYTES: usize = SEAL_VERSION.len() + 24;
 
-/// What others ask of the thread.
+/// An order for the callout thread.
 pub enum Order {
-    /// To have a service asked about a connection.
+    /// Send a request about a connection.
     Ask(Box<Ask>),
-    /// The account is there into which the user of that request is put, or the reason why not.
+    /// The result of fetching the target account, for the request with that reply subject.
     Fetched(Vec<u8>, Result<(), String>),
 }
 
-/// The account in which it is, from the side of this thread.
+/// This thread's internal client and reply subscription in one account.
 struct Seat {
     client: Arc<Client>,
     _interest: Interest,
@@ -49,7 +49,7 @@ struct Pending {
     account: Arc<Account>,
     user_key: String,
     deadline: Instant,
-    /// What was answered, while the account is being fetched into which the user is put.
+    /// The user's claims and target account, while that account is being fetched.
     placing: Option<(UserClaims, String)>,
 }
 
@@ -65,14 +65,14 @@ struct Thread {
     context: Context,
     orders: Arc<Mail<Order>>,
     seats: HashMap<u32, Seat>,
-    /// By their reply subjects.
+    /// The pending requests, by reply subject.
     pending: HashMap<Vec<u8>, Pending>,
 }
 
 /// Starts the thread.
 ///
 /// # Errors
-/// When the system has no thread to give.
+/// The system cannot create a thread.
 fn start(server: &Arc<ServerCore>) -> io::Result<Arc<Mail<Order>>> {
     let inbox = Inbox::new();
     let orders = Arc::new(Mail::new(inbox.clone()));
@@ -83,7 +83,7 @@ fn start(server: &Arc<ServerCore>) -> io::Result<Arc<Mail<Order>>> {
     Ok(orders)
 }
 
-/// The way to the thread, which the first login that needs it starts.
+/// The handle to the callout thread, which the first login that needs it starts.
 #[derive(Default)]
 pub struct CalloutThread(Mutex<Option<Arc<Mail<Order>>>>);
 
@@ -132,7 +132,7 @@ impl Thread {
         self.context.server().clone()
     }
 
-    // ---- the question ----
+    // ---- requests ----
 
     fn ask(&mut self, ask: Box<Ask>) {
         if ask.client.egress.is_closed() {
@@ -198,7 +198,7 @@ impl Thread {
             header: &header,
             body: &body,
         };
-        // Without a service nobody answers, which ends with the time for it.
+        // If no service is listening, the request times out.
         self.context.publisher.publish(&seat, &message);
         let deadline = Instant::now() + timeout;
         let pending = Pending { ask, account, user_key, deadline, placing: None };
@@ -226,12 +226,12 @@ impl Thread {
         format!("$SYS._INBOX.{hash}.{}", server.random_text(8))
     }
 
-    // ---- the answer ----
+    // ---- responses ----
 
     fn answered(&mut self, message: &Received<'_>) {
         let Some(pending) = self.pending.get(message.subject) else { return };
         if pending.placing.is_some() {
-            // A second answer to the same question.
+            // Ignore a second response to the same request.
             return;
         }
         let same = message.account().is_some_and(|account| account.id == pending.account.id);
@@ -251,7 +251,7 @@ impl Thread {
         let authority = match policy {
             Policy::Configured(callout) => Authority::Issuer(&callout.issuer),
             Policy::Account(..) => {
-                // As the claims have it now.
+                // Use the account's current claims.
                 let external = trust.external.as_ref();
                 let allowed = external.map_or(&[][..], |external| &external.allowed_accounts);
                 Authority::Account(&trust, allowed)
@@ -299,7 +299,7 @@ impl Thread {
         if !there && with_claims {
             let (orders, key) = (self.orders.clone(), reply.to_vec());
             let done = move |fetched| {
-                // A thread that has ended has no connections that wait.
+                // This fails only if the thread has stopped, and then no connection is waiting.
                 let _ = orders.send(Order::Fetched(key, fetched));
             };
             if server.fetch_account_then(placement.clone(), Box::new(done)) {
@@ -321,7 +321,8 @@ impl Thread {
             Ok(mut user) => {
                 let mut name = String::new();
                 if let Some(token) = &mut user.token {
-                    // Others are told of what it came with, not of what the service says.
+                    // Monitoring and events show the name and tags of the JWT that the client presented, not the
+                    // service's.
                     let came_with = &pending.ask.presented;
                     token.tags.clone_from(&came_with.tags);
                     name = std::mem::replace(&mut token.name, came_with.name_tag.clone());

@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 /// The subjects of the API of JetStream.
 const API: &str = "$JS.API.>";
 
-/// All about an account. What it does not have is left out.
+/// The details of an account. Empty fields are omitted.
 #[derive(Clone, Debug, Serialize)]
 pub struct AccountInfo {
     account_name: String,
@@ -52,7 +52,7 @@ pub struct AccountInfo {
     responses: BTreeMap<String, Import>,
 }
 
-/// Something that was found when the claims were checked.
+/// An issue found by validating the claims.
 #[derive(Clone, Debug, Serialize)]
 struct Finding {
     description: String,
@@ -70,7 +70,7 @@ impl From<&Issue> for Finding {
     }
 }
 
-/// When something was revoked, by whose it was.
+/// Converts revocation times for display, by revoked key.
 fn revocations(revoked: &BTreeMap<String, i64>) -> BTreeMap<String, Time> {
     let at = |seconds: i64| {
         let seconds = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
@@ -88,7 +88,7 @@ struct Destination {
     cluster: String,
 }
 
-/// What measures a service.
+/// The latency tracking settings of a service.
 #[derive(Clone, Debug, Serialize)]
 struct Latency {
     sampling: Sampling,
@@ -103,7 +103,7 @@ enum Sampling {
     Headers(&'static str),
 }
 
-/// Something that others may import.
+/// An export of the account.
 #[derive(Clone, Debug, Serialize)]
 struct Export {
     subject: String,
@@ -160,7 +160,7 @@ impl Latency {
     }
 }
 
-/// What an import is of. Among answers the reference shows a number instead of the name.
+/// The type of an import. For pending responses, the reference shows a number instead of the name.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(untagged)]
 enum Kind {
@@ -168,7 +168,7 @@ enum Kind {
     Numbered(u8),
 }
 
-/// Something of another account.
+/// An import, or a pending response.
 #[derive(Clone, Debug, Serialize)]
 struct Import {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -191,7 +191,7 @@ struct Import {
 }
 
 impl Import {
-    /// A service with that subject there and that one here.
+    /// A service import with the exporter's subject `there` and the local subject `here`.
     fn of_service(there: String, exporter: &str, here: String) -> Import {
         Import {
             subject: there,
@@ -325,7 +325,8 @@ pub fn account_info(server: &ServerServices, account: &Account) -> AccountInfo {
     let issues = claims.as_ref().map(|claims| claims.validate(now)).unwrap_or_default();
     let (mut exports, mut imports) = (exports(&definition), imports(account));
     if let Some(system) = server.system_account().filter(|_| running(server).is_some()) {
-        // Each account has a subscription of its own to the API here, instead of these.
+        // Show the reference's JetStream API import and export, although here each account subscribes to the API
+        // itself.
         if server.is_system_account(account) {
             exports.push(Export {
                 response_type: "Singleton",

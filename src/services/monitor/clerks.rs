@@ -1,5 +1,5 @@
-//! The threads that make the documents, so that the reactor of the monitoring port goes on, and that
-//! a probe does not wait for a document of some megabytes that somebody else wants.
+//! The threads that render monitoring documents, so that the monitoring reactor stays responsive and a probe never
+//! waits behind a large document.
 
 use super::endpoints;
 use super::request::{Method, Request};
@@ -12,14 +12,14 @@ use std::time::SystemTime;
 
 /// Threads for documents of any size.
 const DOCUMENT_CLERKS: usize = 2;
-/// What has a thread of its own: probes give up after a second or a few.
+/// The endpoints that have their own thread, because probes time out after a few seconds.
 const PROBES: [&str; 2] = ["/healthz", "/varz"];
 
 /// An answer, ready to be sent.
 pub struct Answer {
     /// The bytes.
     pub bytes: Vec<u8>,
-    /// The connection ends behind it.
+    /// The connection is closed after it.
     pub closes: bool,
     /// The peer may still be sending: it is given time to read this before the connection ends.
     pub lingers: bool,
@@ -28,9 +28,9 @@ pub struct Answer {
 type Done = Box<dyn FnOnce(Answer) + Send>;
 type Job = (Request, Done);
 
-/// The threads. They end when this is dropped, after what they are at.
+/// The render threads. When this is dropped, they end after their current jobs.
 ///
-/// Each connection waits for one answer at a time, which bounds what waits here.
+/// The queues are bounded because each connection has one request in progress at a time.
 pub struct Clerks {
     probes: Sender<Job>,
     documents: Sender<Job>,
@@ -40,7 +40,7 @@ impl Clerks {
     /// Starts the threads.
     ///
     /// # Errors
-    /// When the system has no thread to give.
+    /// The system cannot create a thread.
     pub fn start(server: &Arc<ServerServices>) -> io::Result<Clerks> {
         Ok(Clerks {
             probes: hire(server, "monitor-probes", 1)?,
@@ -48,11 +48,11 @@ impl Clerks {
         })
     }
 
-    /// Has a request answered; `done` is called on another thread.
+    /// Queues a request for rendering; `done` is called on another thread.
     pub fn answer(&self, request: Request, done: Done) {
         let is_probe = PROBES.iter().any(|path| request.path.ends_with(path));
         let clerks = if is_probe { &self.probes } else { &self.documents };
-        // They listen as long as this is there.
+        // The threads keep receiving as long as `self` exists.
         let _ = clerks.send((request, done));
     }
 }
@@ -70,7 +70,7 @@ fn hire(server: &Arc<ServerServices>, name: &str, count: usize) -> io::Result<Se
 
 fn work(server: &ServerServices, jobs: &Mutex<Receiver<Job>>) {
     loop {
-        // Who waits for a job keeps the others from waiting for the same one.
+        // One thread waits for a job while it holds the lock; the others wait for the lock.
         let Ok((request, done)) = jobs.lock().recv() else { return };
         let mut bytes = Vec::new();
         let answer = endpoints::answer(server, &request);

@@ -368,7 +368,7 @@ impl Connection {
             Connection::Open(_) => open.iter().map(|s| ShownSubscription::of(s)).collect(),
             Connection::Closed(c) => c.subscriptions().collect(),
         };
-        // Comparing the beginnings from a table beside spares most of the way to the ids.
+        // Sorting by cached prefixes avoids most reads of the ids themselves.
         all.sort_by_cached_key(|s| (s.sid.len(), beginning(s.sid)));
         show(&all)
     }
@@ -526,8 +526,8 @@ fn choose(
     };
     if matches!(options.state, State::Open | State::All) {
         if options.cid > 0 {
-            // An open connection is shown whatever it would be filtered by, but for the account: users
-            // ask about their own.
+            // A lookup by id ignores all filters except the account, because users may ask only about their own
+            // account.
             let of_account = |client: &Arc<ClientShared>| {
                 account.is_empty() || client.with_details(|details| details.account == account)
             };
@@ -595,7 +595,7 @@ fn describe(
     let (in_msgs, in_bytes) = c.received();
     let (out_msgs, out_bytes) = c.delivered();
     let is_open = c.stop().is_none();
-    // The subscriptions of a leafnode are known to its connection.
+    // A leafnode's subscriptions are counted by its link.
     let told = if c.kind() == "Client" { None } else { server.links.get(c.cid()) };
     let tag = |account: &str| server.account(account).map_or(String::new(), |a| a.name_tag());
     let mut info = ConnInfo {
@@ -641,7 +641,7 @@ fn describe(
         rate_limit: details.rate_limit,
         proxy: c.proxy_key().map(|key| ProxyInfo { key: key.to_owned() }),
     };
-    // Closed connections are kept with these.
+    // Closed connections always show their token fields.
     if let Some(token) = details.token.filter(|_| options.auth || !is_open) {
         info.token = token.shown;
         if is_open {
@@ -651,7 +651,7 @@ fn describe(
     if options.auth {
         info.authorized_user = details.user;
         if details.account != GLOBAL_ACCOUNT {
-            // Where the account has ended, the name of the user stays.
+            // If the account is gone or has expired, keep the user's name tag.
             let account = server.account(&details.account).filter(|a| is_open || !a.is_expired());
             if let Some(account) = account {
                 info.token.name_tag = account.name_tag();

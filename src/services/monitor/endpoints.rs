@@ -46,7 +46,7 @@ fn document(
             Ok(indented(&varz::varz(server)))
         }
         "/connz" => {
-            // This one and the routes count when the parameters are good.
+            // `/connz` and `/routez` are counted only if their parameters are valid.
             let options = ConnzOptions::from_query(query)?;
             count(Counted::Connz);
             Ok(indented(&connz(server, &options)?))
@@ -112,7 +112,7 @@ fn document(
         }
         "/stacksz" => Ok(Response::json(Status::Ok, debug::stacks())),
         "/debug/vars" => Ok(Response::variables(debug::vars())),
-        // The root serves whatever is below it and not found.
+        // Any other path is not found.
         _ => Ok(Response::not_found()),
     }
 }

@@ -25,7 +25,7 @@ pub struct HealthzOptions {
     pub stream: String,
     /// Check this consumer only.
     pub consumer: String,
-    /// List all errors instead of telling the first.
+    /// List all errors instead of only the first.
     pub details: bool,
 }
 
@@ -54,13 +54,13 @@ pub struct HealthError {
     /// What it is about.
     #[serde(rename = "type")]
     pub kind: ErrorType,
-    /// The account it is about, if it is about one, or about something of it.
+    /// The affected account, if any.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub account: String,
-    /// The same for a stream.
+    /// The affected stream, if any.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stream: String,
-    /// The same for a consumer.
+    /// The affected consumer, if any.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub consumer: String,
     /// What is wrong.
@@ -91,7 +91,7 @@ impl From<Unhealthy> for HealthError {
 pub struct Healthz {
     /// `ok`, `error` or `unavailable`.
     pub status: &'static str,
-    /// The code of the answer, which HTTP has elsewhere.
+    /// The status code, for responses that are not sent over HTTP.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status_code: Option<u16>,
     /// The first error.
@@ -103,7 +103,7 @@ pub struct Healthz {
 }
 
 impl Healthz {
-    /// The same with the code of the answer.
+    /// Adds the status code to the document.
     #[must_use]
     pub fn with_code(self, status: Status) -> Healthz {
         Healthz { status_code: Some(status.code()), ..self }
@@ -136,8 +136,8 @@ struct Failure {
     errors: Vec<HealthError>,
 }
 
-/// What is stored for accounts that the configuration does not have (any more). Operators' accounts
-/// need not be loaded to be there.
+/// Returns an error for each account that has stored data but is not configured. Skipped in operator mode, where
+/// accounts are loaded on demand.
 fn unknown_accounts(server: &ServerServices, handle: &Handle) -> Vec<HealthError> {
     if server.authenticator().operators().is_some() {
         return Vec::new();

@@ -4,15 +4,15 @@ use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// How often the counters are looked at.
+/// The sampling interval of the counters.
 pub const INTERVAL: Duration = Duration::from_secs(2);
-/// How many looks are kept: ten minutes.
+/// The number of samples kept: ten minutes.
 const KEPT: usize = 300;
 
 /// Messages and bytes received, messages and bytes delivered.
 pub type Counters = [i64; 4];
 
-/// What a counter has grown by each second, to one decimal.
+/// Returns a counter's growth per second, to one decimal.
 pub fn per_second(before: i64, after: i64, passed: Duration) -> f64 {
     // A counter that was reset has not grown.
     #[expect(clippy::cast_precision_loss, reason = "rates are shown with three digits")]
@@ -20,7 +20,7 @@ pub fn per_second(before: i64, after: i64, passed: Duration) -> f64 {
     (grown * 10.0 / passed.as_secs_f64().max(0.001)).round() / 10.0
 }
 
-/// The same for several.
+/// Returns the growth per second of all four counters.
 pub fn rates(before: &Counters, after: &Counters, passed: Duration) -> [f64; 4] {
     std::array::from_fn(|i| per_second(before[i], after[i], passed))
 }
@@ -36,7 +36,7 @@ struct Past {
 }
 
 impl History {
-    /// The counters are these now.
+    /// Records a sample of the counters.
     pub fn note(&self, now: Instant, counters: Counters) {
         let mut past = self.0.lock();
         if let Some((at, before)) = past.last {
@@ -48,7 +48,7 @@ impl History {
         past.last = Some((now, counters));
     }
 
-    /// What was noted, as messages in, bytes in, messages out and bytes out by the second.
+    /// The recorded rates per second: messages in, bytes in, messages out and bytes out.
     pub fn rates(&self) -> Vec<[f64; 4]> {
         self.0.lock().rates.iter().copied().collect()
     }

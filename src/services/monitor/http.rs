@@ -35,7 +35,7 @@ pub const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum Event {
     /// A request to answer.
     Request(Request),
-    /// Something that is no request: send these bytes, then close.
+    /// Invalid input: send these bytes, then close.
     Reject(Vec<u8>),
 }
 
@@ -59,7 +59,7 @@ enum Chunk {
     Trailer,
 }
 
-/// What a step through the input came to.
+/// The result of one parsing step.
 enum Step {
     /// Another step can be taken at once.
     GoOn(Phase),
@@ -344,7 +344,7 @@ fn parse_head(head: &[u8]) -> Result<(Request, Body), Vec<u8>> {
         tokens.any(|token| token.trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
     };
     let keep_alive = !says("close") && (is_http11 || says("keep-alive"));
-    // The peer holds its body back until told to go on, and nobody here wants it.
+    // The peer waits for `100 Continue` before it sends a body, which this server does not want.
     let awaits_permission =
         values("expect").any(|value| value.eq_ignore_ascii_case(b"100-continue"));
     let (body, keep_alive) =

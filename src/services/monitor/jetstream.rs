@@ -9,7 +9,7 @@ use jetstream::server::{Commit, Totals};
 use serde::Serialize;
 use std::sync::Arc;
 
-/// How it is configured.
+/// JetStream's configuration.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Config {
     max_memory: i64,
@@ -35,7 +35,7 @@ fn is_zero(n: &i64) -> bool {
     *n == 0
 }
 
-/// How the API was used.
+/// JetStream's API counters.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct ApiStats {
     level: u32,
@@ -43,7 +43,7 @@ pub struct ApiStats {
     errors: u64,
 }
 
-/// What it holds.
+/// JetStream's resource usage.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Stats {
     memory: u64,
@@ -99,7 +99,7 @@ pub fn config(server: &ServerServices, handle: &Handle) -> Config {
     }
 }
 
-/// What JetStream holds, for so many accounts.
+/// Returns JetStream's resource usage; `accounts` is the number of enabled accounts.
 pub fn stats(handle: &Handle, accounts: usize, meta: Option<&MetaReport>) -> Stats {
     let usage = handle.usage();
     let positive = |n: i64| u64::try_from(n).unwrap_or(0);
@@ -131,7 +131,7 @@ pub fn limits(server: &ServerServices) -> Limits {
     }
 }
 
-/// All that is told of it: where it does not run, nothing.
+/// The JetStream section of a document; empty if JetStream is not running.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct JetStream {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -145,7 +145,7 @@ pub struct JetStream {
 }
 
 impl JetStream {
-    /// As it is now.
+    /// Takes a snapshot.
     pub fn of(server: &ServerServices) -> JetStream {
         let Some(handle) = running(server) else { return JetStream::default() };
         let meta = handle.meta();
@@ -173,7 +173,7 @@ pub fn running(server: &ServerServices) -> Option<Arc<Handle>> {
     server.jetstream().filter(|handle| handle.is_enabled())
 }
 
-/// The numbers of all accounts; nothing if JetStream is too busy to tell.
+/// The totals over all accounts; zero if JetStream is too busy to answer.
 pub fn totals(handle: &Handle) -> Totals {
     handle.ask(|engine, _, _| engine.totals()).unwrap_or_default()
 }

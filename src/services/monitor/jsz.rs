@@ -15,7 +15,7 @@ use std::time::SystemTime;
 pub struct JszOptions {
     /// Answer only as the leader of the JetStream cluster.
     pub leader_only: bool,
-    /// What of accounts is to be shown.
+    /// The account details to show.
     pub wanted: Wanted,
 }
 
@@ -24,7 +24,7 @@ const NOT_LEADER: &str = "filtered response: not leader";
 /// Accounts on a page.
 const DEFAULT_ACCOUNTS: usize = 1024;
 
-/// What of accounts is asked for, as it is given in a request.
+/// The requested account details, as given in the request.
 #[derive(Clone, Debug, Default)]
 pub struct Asked {
     /// One account alone, or empty.
@@ -152,11 +152,11 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
     Ok(document)
 }
 
-/// Streams that are looked at between two passes of the worker.
+/// The number of streams reported in one turn of the engine.
 const STREAMS_AT_ONCE: usize = 64;
 
-/// What is wanted of accounts, with at most that many streams in all. The worker is asked again and
-/// again: what it does is not held up by the whole of it.
+/// Collects the wanted account details, with at most `max_streams` streams in total. It queries the engine in
+/// parts, so that other work is not blocked.
 pub fn account_details(
     server: &ServerServices,
     handle: &Handle,
@@ -182,7 +182,7 @@ pub fn account_details(
                 engine.add_cluster_details(&mut part, wanted.raft, now);
                 Some(part)
             });
-            // JetStream has ended, or does not come to it: what is there is shown.
+            // JetStream has stopped or is too busy: return what was collected.
             let Some(part) = part else { return details };
             let Some(mut part) = part else { break };
             let got = part.stream_detail.len();
@@ -210,7 +210,7 @@ pub fn account_details(
     details
 }
 
-/// Shows the name for people, if the account has one.
+/// Sets the account's human-readable name, if it has one.
 fn tag(server: &ServerServices, detail: &mut AccountDetail) {
     if let Some(account) = server.account(&detail.id) {
         detail.name = account.name_tag();

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
-/// What may cross a route.
+/// The import or export permissions of a route.
 #[derive(Clone, Debug, Serialize)]
 pub struct Permission {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -41,7 +41,7 @@ impl From<SubjectLists> for Permission {
     }
 }
 
-/// What went over a connection.
+/// The traffic counters of a link.
 #[derive(Clone, Debug, Serialize)]
 struct Traffic {
     in_msgs: i64,
@@ -65,7 +65,7 @@ impl Traffic {
     }
 }
 
-/// The subscriptions that peers have told of, by connection.
+/// The subscriptions of all peers, by link id.
 fn told(server: &ServerServices) -> HashMap<u64, Vec<Arc<Subscription>>> {
     let mut all: HashMap<u64, Vec<Arc<Subscription>>> = HashMap::new();
     for account in server.accounts() {
@@ -235,7 +235,7 @@ struct GatewayAccount {
 pub struct GatewayzOptions {
     /// The name of one gateway; empty for all.
     pub name: String,
-    /// Accounts are shown, or that one.
+    /// Show the accounts.
     pub accounts: bool,
     /// The name of one account; empty for all.
     pub account: String,
@@ -244,8 +244,7 @@ pub struct GatewayzOptions {
 }
 
 impl GatewayzOptions {
-    /// What the accounts on a connection are shown as; `told` are the subscriptions that its peer has told of, by
-    /// account.
+    /// Describes the accounts on a gateway connection; `told` holds its peer's subscriptions by account.
     fn accounts(
         &self,
         server: &ServerServices,
@@ -288,7 +287,7 @@ impl GatewayzOptions {
     }
 }
 
-/// The subscriptions that the peer of one connection has told of, by account.
+/// The subscriptions of one link's peer, by account.
 fn told_on(server: &ServerServices, link: &Link) -> HashMap<String, Vec<Arc<Subscription>>> {
     let its = |account: Arc<Account>| {
         let found = account.sublist().scan(Vec::new, |found, s: &Arc<Subscription>| {
@@ -321,7 +320,7 @@ pub struct Gatewayz {
     host: String,
     #[serde(skip_serializing_if = "is_default")]
     port: i64,
-    /// Nothing if one was asked for that is not there.
+    /// `None` if the requested gateway does not exist.
     outbound_gateways: Option<BTreeMap<String, RemoteGateway>>,
     inbound_gateways: BTreeMap<String, Vec<RemoteGateway>>,
 }

@@ -8,9 +8,8 @@
 //! they are left out unless asked for because each of them makes new series. Accounts are shown up to
 //! [`MAX_ACCOUNTS`].
 //!
-//! Histograms are made of what is there when somebody asks (pending bytes and round-trip times of
-//! connections), or counted by each reactor for itself once per pass; nothing is counted per
-//! message.
+//! Histograms are either computed at scrape time (pending bytes and round-trip times of connections), or recorded
+//! by each reactor once per pass; nothing is recorded per message.
 
 mod families;
 mod jetstream;
@@ -44,14 +43,14 @@ use std::time::SystemTime;
 
 pub use families::Format;
 
-/// Accounts that are shown, by name.
+/// The most accounts shown, in name order.
 const MAX_ACCOUNTS: usize = 1000;
-/// Connections that are shown where that is asked for.
+/// The most connections shown, if they are requested.
 const MAX_CONNECTIONS: i64 = 10_000;
 /// The first part of names, unless another is asked for; JetStream has its own.
 const SERVER_PREFIX: &str = "gnatsd";
 
-/// The first class of histograms of bytes.
+/// The first bucket of byte histograms.
 const FIRST_BYTES: u64 = 1024;
 /// Times are measured in nanoseconds and shown in seconds.
 const NANOS_PER_SECOND: f64 = 1e9;
@@ -70,11 +69,11 @@ fn milliseconds(text: &str) -> Option<i64> {
     text.parse::<jiff::Timestamp>().ok().map(|at| at.as_millisecond())
 }
 
-/// The figures of a server, which most of them bear the name of.
+/// The metrics being collected, most of which carry the server's name as a label.
 struct Figures {
     families: Families,
     name: String,
-    /// The name as it stands in samples.
+    /// The server's name, formatted as a label.
     labels: String,
 }
 
@@ -160,14 +159,14 @@ fn general(figures: &mut Figures, server: &ServerServices) {
     }
 }
 
-/// When the certificate for clients expires: alerts are made of the days that are left.
+/// Adds the days until the client port's certificate expires, for alerts.
 fn certificate(figures: &mut Figures, server: &ServerServices) {
     if let Some(days) = certificate_days(server) {
         figures.gauge("tls_certificate_days_left", days);
     }
 }
 
-/// What clients of Prometheus tell of their processes, by the same names.
+/// Adds the process metrics, under the names that Prometheus client libraries use.
 fn process(families: &mut Families, start: SystemTime) {
     let mut gauge = |figure: &str, value: u64| families.gauge("process", figure, "", value);
     gauge("start_time_seconds", since(SystemTime::UNIX_EPOCH, start).as_secs());
@@ -201,10 +200,10 @@ fn health(figures: &mut Figures, server: &ServerServices) {
     }
 }
 
-/// What the exporter calls a figure, and where it is found.
+/// A metric's name in the exporter, and the function that reads it.
 type Figure<T> = (&'static str, fn(&T) -> i64);
 
-/// Those of an account in `/accstatz`.
+/// The metrics of an account, from `/accstatz`.
 const ACCOUNT_FIGURES: [Figure<AccountStat>; 9] = [
     ("current_connections", |a| wide(a.conns)),
     ("total_connections", |a| wide(a.total_conns)),
@@ -217,7 +216,7 @@ const ACCOUNT_FIGURES: [Figure<AccountStat>; 9] = [
     ("slow_consumers", |a| a.slow_consumers),
 ];
 
-/// A count that can be added up.
+/// Converts a count to `i64`, saturating.
 fn wide(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }

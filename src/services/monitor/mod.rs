@@ -9,11 +9,11 @@
 //! * [`parameters`]: the typed query parameters and their error texts;
 //! * [`endpoints`]: which request gets which document.
 //!
-//! Documents, each a plain structure with the fields of the reference in its order, built from a
-//! snapshot of the server: [`varz`], [`connz`], [`subsz`], [`accountz`], [`accstatz`], [`healthz`],
-//! [`jsz`], [`raftz`], [`links`] (routes, gateways, leafnodes), [`queues`], [`debug`] and the page in [`root`];
-//! [`statusz`], which that page shows, and [`metrics`], which the reference does not have; [`token`] is a part of several. What they
-//! say of subsystems that are switched off is what the reference says then.
+//! Documents, each a plain structure with the fields of the reference in its order, built from a snapshot of the
+//! server: [`varz`], [`connz`], [`subsz`], [`accountz`], [`accstatz`], [`healthz`], [`jsz`], [`raftz`], [`links`]
+//! (routes, gateways, leafnodes), [`queues`], [`debug`] and the page in [`root`]. The reference does not have
+//! [`statusz`], which feeds that page, or [`metrics`]. For a disabled subsystem, the documents show what the
+//! reference shows.
 //!
 //! Invariant: nothing here holds a lock of the server for longer than a few microseconds at a time,
 //! whatever the number of connections, nor one that a message on its way needs.

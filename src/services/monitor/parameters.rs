@@ -1,4 +1,4 @@
-//! Typed query parameters and the texts for values that are none ("spec 04, 2").
+//! Typed query parameters, and the error texts for invalid values ("spec 04, 2").
 //!
 //! An absent or empty parameter is false or zero. The error text is the body of a 400 answer.
 
@@ -17,7 +17,7 @@ pub enum Subscriptions {
     Detail,
 }
 
-/// A truth value.
+/// Parses a boolean parameter.
 ///
 /// # Errors
 /// The text to answer with.
@@ -32,7 +32,7 @@ pub fn bool(query: &Query, name: &str) -> Result<bool, String> {
     }
 }
 
-/// A signed number.
+/// Parses a signed integer parameter.
 ///
 /// # Errors
 /// The text to answer with.
@@ -43,7 +43,7 @@ pub fn int(query: &Query, name: &str) -> Result<i64, String> {
     }
 }
 
-/// An unsigned number.
+/// Parses an unsigned integer parameter.
 ///
 /// # Errors
 /// The text to answer with.
@@ -57,7 +57,7 @@ pub fn uint64(query: &Query, name: &str) -> Result<u64, String> {
     parsed.map_err(|error| number_error("uint64", "ParseUint", name, value, &error))
 }
 
-/// The parameter `subs` where it knows `detail`.
+/// Parses the `subs` parameter of endpoints that also accept `detail`.
 ///
 /// # Errors
 /// The text to answer with.

@@ -16,7 +16,7 @@ pub struct Queue {
     in_progress: Option<usize>,
 }
 
-/// Queues of the reference that nothing ever waits in here: one thread does what four have it for.
+/// Queues of the reference that are always empty here, because one thread does their work directly.
 const EMPTY: [&str; 3] = ["SendQ", "System recvQ Pings", "delayed API responses"];
 
 /// The queues whose name contains `filter`, and of those the ones that are not empty, unless all

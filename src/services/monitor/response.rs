@@ -82,19 +82,19 @@ impl Response {
         Response { status, headers, sniffed_type: None, body }
     }
 
-    /// The process's variables, which other pages may not read.
+    /// The `/debug/vars` response, which has no CORS header.
     pub fn variables(body: Vec<u8>) -> Self {
         let headers = vec![("Content-Type", "application/json; charset=utf-8".to_owned())];
         Response { status: Status::Ok, headers, sniffed_type: None, body }
     }
 
-    /// Figures as text of this type.
+    /// A metrics response of this content type.
     pub fn metrics(content_type: &str, body: Vec<u8>) -> Self {
         let headers = vec![("Content-Type", content_type.to_owned())];
         Response { status: Status::Ok, headers, sniffed_type: None, body }
     }
 
-    /// A file that is kept, not shown.
+    /// A file for download.
     pub fn download(name: &str, body: Vec<u8>) -> Self {
         let headers = vec![
             ("Content-Disposition", format!("attachment; filename=\"{name}\"")),

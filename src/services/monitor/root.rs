@@ -43,7 +43,7 @@ pub fn page(base_path: &str) -> Vec<u8> {
         ("{{help}}", &help),
         ("{{own_version}}", &own),
         ("{{version}}", VERSION),
-        // Last, for an operator may write anything.
+        // Replaced last, because the operator's base path may itself contain a placeholder.
         ("{{base}}", &base),
     ];
     let page = parts.iter().fold(PAGE.to_owned(), |page, (name, text)| page.replace(name, text));

@@ -1,10 +1,9 @@
 //! The reactor of the monitoring port (spec 04 §2): sockets on one side, [`HttpConnection`]s on the
 //! other. It has a thread of its own; the documents are made on those of [`Clerks`].
 //!
-//! Bounds: [`MAX_CONNECTIONS`] connections, then the one that has asked for nothing for the longest time
-//! makes room for a new one; per connection one answer and [`WAITING_BYTES`] of
-//! requests that wait for the peer to take it. Unlike the reference's, an answer that the peer takes
-//! no byte of for [`WRITE_DEADLINE_MS`] is given up with the connection.
+//! Bounds: [`MAX_CONNECTIONS`] connections, beyond which the longest idle one is closed to make room; per
+//! connection, one response and [`WAITING_BYTES`] of pipelined requests. Unlike the reference, the server closes a
+//! connection whose peer reads nothing for [`WRITE_DEADLINE_MS`].
 
 use super::clerks::{Answer, Clerks};
 use super::http::{Event, HttpConnection};
@@ -32,14 +31,14 @@ use std::time::{Duration, Instant};
 const MAX_CONNECTIONS: usize = 1024;
 /// Output above which the next request of a connection waits.
 const PENDING_BYTES: usize = 64 * 1024;
-/// Requests that may wait for that, in bytes; a peer that sends more without reading is cut off.
+/// The most bytes of requests that may wait for that output; a peer that sends more without reading is disconnected.
 const WAITING_BYTES: usize = 2 << 20;
-/// Longest that a peer may take nothing of what is pending for it, in milliseconds.
+/// The longest time that a peer may read none of its pending output, in milliseconds.
 const WRITE_DEADLINE_MS: u64 = 60_000;
-/// How often pending output is looked at while something waits for it, in milliseconds.
+/// The polling interval while waiting for pending output to drain, in milliseconds.
 const RESUME_MS: u64 = 5;
-/// How long the peer has to read a refusal while what it still sends is dropped, in milliseconds:
-/// closing at once could take the refusal away from it.
+/// How long the peer has to read an error response while its further input is dropped, in milliseconds. Closing at
+/// once could reset the connection and lose the response.
 const LINGER_MS: u64 = 500;
 
 const LISTENER: ListenerId = ListenerId(0);
@@ -83,11 +82,11 @@ impl From<io::Error> for MonitorError {
     }
 }
 
-/// What other threads tell the monitoring thread.
+/// A message to the monitoring thread.
 pub enum Message {
-    /// A handshake was taken a step further, and what was refused in it.
+    /// The result of a TLS handshake step run on another thread, with any certificate refusal.
     Stepped(Token, Handshake, Refusal),
-    /// What a connection asked for.
+    /// The rendered response for a connection.
     Answered(Token, Answer),
     /// Close everything and end.
     Shutdown,
@@ -144,20 +143,20 @@ pub fn start(server: &Arc<ServerServices>) -> Result<Option<(Port, JoinHandle<()
     Ok(Some((port, thread)))
 }
 
-/// What becomes of a connection.
+/// The phase of a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The first bytes tell whether the peer speaks TLS, as it should.
+    /// Waiting for the first bytes, to check that the peer speaks TLS.
     Sniffing,
     /// The TLS handshake is under way.
     Handshake,
     /// Requests are answered.
     Open,
-    /// One is being answered elsewhere; nothing is read meanwhile.
+    /// A render thread is answering a request; nothing is read meanwhile.
     Answering,
     /// The last answer is on its way; then the connection is closed.
     LastAnswer,
-    /// The same, but the peer is given time to read it.
+    /// Like `LastAnswer`, but the connection lingers afterwards so that the peer can read the response.
     Refusal,
     /// It has been sent; the peer is given time to read it.
     Lingering,
@@ -167,14 +166,14 @@ enum Phase {
 #[derive(Default)]
 struct Turns {
     last: u64,
-    /// Those that are asked nothing, by when that began.
+    /// Idle connections, longest idle first.
     idle: BTreeMap<u64, Token>,
     /// Those whose requests are being answered, by when they asked.
     answering: BTreeMap<u64, Token>,
 }
 
 impl Turns {
-    /// Notes what a connection does from now on; `place` is the one it had, and gets the new one.
+    /// Moves a connection to the end of the idle or the answering list, and updates its key in `place`.
     fn note(&mut self, place: &mut u64, token: Token, answering: bool) {
         self.remove(*place);
         self.last += 1;
@@ -188,7 +187,7 @@ impl Turns {
         self.answering.remove(&place);
     }
 
-    /// The connection that is missed least.
+    /// The connection to close first.
     fn first(&self) -> Option<Token> {
         self.idle.values().next().or_else(|| self.answering.values().next()).copied()
     }
@@ -243,7 +242,7 @@ impl Peer {
         server.log.errorf(format_args!("monitoring: TLS handshake error from {at}: {reason}"));
     }
 
-    /// Has answered what has been asked for, as far as the peer takes it.
+    /// Answers the pending requests, as fast as the peer reads the responses.
     fn serve(&mut self, service: &mut MonitorService, io: &mut Io<'_>) {
         while self.phase == Phase::Open {
             if io.egress().pending_bytes() > PENDING_BYTES {
@@ -314,7 +313,7 @@ pub struct MonitorService {
     server: Arc<ServerServices>,
     /// Connections are encrypted.
     secure: bool,
-    /// For handshakes and answers that come back.
+    /// Carries finished handshake steps and responses back to this reactor.
     sender: Sender<Message>,
     clerks: Clerks,
     turns: Turns,

@@ -2,8 +2,8 @@
 //! and consumers these are and measures their rates, so that the page stays small whatever runs here
 //! and shows the same to everybody.
 //!
-//! Rates are what counters have grown by since the last look. The first look after a while takes two,
-//! [`FIRST_PAUSE`] apart. Looks cost at most a [`SHARE`]th of the time, however many watch.
+//! Rates are the growth of counters since the last sample. The first request after a pause takes two samples,
+//! [`FIRST_PAUSE`] apart. Sampling takes at most 1/[`SHARE`] of the time, however many viewers there are.
 
 use super::healthz::{HealthzOptions, healthz};
 use super::history::{Counters, INTERVAL, per_second, rates};
@@ -24,25 +24,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
-/// Connections, consumers and streams that are shown.
+/// The number of connections, consumers and streams shown.
 const SHOWN_CLIENTS: usize = 10;
 const SHOWN_CONSUMERS: usize = 10;
 const SHOWN_STREAMS: usize = 10;
-/// Between the two looks that the first rates are made of.
+/// The pause between the two samples that the first rates are computed from.
 const FIRST_PAUSE: Duration = Duration::from_millis(300);
-/// A look before this does not tell what happens now.
+/// A sample older than this is too stale to compute rates from.
 const STALE: Duration = Duration::from_secs(15);
-/// How long a document is good for everybody, if making it was cheap.
+/// How long a document is cached, at least.
 const FRESH: Duration = Duration::from_secs(1);
 const SHARE: u32 = 50;
-/// A consumer that would be done with what waits for it within this many seconds keeps up.
+/// A consumer that would drain its backlog within this many seconds counts as keeping up.
 const KEEPS_UP_SECONDS: f64 = 3.0;
 
-/// What was seen at the last look.
+/// The last sample and the cached document.
 #[derive(Default)]
 pub struct Status {
     seen: Mutex<Seen>,
-    /// The last document, and until when it is good.
+    /// The cached document, with its expiry time.
     made: Mutex<Option<(Instant, Arc<Vec<u8>>)>>,
 }
 
@@ -57,7 +57,7 @@ struct Seen {
 }
 
 impl Status {
-    /// Forgets what was seen when nobody has looked for a while.
+    /// Frees the last sample when nobody has requested the page for a while.
     pub fn tidy(&self, now: Instant) {
         if let Some(mut seen) = self.seen.try_lock()
             && seen.at.is_some_and(|at| now.saturating_duration_since(at) > STALE)
@@ -82,7 +82,7 @@ struct Statusz {
     connections: usize,
     subscriptions: u64,
     slow_consumers: u64,
-    /// Until the server's certificate expires; negative when it has.
+    /// Days until the server's certificate expires; negative once it has.
     #[serde(skip_serializing_if = "Option::is_none")]
     certificate_days: Option<i64>,
     /// Seconds between two entries of `traffic`.
@@ -105,7 +105,7 @@ struct Client {
     user: String,
     address: String,
     lang: String,
-    /// Its part of all traffic of clients, of messages or of bytes, whichever is more.
+    /// Its share of all client traffic, by messages or by bytes, whichever is larger.
     share: f64,
     rates: [f64; 4],
     pending_bytes: usize,
@@ -121,9 +121,9 @@ struct Storage {
     max_bytes: i64,
     /// Consumers with something to do, the furthest behind first.
     shown_consumers: Vec<Consumer>,
-    /// How many are behind, also of those that are not shown.
+    /// The number of consumers that are behind, including those not shown.
     behind_count: usize,
-    /// The same order, then the busiest.
+    /// Streams, those with the largest consumer backlog first, then the busiest.
     shown_streams: Vec<Stream>,
 }
 
@@ -133,14 +133,14 @@ struct Consumer {
     stream: String,
     name: String,
     pending: u64,
-    /// More is waiting than is delivered in a moment.
+    /// Its backlog exceeds what it delivers within `KEEPS_UP_SECONDS`.
     behind: bool,
-    /// How many more wait with every second; less than zero while it catches up.
+    /// The growth of its backlog per second; negative while it catches up.
     growth: f64,
     rate: f64,
     unacknowledged: usize,
     redelivered: usize,
-    /// Requests for messages, or a subscription that is served.
+    /// It has waiting pull requests or a bound push subscription.
     asked: bool,
     paused: bool,
     /// Seconds since the last delivery.
@@ -181,7 +181,7 @@ pub fn statusz(server: &ServerServices) -> Vec<u8> {
     }
     let mut seen = match status.seen.try_lock() {
         Some(seen) => seen,
-        // Somebody else is at it.
+        // Another thread is sampling: serve the previous document if there is one.
         None => match made(&|_| true) {
             Some(body) => return body,
             None => status.seen.lock(),
@@ -205,7 +205,7 @@ pub fn statusz(server: &ServerServices) -> Vec<u8> {
     body.to_vec()
 }
 
-/// Looks at everything, and notes what the next look compares with.
+/// Builds the document, and stores the counters for the next sample to compare with.
 fn look(server: &ServerServices, seen: &mut Seen) -> Statusz {
     let now = Instant::now();
     let passed = seen.at.map_or(Duration::MAX, |at| now.saturating_duration_since(at));
@@ -269,7 +269,7 @@ fn clients(
         let counters = counters(&client);
         let (before, passed) = match seen.get(&client.cid) {
             Some(before) => (*before, passed),
-            // It came since: all of it is new.
+            // It connected after the last sample, so all its traffic is new.
             None => ([0; 4], passed.min(since(client.start, SystemTime::now()))),
         };
         let rates = rates(&before, &counters, passed);
@@ -282,7 +282,7 @@ fn clients(
     let part = |own: f64, all: f64| if all > 0.0 { own / all } else { 0.0 };
     let share = |r: &[f64; 4]| part(r[0] + r[2], messages).max(part(r[1] + r[3], bytes));
     all.sort_by(|(a, of_a), (b, of_b)| {
-        // Who publishes causes what others receive.
+        // On a tie, publishers come first, since they cause the traffic.
         let by_share = share(of_b).total_cmp(&share(of_a));
         by_share.then(of_b[0].total_cmp(&of_a[0])).then(a.cid.cmp(&b.cid))
     });

@@ -77,7 +77,7 @@ impl SubDetail {
         }
     }
 
-    /// The same, with its account.
+    /// Adds its account.
     pub fn of_account(mut self, account: &str, tag: &str) -> SubDetail {
         self.account = account.to_owned();
         self.account_tag = tag.to_owned();
@@ -160,12 +160,12 @@ pub fn subsz(server: &ServerServices, options: &SubszOptions) -> Result<Subsz, S
     })
 }
 
-/// Whether it is a client's or a part of this server's, not another server's.
+/// Whether it is a local subscription rather than another server's.
 fn is_local(subscription: &Subscription) -> bool {
     !matches!(subscription.to, Destination::Link(_))
 }
 
-/// The connection that has a subscription; `None` if its account has it itself.
+/// The id of a subscription's connection; `None` if it belongs to the account itself.
 fn cid_of(subscription: &Subscription) -> Option<u64> {
     match &subscription.to {
         Destination::Client(client) => Some(client.cid),

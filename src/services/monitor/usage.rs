@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 /// Readings closer than this to the last one do not change the load.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One look at what the process uses.
+/// A sample of the process's resource usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Used {
-    /// Percent of one processor, in tenths, since the look before (the first: since the start).
+    /// Percent of one processor, to one decimal, since the previous sample or the start.
     pub cpu_percent: f64,
     /// Resident memory; 0 where the system does not tell.
     pub resident_bytes: u64,
@@ -30,7 +30,7 @@ struct Meter {
 }
 
 impl Usage {
-    /// Looks at what the process uses.
+    /// Returns the process's current resource usage.
     pub fn look(&self, now: Instant) -> Used {
         let Some(stat) = ProcessStat::read() else { return Used::default() };
         let mut meter = self.0.lock();

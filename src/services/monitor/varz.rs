@@ -146,7 +146,7 @@ document! {
         trusted_operators_claim: Vec<OperatorClaims> = o
             .operators
             .iter()
-            // They could be read when the configuration was.
+            // They were already decoded when the configuration was loaded.
             .filter_map(|operator| decode_operator(&operator.jwt).ok())
             .collect(),
         #[serde(skip_serializing_if = "String::is_empty")]
@@ -192,7 +192,7 @@ document! {
     }
 }
 
-/// What is known of the status of clients' certificates.
+/// The counters of the OCSP peer cache.
 #[derive(Clone, Debug, Default, Serialize)]
 struct OcspPeerCache {
     cache_type: &'static str,
@@ -246,7 +246,7 @@ impl ByKind {
         }
     }
 
-    /// Of all kinds.
+    /// The sum over all kinds.
     pub fn sum(self) -> u64 {
         [self.routes, self.gateways, self.leafs]
             .iter()
@@ -483,7 +483,7 @@ struct Proxy {
 }
 
 impl RemoteGateway {
-    /// Those that are configured, with the servers that are known by now, and those that were heard of.
+    /// The configured gateways with their currently known URLs, and the discovered ones.
     fn all(o: &Options, server: &ServerServices) -> Vec<RemoteGateway> {
         let mut all: Vec<RemoteGateway> = o.gateway.remotes.iter().map(RemoteGateway::of).collect();
         let known = server.gateways().map(|gateways| gateways.known()).unwrap_or_default();
@@ -503,7 +503,7 @@ fn listening(port: config::options::listen::Port, address: Option<SocketAddr>) -
     chosen.map_or(port.configured(), |address| address.port().into())
 }
 
-/// When the certificate of a port ends.
+/// When the certificate of a port expires.
 fn certificate_ends(tls: Option<SystemTime>) -> Option<Time> {
     tls.map(Time::utc)
 }

@@ -1,4 +1,4 @@
-//! Making an account what its claims say (spec 03 §13 and §25).
+//! Converts an account's claims to its limits, mappings, exports and imports (spec 03 §13 and §25).
 
 use crate::base::config::options::account::{
     MapDestination, Mapping, ResponseType, ServiceImport, ServiceLatency, StreamImport,
@@ -32,7 +32,7 @@ use std::time::Duration;
 /// since the epoch.
 ///
 /// # Errors
-/// The reason.
+/// Returns why the claims are invalid.
 pub fn verify(operators: &Operators, token: &str, now: i64) -> Result<AccountClaims, String> {
     let claims = decode_account(token).map_err(|e| e.to_string())?;
     if !operators.trusted.contains(&claims.base.issuer) || claims.validate(now).blocking(true) {
@@ -41,7 +41,7 @@ pub fn verify(operators: &Operators, token: &str, now: i64) -> Result<AccountCla
     Ok(claims)
 }
 
-/// What the claims say of the account's users.
+/// Extracts the user-related part of the claims.
 #[must_use]
 pub fn trust(operators: &Operators, claims: &AccountClaims, token: &str) -> Trust {
     let a = &claims.account;
@@ -78,12 +78,12 @@ pub fn limits(claims: &AccountClaims) -> AccountLimits {
     }
 }
 
-/// A limit of connections: of the negative numbers only -1 is none, and the others let nobody in.
+/// Converts a connection limit: -1 is unlimited, and other negative values allow no connections.
 fn none_or_clamp(limit: i64) -> i64 {
     if limit == UNLIMITED { UNLIMITED } else { clamp(limit).max(0) }
 }
 
-/// What JetStream may hold for the account, in all or by tier; nothing if it may not use it.
+/// The account's JetStream limits, untiered or by tier; `None` if it may not use JetStream.
 fn jetstream_limits(claims: &AccountClaims) -> Option<Tiers> {
     let limits = &claims.account.limits;
     let all: Tiers = if limits.tiers.is_empty() {
@@ -96,7 +96,7 @@ fn jetstream_limits(claims: &AccountClaims) -> Option<Tiers> {
 }
 
 fn tier(claimed: &JetStreamLimits) -> AccountStorage {
-    // Some limits are none where they are zero.
+    // For these limits, zero means unlimited.
     let or_none = |limit: i64| if limit <= 0 { -1 } else { limit };
     AccountStorage {
         max_memory: claimed.memory_storage,
@@ -110,7 +110,7 @@ fn tier(claimed: &JetStreamLimits) -> AccountStorage {
     }
 }
 
-/// Where traces of messages go that others ask to be traced.
+/// The account's trace destination, for messages with an external trace header.
 #[must_use]
 pub fn trace_destination(claims: &AccountClaims) -> AccountDestination {
     let Some(trace) = &claims.account.trace else { return AccountDestination::default() };
@@ -139,13 +139,13 @@ pub fn mappings(claims: &AccountClaims, cluster: &str) -> Option<Mappings> {
     Mappings::new(&possible, cluster).ok().flatten()
 }
 
-/// What the account shares and uses.
+/// The account's exports and imports.
 #[must_use]
 pub fn definition(claims: &AccountClaims, has_system_account: bool) -> Definition {
     let mut definition = Definition::default();
     let mut services = SimpleSublist::new();
     for export in claims.account.exports.iter().filter(|e| e.share == Share::Service) {
-        // Claims with a subject that is none are not valid.
+        // Validated claims have only valid subjects.
         let _ = services.insert(export.subject.as_bytes(), ());
     }
     for export in &claims.account.exports {
@@ -197,7 +197,7 @@ fn service_export(
         has_system_account
             && response_type == ResponseType::Singleton
             && is_valid_publish_subject(latency.results.as_bytes())
-            // It would be a request of a service itself.
+            // Otherwise each measurement would itself be a request to a service.
             && !services.has_interest(latency.results.as_bytes())
     });
     ServiceExport {
@@ -247,7 +247,7 @@ fn service_import(import: &Import) -> Wanted<ServiceImport> {
 pub struct ActivationCheck<'a> {
     /// Seconds since the epoch.
     pub now: i64,
-    /// For what is wrong with them.
+    /// The log for invalid activations.
     pub log: &'a Logger,
 }
 
@@ -258,7 +258,7 @@ impl Activations for ActivationCheck<'_> {
             return false;
         }
         let Ok(activation) = decode_activation(token) else { return false };
-        // The claims of the importing account say nothing of the export.
+        // Validate against a synthetic import, since the importer's claims do not describe the export.
         let import = Import {
             account: exporter.name.clone(),
             subject: subject.to_owned(),

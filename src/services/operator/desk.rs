@@ -1,8 +1,8 @@
-//! The thread that fetches the claims of accounts and applies them, watches their time, and answers
-//! requests about them (spec 03 §13 and §22.4).
+//! The account resolver's thread, the "desk": it fetches and applies account claims, handles their expiry, and
+//! answers requests about them (spec 03 §13 and §22.4).
 //!
-//! It may wait for disks, and waits for no server ([`loading`]). Connections that need an account
-//! leave an [`Order`] and are told by [`Notice::AccountFetched`].
+//! It may block on the disk, but never on another server ([`loading`]). A connection that needs an account sends an
+//! [`Order`] and gets [`Notice::AccountFetched`].
 
 use super::claims::{self, ActivationCheck, definition, next_activation_end, verify};
 use super::resolver::fetches::Fetches;
@@ -30,42 +30,41 @@ use std::time::{Duration, Instant};
 mod loading;
 mod requests;
 
-/// Claims that were applied so shortly ago are not fetched again.
+/// Claims that were applied this recently are not fetched again.
 const REFETCH_AFTER: Duration = Duration::from_secs(1);
-/// A fetch that took longer is a warning.
+/// A fetch that takes longer is logged as a warning.
 const SLOW_FETCH: Duration = Duration::from_secs(1);
 /// Time between two attempts to fetch the system account.
 const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(1);
-/// What others ask of the desk.
+/// An order for the desk.
 pub enum Order {
-    /// Somebody waits for an account.
+    /// Fetch an account.
     Fetch {
         /// The account's key.
         account: String,
-        /// What to do when it is there, or not to be had.
+        /// Called when the account is loaded or the fetch has failed.
         done: Done,
     },
-    /// The configuration has been read again: claims that it brings, and the directory's files, may
-    /// be others.
+    /// The configuration was reloaded; preloaded claims and the directory's files may have changed.
     Reload {
         /// The claims, by account.
         preloaded: BTreeMap<String, String>,
-        /// Where claims come from now, if that has changed.
+        /// The new resolver, if it has changed.
         resolver: Option<Resolver>,
-        /// Whoever waits for it holds the other end, on which nothing is sent.
+        /// Dropped when the reload is done; nothing is sent on it.
         done: Sender<()>,
     },
-    /// The server of claims was asked for an account.
+    /// The URL resolver's result for an account.
     Fetched(String, Result<String, String>),
-    /// JetStream knows of the accounts of that load.
+    /// JetStream has applied the accounts of that load.
     Settled(u64),
 }
 
-/// Makes accounts what their claims say.
+/// Applies claims to accounts.
 pub struct Applier<'a> {
     /// The accounts.
     pub accounts: &'a Accounts,
-    /// Whose signatures count.
+    /// The trusted operators.
     pub operators: &'a Operators,
     /// The log.
     pub log: &'a Logger,
@@ -76,7 +75,7 @@ pub struct Applier<'a> {
 }
 
 impl Applier<'_> {
-    /// Applies claims that were verified. Returns the accounts whose connections have to be told.
+    /// Applies verified claims. Returns the accounts whose connections must be notified.
     pub fn apply(
         &self,
         account: &Arc<Account>,
@@ -117,12 +116,12 @@ impl Applier<'_> {
     }
 }
 
-/// The system account at start: with its claims if they are there, or else, unless the resolver has
-/// nothing but what it was given, with its own key alone, so that its users can bring claims.
-/// Returns whether its claims are still to be fetched.
+/// Prepares the system account at startup with its claims. If they are missing and the resolver is not a memory
+/// resolver, it trusts only the account's own key, so that its users can push claims. Returns whether the claims
+/// are still to be fetched.
 ///
 /// # Errors
-/// The text for the operator.
+/// Returns a message for the operator.
 pub fn prepare_system_account(
     applier: &Applier<'_>,
     resolver: &mut Resolver,
@@ -163,24 +162,24 @@ struct Desk {
     server: Arc<ServerServices>,
     operators: Operators,
     resolver: Resolver,
-    /// How a server of claims is asked, if there is one.
+    /// The fetch threads of the URL resolver, if there is one.
     fetches: Option<Fetches>,
-    /// How the one before was asked: it may still answer.
+    /// The fetch threads of the previous resolver, which may still deliver results.
     former_fetches: Option<Fetches>,
     loading: Loading,
     context: Context,
     orders: Arc<Mail<Order>>,
-    /// Who it is in the system account, if there is one.
+    /// Its internal client in the system account, if there is one.
     system: Option<Arc<internal::Client>>,
     subscriptions: Vec<internal::Interest>,
-    /// When accounts have to be looked at, in seconds since the epoch.
+    /// The next expiry of each account or of one of its activations, in seconds since the epoch.
     due: BTreeMap<String, i64>,
     next_bootstrap: Option<Instant>,
     next_check: Option<Instant>,
     next_sync: Option<Instant>,
-    /// Messages sent with the server's block.
+    /// The sequence number of the last `server` block sent.
     sequence: u64,
-    /// Where answers of synchronisation come.
+    /// The reply subject for synchronisation requests.
     pack_inbox: String,
     packing: VecDeque<Packing>,
 }
@@ -188,7 +187,7 @@ struct Desk {
 /// Starts the desk. It takes requests when this returns.
 ///
 /// # Errors
-/// When the system has no thread to give.
+/// The system cannot create a thread.
 pub fn start(
     server: &Arc<ServerServices>,
     operators: Operators,
@@ -227,12 +226,12 @@ pub fn start(
         };
         desk.run(&subscribed);
     })?;
-    // A thread that is gone already has said why.
+    // If the thread has already ended, it has reported why.
     let _ = is_subscribed.recv();
     Ok(orders)
 }
 
-/// Who asks the server of claims, if there is one.
+/// Creates the fetch threads if the resolver is a URL resolver.
 fn fetches(resolver: &Resolver, orders: &Arc<Mail<Order>>) -> Option<Fetches> {
     let Resolver::Url(fetcher) = resolver else { return None };
     let (fetcher, orders) = (fetcher.clone(), orders.clone());
@@ -250,7 +249,7 @@ impl Desk {
     fn run(mut self, subscribed: &SyncSender<()>) {
         self.watch_present_accounts();
         self.subscribe();
-        // Whoever started it waits for that.
+        // `start` waits until the subscriptions exist.
         let _ = subscribed.send(());
         self.watch_directory();
         loop {
@@ -308,7 +307,7 @@ impl Desk {
         }
     }
 
-    // ---- time ----
+    // ---- expiry ----
 
     fn watch_present_accounts(&mut self) {
         for account in self.server.accounts() {
@@ -316,7 +315,7 @@ impl Desk {
         }
     }
 
-    /// Notes when the account has to be looked at next.
+    /// Schedules the next expiry of the account or of one of its activations.
     fn watch(&mut self, account: &Account) {
         let now = unix_now();
         let expires = account.trust().map_or(0, |trust| trust.expires);
@@ -328,7 +327,7 @@ impl Desk {
         }
     }
 
-    /// The time of an account, or of an activation of its, is over.
+    /// Handles the expiry of an account or of one of its activations.
     fn look_at(&mut self, name: &str, now: i64) {
         self.due.remove(name);
         let Some(account) = self.server.account(name) else { return };
@@ -384,7 +383,7 @@ impl Desk {
         }
     }
 
-    /// Looks after the directory of claims from now on, if there is one.
+    /// Schedules expiry checks and synchronisation for the resolver's directory, if it has one.
     fn watch_directory(&mut self) {
         let now = Instant::now();
         (self.next_check, self.next_sync) = match self.resolver.directory() {
@@ -397,9 +396,9 @@ impl Desk {
         };
     }
 
-    /// Claims come from somewhere else from now on.
+    /// Switches to another resolver.
     fn set_resolver(&mut self, resolver: Resolver) {
-        // What is being fetched still comes to those who wait for it.
+        // Keep the old fetch threads, so that fetches in progress still complete.
         let fetches = fetches(&resolver, &self.orders);
         self.former_fetches = std::mem::replace(&mut self.fetches, fetches);
         self.resolver = resolver;
@@ -440,7 +439,7 @@ impl Desk {
         }
     }
 
-    /// The account has no claims any more: nobody is in it until there are new ones.
+    /// Removes an account's claims, which disconnects its users until new claims arrive.
     fn forget(&mut self, account: &Arc<Account>, why: &str) {
         let name = quote(account.name.as_bytes());
         self.server.log.noticef(format_args!("Reloaded: deleting account [{why}]: {name}"));
@@ -462,7 +461,7 @@ impl Desk {
 
     // ---- claims ----
 
-    /// Sees to it that an account is there, for a connection of one of its users.
+    /// Loads an account, if necessary, for a connection of one of its users.
     fn fetch(&mut self, name: &str, done: Done) {
         let Some(account) = self.server.account(name).filter(|a| a.trust().is_some()) else {
             return self.load(name, Then::Tell(done));
@@ -495,7 +494,7 @@ impl Desk {
         self.watch(&account);
     }
 
-    /// Applies claims to an account that is loaded; when they are in force, does what comes `then`.
+    /// Applies claims to a loaded account, and runs `then` once they are in force.
     fn update(
         &mut self,
         account: &Arc<Account>,
@@ -529,14 +528,14 @@ impl Desk {
         }
     }
 
-    /// The account is deleted: nobody may be in it any more.
+    /// Disables a deleted account and disconnects its users.
     fn disable(&mut self, name: &str) {
         let Some(account) = self.server.account(name) else { return };
         self.server.log.debugf(format_args!("Disable account {name} due to remove"));
         let log = self.server.log.clone();
         let check = ActivationCheck { now: unix_now(), log: &log };
         let changes = self.server.account_registry().change(&account, &check, |account| {
-            // Whatever comes for it from now on is new, also the same claims again.
+            // Clear the stored JWT, so that pushing the same claims again counts as a change.
             account.clear_trust();
             account.set_limits(AccountLimits {
                 max_subscriptions: 0,
@@ -558,7 +557,7 @@ impl Desk {
         self.due.remove(name);
     }
 
-    /// Nobody asks for the account's streams any more.
+    /// Removes the account from JetStream.
     fn end_jetstream(&self, account: &Account) {
         if let Some(handle) = self.server.jetstream() {
             handle.remove_account(account.name.clone());
@@ -567,7 +566,7 @@ impl Desk {
 
     // ---- messages ----
 
-    /// A subject for one answer.
+    /// Returns a new reply subject.
     fn inbox_subject(&self) -> String {
         let random = self.server.random_text(8);
         let hash = crate::base::identity::node_hash(&self.server.info().server_name);
@@ -582,14 +581,14 @@ impl AccountFetcher for Mail<Order> {
 }
 
 impl ServerServices {
-    /// The configuration has been read again: so are the claims that it brings. Returns when all
-    /// connections are told of what that changes.
+    /// Reloads the preloaded claims and the resolver after a configuration reload. Returns when all affected
+    /// connections have been notified.
     pub fn reload_claims(&self, preloaded: &BTreeMap<String, String>, resolver: Option<Resolver>) {
         if let Some(orders) = self.desk() {
             let (done, wait) = mpsc::channel();
             // Closed only when the server ends.
             let _ = orders.send(Order::Reload { preloaded: preloaded.clone(), resolver, done });
-            // The desk lets go of its end when it is done. One that ends may leave the order behind.
+            // The desk drops the sender when it is done. A desk that is stopping may never take the order.
             let look_again = Duration::from_secs(1);
             while wait.recv_timeout(look_again) == Err(RecvTimeoutError::Timeout)
                 && !orders.inbox().is_closed()

@@ -1,13 +1,13 @@
 //! Operator mode: accounts and users come as signed claims (spec 03 §7 and §22 to §25).
 //!
-//! * [`claims`]: making an account what its claims say;
+//! * [`claims`]: converts an account's claims to its settings;
 //! * [`resolver`]: where the claims of accounts come from;
-//! * [`desk`]: the thread that fetches and applies them, watches their time, and answers requests
-//!   about them. No other thread changes accounts in this mode;
-//! * [`updates`]: what is said about claims that are sent to a server.
+//! * [`desk`]: the thread that fetches and applies them, handles their expiry, and answers requests about them. No
+//!   other thread changes accounts in this mode;
+//! * [`updates`]: checks of pushed claims, and the responses.
 //!
-//! A reactor only ever looks at accounts that are there; for others the connection is paused until
-//! the desk has found out (`Decision::Fetch`).
+//! A reactor uses only loaded accounts; for others, the connection is paused until the desk has fetched them
+//! (`Decision::Fetch`).
 
 pub mod claims;
 pub mod desk;

@@ -1,6 +1,5 @@
-//! New claims that are sent to a server, about an account named by the subject (spec 03 §22.4): what is
-//! checked of them everywhere, and the answer. [`super::desk`] puts them in force; a server without
-//! operators refuses them all.
+//! Claims updates for the account that the subject names (spec 03 §22.4): the checks common to all resolvers, and
+//! the response. [`super::desk`] applies them; a server without operators refuses them all.
 
 use crate::base::jwt::decode_account;
 use crate::base::logging::Logger;
@@ -42,7 +41,7 @@ fn is_zero(n: &u16) -> bool {
     *n == 0
 }
 
-/// Who has to be named in an answer, and what came of the request.
+/// The outcome of an update: the account, the response text and the result.
 pub type Outcome = (String, &'static str, Result<(), String>);
 
 /// Where claims of an account are sent.
@@ -61,7 +60,7 @@ pub(super) const FAILED: &str = "jwt update resulted in error";
 /// The token in the body of such a request, which is about that account.
 ///
 /// # Errors
-/// The answer.
+/// Returns the outcome to respond with.
 pub fn check(account: &str, body: &[u8]) -> Result<String, Outcome> {
     let refuse = |text, error: &str| Err((account.to_owned(), text, Err(error.to_owned())));
     if body.is_empty() {
@@ -77,7 +76,7 @@ pub fn check(account: &str, body: &[u8]) -> Result<String, Outcome> {
     }
 }
 
-/// What a server without operators makes of them: it trusts nobody's.
+/// The outcome of an update on a server without operators, which trusts no claims.
 pub fn refused(server: &ServerCore, account: &str, body: &[u8]) -> Outcome {
     match check(account, body) {
         Err(outcome) => outcome,
@@ -88,7 +87,7 @@ pub fn refused(server: &ServerCore, account: &str, body: &[u8]) -> Outcome {
     }
 }
 
-/// Writes what came of it into the log.
+/// Logs the outcome of an update.
 pub fn log(log: &Logger, (account, text, result): &Outcome) {
     match result {
         Ok(()) if account.is_empty() => log.debugf(format_args!("{text}")),

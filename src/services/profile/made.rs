@@ -1,15 +1,15 @@
-//! A profile in the making: texts stand in a table, frames are locations, which are made of functions.
+//! Builds a pprof profile: its string table, locations and functions.
 
 use pprof::protos::{Function, Label, Line, Location, Profile, Sample, ValueType};
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// What is there so far.
+/// A profile under construction.
 pub struct Made {
     profile: Profile,
     texts: HashMap<String, i64>,
     functions: HashMap<(i64, i64), u64>,
-    /// Locations of functions that are not in this program's code, and of instructions that are.
+    /// The location ids of named pseudo-functions and of this program's instructions.
     locations: HashMap<Place, u64>,
 }
 
@@ -50,7 +50,7 @@ impl Made {
         self.profile.comment.push(at);
     }
 
-    /// Says what the values of a sample are, each with its unit.
+    /// Declares the type and unit of each value of a sample.
     pub fn types(&mut self, types: &[(&str, &str)]) {
         for (ty, unit) in types {
             let (ty, unit) = (self.index(ty), self.index(unit));
@@ -58,21 +58,21 @@ impl Made {
         }
     }
 
-    /// One sample stands for so much of the first type.
+    /// Sets the sampling period with its type and unit.
     pub fn period(&mut self, ty: &str, unit: &str, period: i64) {
         let (ty, unit) = (self.index(ty), self.index(unit));
         self.profile.period_type = Some(ValueType { ty, unit });
         self.profile.period = period;
     }
 
-    /// A value for each type, and where it belongs, innermost first.
+    /// Adds a sample with one value per type; `stack` lists names, innermost first.
     pub fn sample(&mut self, stack: &[&str], values: &[u64]) {
         let location_id = stack.iter().map(|name| self.named(name)).collect();
         let value = values.iter().map(|value| i64::try_from(*value).unwrap_or(i64::MAX)).collect();
         self.profile.sample.push(Sample { location_id, value, ..Sample::default() });
     }
 
-    /// The same with instructions of this program, of a thread of that name.
+    /// Adds a sample whose stack is instruction addresses, labelled with the thread's name.
     pub fn sample_of_thread(&mut self, thread: &str, stack: &[usize], value: Vec<i64>) {
         let location_id = stack.iter().map(|at| self.instruction(*at)).collect();
         let (key, str) = (self.index("thread"), self.index(thread));
@@ -113,7 +113,7 @@ impl Made {
             return *known;
         }
         let mut lines = Vec::new();
-        // Functions that were inlined there come first, the one that they are in last.
+        // Inlined functions come first, the containing function last.
         backtrace::resolve(at as *mut _, |symbol| {
             let name = symbol.name().map_or_else(|| format!("{at:#x}"), |name| format!("{name:#}"));
             let file = symbol.filename().map(|file| file.display().to_string());
@@ -127,7 +127,7 @@ impl Made {
         self.location(place, at as u64, lines)
     }
 
-    /// The profile, which began then and took so long.
+    /// Returns the profile, with its start time and duration.
     pub fn finish(mut self, begun: SystemTime, taken: Duration) -> Profile {
         let nanos = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
         self.profile.time_nanos = nanos(begun.duration_since(UNIX_EPOCH).unwrap_or_default());

@@ -1,8 +1,8 @@
 //! Profiles (spec 04 §11), as `go tool pprof` reads them. [`service`] serves them on a port of their
 //! own.
 //!
-//! Where the threads of the process spend their time is found with samples ([`sampler`]), which are
-//! taken while such a profile is made, and at no other time. [`named`] makes those that need no time.
+//! The CPU profile comes from samples ([`sampler`]), which are taken only while it is being made. [`named`] makes
+//! the profiles that are instant snapshots.
 
 mod made;
 pub mod named;
@@ -32,7 +32,7 @@ impl CpuProfile {
         Ok(CpuProfile { sampler: Sampler::start()?, begun: SystemTime::now() })
     }
 
-    /// Ends it: a compressed protocol buffer.
+    /// Stops sampling and returns the profile as a compressed protocol buffer.
     ///
     /// # Errors
     /// When it cannot be compressed.
@@ -45,13 +45,13 @@ impl CpuProfile {
         made.period("cpu", "nanoseconds", NANOS);
         for (stack, count) in samples {
             let name = std::fs::read_to_string(format!("/proc/self/task/{}/comm", stack.thread));
-            // One that has ended is known by its number.
+            // A thread that has ended is named by its id.
             let name = name.unwrap_or_else(|_| stack.thread.to_string());
             let value = vec![count, count.saturating_mul(NANOS)];
             made.sample_of_thread(name.trim_end(), &stack.frames, value);
         }
         let profile = made.finish(self.begun, taken);
-        // The names of the whole program: some hundred megabytes that nobody needs any more.
+        // Free the program's symbol table, which takes some hundred megabytes.
         backtrace::clear_symbol_cache();
         compressed(&profile)
     }

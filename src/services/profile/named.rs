@@ -1,7 +1,6 @@
-//! The profiles that need no time to be made (spec 04 §11), under the names by which the reference's
-//! runtime knows them.
+//! The snapshot profiles (spec 04 §11), under the names that the reference's runtime uses.
 //!
-//! What stands in them is what can be known without recording every allocation and every lock:
+//! They contain only what is known without recording every allocation and every lock:
 //! * `heap`: what the allocator has in use, not by whom;
 //! * `allocs`: the same. What was allocated over time is not counted;
 //! * `goroutine` and `threadcreate`: the threads, by name;
@@ -63,7 +62,7 @@ impl Named {
         }
     }
 
-    /// What it tells, in words.
+    /// Its description.
     pub fn description(self) -> &'static str {
         match self {
             Named::Allocs => {
@@ -119,7 +118,7 @@ impl Named {
             Named::Heap | Named::Allocs => {
                 made.types(&[("inuse_objects", "count"), ("inuse_space", "bytes")]);
                 let heap = Heap::read().unwrap_or_default();
-                // The allocator does not count pieces.
+                // The allocator does not count objects.
                 made.sample(&["in use", "allocator"], &[0, heap.in_use]);
             }
             Named::Goroutine => {

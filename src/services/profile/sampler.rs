@@ -1,9 +1,8 @@
-//! Finds out what the threads of the process do by interrupting them: for each second of processor time
-//! a timer sends [`FREQUENCY`] signals, and the thread that gets one notes where it stands, innermost
-//! frame first.
+//! A sampling CPU profiler: a timer sends [`FREQUENCY`] signals per second of processor time, and the interrupted
+//! thread records its stack, innermost frame first.
 //!
-//! What is noted goes into a record of [`RECORD_WORDS`] words, of which only those take memory that were
-//! written; what does not fit is lost. The record is freed when nobody writes any more.
+//! Samples go into a record of [`RECORD_WORDS`] words, whose pages take memory only once written; samples that do
+//! not fit are lost. The record is freed when no thread is writing any more.
 
 #![expect(unsafe_code, reason = "signals and stacks have no safe interface")]
 
@@ -19,7 +18,7 @@ use std::time::Duration;
 
 /// Samples a second of processor time.
 pub const FREQUENCY: i64 = 100;
-/// Frames of a sample; what is further out is left out.
+/// The most frames of a sample; outer frames beyond that are dropped.
 const MAX_FRAMES: usize = 128;
 /// Words of a record: a quarter of an hour of processor time with stacks of 45 frames.
 const RECORD_WORDS: usize = 1 << 22;
@@ -41,7 +40,7 @@ struct Record {
     left_out: Vec<Range<usize>>,
 }
 
-/// What was noted: how often a thread stood there.
+/// The number of samples of each stack.
 pub type Samples = BTreeMap<Stack, i64>;
 
 /// A thread and its frames, innermost first.
@@ -66,7 +65,7 @@ impl Sampler {
         let start = zeroes.as_ptr().cast_mut().cast::<AtomicUsize>();
         // SAFETY: the vector is not used any more, and an atomic word is laid out like a word.
         let words = unsafe { Vec::from_raw_parts(start, zeroes.len(), zeroes.capacity()) };
-        // SAFETY: it only tells.
+        // SAFETY: `gettid` has no preconditions.
         let own_thread = unsafe { libc::gettid() };
         let left_out = code_left_out();
         let record = Record { words, next: AtomicUsize::new(0), own_thread, left_out };
@@ -85,15 +84,15 @@ impl Sampler {
         Ok(sampler)
     }
 
-    /// Ends, and tells what was noted.
+    /// Stops sampling and returns the samples.
     pub fn finish(self) -> Samples {
-        // Another one may begin as soon as the record is taken: nothing is to be ended twice.
+        // Skip `Drop`: another sampler may start as soon as the record is taken, and must not be stopped.
         let record = ManuallyDrop::new(self).take();
         record.map(|record| record.samples()).unwrap_or_default()
     }
 
     fn take(&self) -> Option<Box<Record>> {
-        // Both worked before. A signal that comes too late finds no record.
+        // Both calls succeeded at the start. A late signal finds no record.
         let _ = set_timer(0);
         let _ = handle(SigHandler::SigIgn, SaFlags::empty());
         let record = RECORD.swap(null_mut(), Ordering::SeqCst);
@@ -166,7 +165,7 @@ fn interrupted_at(context: *mut c_void) -> usize {
 
 impl Record {
     fn note(&self, at: usize) {
-        // SAFETY: it only tells.
+        // SAFETY: `gettid` has no preconditions and is async-signal-safe.
         let thread = unsafe { libc::gettid() };
         if thread == self.own_thread || self.left_out.iter().any(|code| code.contains(&at)) {
             return;
@@ -177,11 +176,11 @@ impl Record {
         unsafe {
             backtrace::trace_unsynchronized(|frame| {
                 let instruction = frame.ip() as usize;
-                // Behind the outermost frame there is one that is none.
+                // A null address marks the end of the stack.
                 if instruction == 0 {
                     return false;
                 }
-                // Further in are those of the signal.
+                // Skip the signal handler's own frames.
                 if (count > 0 || instruction == at)
                     && let Some(frame) = frames.get_mut(count)
                 {
@@ -191,7 +190,7 @@ impl Record {
                 count < MAX_FRAMES
             });
         }
-        // The others are the instructions behind calls: this one is made to look like them.
+        // The other frames are return addresses; add 1 to make this one look the same.
         frames[0] = at.wrapping_add(1);
         let count = count.max(1);
         let start = self.next.fetch_add(count + 2, Ordering::Relaxed);

@@ -28,7 +28,7 @@ const MAX_SECONDS: u64 = 300;
 const DEFAULT_SECONDS: u64 = 30;
 /// How long a peer may take to send a request, and to take an answer.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the end of the server is looked at.
+/// How often a running profile checks for shutdown.
 const TICK: Duration = Duration::from_millis(100);
 
 fn index() -> Response {
@@ -103,13 +103,13 @@ fn accept(listener: &TcpListener, closing: &Arc<AtomicBool>) {
         // Without a thread the connection is closed with what the closure holds.
         let _ = thread.spawn(move || {
             let _held = held;
-            // A peer that goes away is its own affair.
+            // An I/O error only ends this connection.
             let _ = serve(stream, &closing);
         });
     }
 }
 
-/// One of the connections that are counted.
+/// Decrements the count of open connections when dropped.
 struct Held(Arc<AtomicUsize>);
 
 impl Drop for Held {

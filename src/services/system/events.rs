@@ -18,32 +18,32 @@ const CONNECT: &str = "io.nats.server.advisory.v1.client_connect";
 const DISCONNECT: &str = "io.nats.server.advisory.v1.client_disconnect";
 const CONNECTIONS: &str = "io.nats.server.advisory.v1.account_connections";
 
-/// Where clients that come into an account are told of.
+/// The subject of an account's client connect events.
 pub fn connect_subject(account: &str) -> String {
     format!("$SYS.ACCOUNT.{account}.CONNECT")
 }
 
-/// Where clients that leave an account are told of.
+/// The subject of an account's client disconnect events.
 pub fn disconnect_subject(account: &str) -> String {
     format!("$SYS.ACCOUNT.{account}.DISCONNECT")
 }
 
-/// Where leafnodes that connect to an account are told of.
+/// The subject of an account's leafnode connect events.
 pub fn leafnode_subject(account: &str) -> String {
     format!("$SYS.ACCOUNT.{account}.LEAFNODE.CONNECT")
 }
 
-/// Where refused clients are told of.
+/// The subject of authentication error events.
 pub fn auth_error_subject(server_id: &str) -> String {
     format!("$SYS.SERVER.{server_id}.CLIENT.AUTH.ERR")
 }
 
-/// Where the number of an account's connections is told, in the order of publication.
+/// The subjects of an account's connection count events, in the order of publication.
 pub fn connections_subjects(account: &str) -> [String; 2] {
     [format!("$SYS.SERVER.ACCOUNT.{account}.CONNS"), format!("$SYS.ACCOUNT.{account}.SERVER.CONNS")]
 }
 
-/// Where the server tells of itself: `STATSZ`, `SHUTDOWN`, `LAMEDUCK`.
+/// The subject of a server's own events: `STATSZ`, `SHUTDOWN`, `LAMEDUCK`.
 pub fn server_subject(server_id: &str, what: &str) -> String {
     format!("$SYS.SERVER.{server_id}.{what}")
 }
@@ -90,14 +90,14 @@ impl Ended {
 }
 
 impl Ended {
-    /// The same, for a reason that is no closed state.
+    /// Replaces the reason with a free text.
     #[must_use]
     pub fn because(self, reason: &str) -> Ended {
         Ended { reason: Cow::Owned(reason.to_owned()), ..self }
     }
 }
 
-/// Where an account hears of logins that failed.
+/// The subject of authentication error events inside an account.
 pub const ACCOUNT_AUTH_ERROR_SUBJECT: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
 
 /// What all typed events begin with.
@@ -147,7 +147,7 @@ pub struct DisconnectEvent {
 }
 
 impl DisconnectEvent {
-    /// The event of a connection that ended; its time is the machine's.
+    /// The event of a connection that ended; its timestamp is in local time.
     pub fn ended(id: String, server: ServerInfo, ended: Ended) -> DisconnectEvent {
         DisconnectEvent::new(id, server, Time::local(ended.at), ended)
     }
@@ -180,7 +180,7 @@ impl ConnectionsEvent {
         ConnectionsEvent { typed: Typed { kind: CONNECTIONS, id, timestamp, server }, stat }
     }
 
-    /// The same event in a message of its own.
+    /// Replaces the `server` block, to publish the event again.
     #[must_use]
     pub fn stamped(mut self, server: ServerInfo) -> ConnectionsEvent {
         self.typed.server = server;

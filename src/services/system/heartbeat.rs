@@ -1,5 +1,4 @@
-//! When the connections of accounts are told although nothing has changed (spec 04 §4.3), so that
-//! who missed an event, or came later, knows them too.
+//! The periodic connection count events of accounts (spec 04 §4.3), for servers that missed a change or joined later.
 
 use super::events::accounts_in_use;
 use crate::core::account::Account;
@@ -7,7 +6,7 @@ use crate::core::server::ServerCore;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long it is from one time to the next.
+/// The interval of the heartbeat.
 const INTERVAL: Duration = Duration::from_secs(30);
 
 /// One beat for all accounts of a server.
@@ -22,13 +21,12 @@ impl Heartbeat {
         Heartbeat { next: now + INTERVAL }
     }
 
-    /// When to look again.
+    /// When the next heartbeat is due.
     pub fn next(&self) -> Instant {
         self.next
     }
 
-    /// The accounts to tell of now: those that have connections, if the time has come, and else
-    /// none.
+    /// Returns the accounts with connections if a heartbeat is due, and otherwise none.
     pub fn due(&mut self, now: Instant, server: &ServerCore) -> Vec<Arc<Account>> {
         if now < self.next {
             return Vec::new();

@@ -1,20 +1,19 @@
 //! The system account's events and services (spec 04 §4 to §6).
 //!
 //! * [`events`]: what is published, as JSON structures;
-//! * [`ocsp`]: what is told of certificates that are not good;
-//! * [`others`]: what other servers tell;
-//! * [`requests`]: what is asked, decoded and filtered;
+//! * [`ocsp`]: events about rejected certificates;
+//! * [`others`]: what other servers report;
+//! * [`requests`]: decoding and filtering of requests;
 //! * [`services`]: the answers, most of them the documents of [`crate::services::monitor`];
 //! * [`stats`]: the server's own statistics, and when they are sent;
 //! * [`thread`]: the thread that owns all of this;
-//! * [`tracing`]: what of it stands in the log.
+//! * [`tracing`]: protocol traces of the system client.
 //!
-//! [`System`] is the other threads' side: they leave what has happened, and go on. Nothing is built
-//! for an event that nobody has subscribed to.
+//! Other threads use [`System`] to queue events without waiting. No event is built if its subject has no subscribers.
 //!
-//! Where this differs from the reference: after the event of lame duck mode it sends nothing more.
-//! Here connections that end are still told of, services still answer and the shutdown is still
-//! announced; only what would make other servers think that this one is back is left out.
+//! Difference from the reference, which sends nothing after the lame duck event: this server still publishes
+//! disconnect events, answers requests and announces its shutdown. It omits only what would make other servers
+//! think that it is back.
 
 pub mod events;
 mod heartbeat;
@@ -50,13 +49,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, SystemTime};
 
-/// Events that wait for the thread; more are dropped and counted. It takes them faster than
-/// connections can come and go, unless it is kept from running.
+/// The most events queued for the thread; more are dropped and counted. The thread drains them faster than
+/// connections can come and go, unless it is starved.
 const MAX_WAITING: usize = 1 << 17;
 /// How long a shutdown waits for its announcement to be sent.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(1);
 
-/// Something that has happened.
+/// An event or task for the system thread.
 pub(crate) enum Order {
     /// A client was let in.
     Connected(Box<ClientInfo>),
@@ -64,13 +63,13 @@ pub(crate) enum Order {
     Disconnected(Box<Ended>),
     /// A client was refused.
     AuthError(Box<Ended>),
-    /// A client was refused, which its account hears.
+    /// A client was refused; the event is published in its account.
     AccountAuthError(Box<Ended>, Arc<Account>),
     /// An account's connections have changed.
     Connections(Box<AccountStat>),
     /// A service was measured.
     Latency(Box<Report>),
-    /// One of the two servers that measure a service has done its part.
+    /// One half of a cross-server latency measurement.
     HalfLatency(Box<Half>),
     /// A leafnode of an account is connected.
     LeafnodeConnected(String),
@@ -78,9 +77,9 @@ pub(crate) enum Order {
     AccountUsed(String),
     /// Send the server's statistics.
     Statsz,
-    /// A client, or a link of its chain, is not good.
+    /// A client's certificate, or one in its chain, failed the OCSP check.
     Ocsp(Box<OcspEvent>),
-    /// Clients are being sent away.
+    /// Lame duck mode has begun.
     LameDuck,
     /// A profile is done.
     Profiled(Box<Profiled>),
@@ -88,7 +87,7 @@ pub(crate) enum Order {
     Shutdown(mpsc::Sender<()>),
 }
 
-/// What came of a request for a profile.
+/// The result of a profile request.
 pub(crate) struct Profiled {
     /// Where the answer goes.
     pub reply: Vec<u8>,
@@ -104,10 +103,10 @@ pub struct System {
     inbox: Arc<Inbox>,
     log: Arc<Logger>,
     waiting: Mutex<Vec<Order>>,
-    /// Other servers that were heard of.
+    /// The number of other servers known.
     others: AtomicUsize,
     dropped: AtomicU64,
-    /// Messages stamped so far.
+    /// The sequence number of the last `server` block.
     seq: AtomicU64,
     ended: AtomicBool,
 }
@@ -116,7 +115,7 @@ impl System {
     /// Starts events and services, if there is a system account.
     ///
     /// # Errors
-    /// When the system has no thread to give.
+    /// The system cannot create a thread.
     pub fn start(server: &Arc<ServerServices>) -> io::Result<Option<Arc<System>>> {
         let Some(account) = server.system_account() else { return Ok(None) };
         let inbox = Inbox::new();
@@ -132,7 +131,7 @@ impl System {
             ended: AtomicBool::new(false),
         });
         let (own, services) = (system.clone(), server.clone());
-        // Subscriptions are there when the server is ready, not some time later.
+        // Subscribe here, so that the subscriptions exist when the server is ready.
         let interests = services::subscribe(server, &system.client);
         crate::core::internal::spawn(server, "system", inbox, move |context| {
             thread::run(&services, context, &own, interests);
@@ -140,12 +139,12 @@ impl System {
         Ok(Some(system))
     }
 
-    /// Who publishes in the system account.
+    /// The internal client of the system account.
     pub fn client(&self) -> &Arc<Client> {
         &self.client
     }
 
-    /// Other servers that were heard of in the system account.
+    /// The number of other servers known through the system account.
     pub fn others(&self) -> usize {
         self.others.load(Ordering::Relaxed)
     }
@@ -174,7 +173,7 @@ impl System {
         self.inbox.wake();
     }
 
-    /// Events that wait for the thread.
+    /// The number of events queued for the thread.
     pub fn waiting(&self) -> usize {
         self.waiting.lock().len()
     }
@@ -183,7 +182,7 @@ impl System {
         std::mem::take(&mut *self.waiting.lock())
     }
 
-    /// Whether anybody but this server itself has subscribed to that, or it stands in the log.
+    /// Whether an event on that subject is needed: it has a subscriber other than the system client, or it is traced.
     pub(crate) fn is_heard(&self, subject: &str) -> bool {
         if tracing::is_traced(&self.log) {
             return true;
@@ -197,23 +196,23 @@ impl System {
         matches.plain().iter().any(other) || !matches.queues().is_empty()
     }
 
-    /// Tags, metadata or JetStream have changed.
+    /// Broadcasts the server's statistics, after tags, metadata or JetStream have changed.
     pub fn send_stats(&self) {
         self.leave(Order::Statsz);
     }
 
-    /// Lame duck mode begins.
+    /// Announces lame duck mode.
     pub fn lame_duck(&self) {
         self.leave(Order::LameDuck);
     }
 
-    /// Announces the end; returns when that has been handed over to those who listen, or when it
-    /// takes too long. Nothing that happens from then on is told.
+    /// Announces the shutdown, and returns when the event has been handed over or the wait times out. No later
+    /// events are published.
     pub fn shut_down(&self) {
         let (done, all_done) = mpsc::channel();
         self.leave(Order::Shutdown(done));
         self.ended.store(true, Ordering::Relaxed);
-        // Its other end is dropped without a word; only the waiting counts.
+        // The thread drops the sender when it is done; the result does not matter.
         let _ = all_done.recv_timeout(SHUTDOWN_WAIT);
     }
 }

@@ -1,5 +1,4 @@
-//! What the system account hears of certificates that are not good (spec 03 §11). Field order is that
-//! of the JSON.
+//! System events about certificates that fail the OCSP check (spec 03 §11). Field order is that of the JSON.
 
 use crate::base::format::Time;
 use crate::base::ocsp::certificate::Certificate;
@@ -33,7 +32,7 @@ impl CertificateInfo {
     }
 }
 
-/// Something that was found when the status of a client's certificates was asked for.
+/// An event about the OCSP status of a client's certificates.
 #[derive(Clone, Debug, Serialize)]
 pub struct OcspEvent {
     #[serde(rename = "type")]
@@ -64,7 +63,7 @@ impl OcspEvent {
         }
     }
 
-    /// A certificate in a client's chain is not good.
+    /// A certificate in a client's chain failed the check.
     pub fn invalid(peer: &Certificate, link: &Certificate, reason: &str) -> OcspEvent {
         OcspEvent {
             event: INVALID,
@@ -79,7 +78,7 @@ impl OcspEvent {
         if self.link.is_some() { "OCSP.PEER.LINK.INVALID" } else { "OCSP.PEER.CONN.REJECT" }
     }
 
-    /// The event in a message of its own.
+    /// Adds the event id and the `server` block.
     #[must_use]
     pub fn stamped(mut self, id: String, server: ServerInfo) -> OcspEvent {
         self.id = id;

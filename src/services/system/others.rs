@@ -1,5 +1,5 @@
-//! What other servers tell in the system account: that they are there, whose connections they have, and how long
-//! their services took (spec 03 §14 and §19, spec 04 §4.3 and §6.4). Owned by the thread of the system account.
+//! What other servers report in the system account: their presence, their connection counts by account, and service
+//! latencies (spec 03 §14 and §19, spec 04 §4.3 and §6.4). Owned by the system account's thread.
 
 use super::events::server_subject;
 use super::thread::Speaker;
@@ -13,29 +13,29 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Time between two looks for servers that have fallen silent.
+/// The interval of checks for silent servers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(90);
 /// A server that has said nothing for so long is gone.
 const SILENCE: Duration = Duration::from_secs(150);
 /// How long other servers may take to count subscribers.
 const COUNT_TIME: Duration = Duration::from_millis(500);
-/// Questions to other servers that wait for answers.
+/// The most subscriber count requests pending at a time.
 const MAX_COUNTS: usize = 1024;
 
-/// Somebody wants to know how many subscribe to something.
+/// A subscriber count request that waits for other servers.
 struct Count {
-    /// Where the other servers answer.
+    /// The reply subject for the other servers.
     inbox: String,
     reply: Vec<u8>,
     found: usize,
-    /// Answers to come.
+    /// The number of responses still expected.
     left: usize,
     deadline: Instant,
 }
 
-/// See the module.
+/// The state that this server keeps about other servers.
 pub(super) struct Others {
-    /// When each was heard of last, by id.
+    /// When each server was last heard from, by id.
     servers: HashMap<String, Instant>,
     next_check: Instant,
     counts: Vec<Count>,
@@ -75,7 +75,7 @@ struct Question<'a> {
 }
 
 impl Others {
-    /// Nobody is known yet.
+    /// Creates the state with no known servers.
     pub fn new(now: Instant) -> Others {
         Others {
             servers: HashMap::new(),
@@ -85,7 +85,7 @@ impl Others {
         }
     }
 
-    /// When to look again.
+    /// The next deadline.
     pub fn deadline(&self) -> Instant {
         let counts = self.counts.iter().map(|count| count.deadline);
         counts.min().map_or(self.next_check, |at| at.min(self.next_check))
@@ -93,7 +93,7 @@ impl Others {
 }
 
 impl Speaker<'_> {
-    /// A server is there. Whoever is new is told of this one at once.
+    /// Records that a server is alive. A new server is sent this server's state at once.
     fn heard_of(&mut self, id: &str) {
         if id.is_empty() || id == self.server().info().server_id {
             return;
@@ -106,7 +106,7 @@ impl Speaker<'_> {
                 self.system().set_others(self.others.servers.len());
                 self.schedule.forget_last();
                 self.broadcast_stats();
-                // It may have missed what was told before.
+                // It may have missed earlier connection count events.
                 for account in super::events::accounts_in_use(self.server()) {
                     self.system().connections_changed(&account);
                 }
@@ -114,14 +114,14 @@ impl Speaker<'_> {
         }
     }
 
-    /// Statistics of another server.
+    /// Handles another server's `STATSZ`.
     pub fn told_stats(&mut self, message: &Received<'_>) {
         if let Ok(told) = serde_json::from_slice::<Stamped>(message.body) {
             self.heard_of(&told.server.id);
         }
     }
 
-    /// A server says goodbye.
+    /// Handles another server's shutdown or lame duck event.
     pub fn told_goodbye(&mut self, message: &Received<'_>) {
         if let Ok(told) = serde_json::from_slice::<Named>(message.body) {
             self.forget_server(&told.id);
@@ -136,7 +136,7 @@ impl Speaker<'_> {
         }
     }
 
-    /// Another server has so many connections of an account.
+    /// Handles another server's connection counts for an account.
     pub fn told_connections(&mut self, message: &Received<'_>) {
         let Ok(told) = serde_json::from_slice::<ToldConnections>(message.body) else {
             let log = &self.server().log;
@@ -169,7 +169,7 @@ impl Speaker<'_> {
         self.ask(subject.as_bytes(), reply.as_bytes(), body.as_bytes());
     }
 
-    /// Answers how many subscribe, also on other servers; `found` are those here.
+    /// Responds with the number of subscribers on all servers; `found` is the local count.
     pub fn count_everywhere(
         &mut self,
         account: &Arc<Account>,
@@ -193,7 +193,7 @@ impl Speaker<'_> {
         self.others.counts.push(Count { inbox, reply: reply.to_vec(), found, left, deadline });
     }
 
-    /// An answer that this thread has asked for.
+    /// Handles another server's response to a subscriber count request.
     pub fn answered(&mut self, message: &Received<'_>) {
         let counts = &mut self.others.counts;
         let is_it = |count: &Count| count.inbox.as_bytes() == message.subject;
@@ -208,7 +208,7 @@ impl Speaker<'_> {
         }
     }
 
-    /// How long a service took whose requestor is here.
+    /// Handles the responder's half of a latency measurement whose requestor is local.
     pub fn told_latency(&mut self, message: &Received<'_>) {
         match self.others.halves.theirs(message.body, Instant::now()) {
             Ok(Some(report)) => self.publish_latency(report),
@@ -219,7 +219,7 @@ impl Speaker<'_> {
         }
     }
 
-    /// Does what is due.
+    /// Completes timed-out subscriber counts, and forgets silent servers.
     pub fn look_after_others(&mut self, now: Instant) {
         let late = self.others.counts.extract_if(.., |count| count.deadline <= now);
         for count in late.collect::<Vec<_>>() {

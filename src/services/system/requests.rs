@@ -1,4 +1,4 @@
-//! Requests of the system account: their options, and whom they are for (spec 04 §6.1).
+//! Requests in the system account: their options and server filters (spec 04 §6.1).
 
 use crate::core::server::ServerCore;
 use parser::json_input::{self, INT, Kind, Value};
@@ -37,8 +37,8 @@ fn json_name(field: &'static str) -> &'static str {
 }
 
 impl Options {
-    /// Decodes a request's body with these options of its own besides the filter. `name` is that of
-    /// the reference's structure. An empty body has no options.
+    /// Decodes a request's body, which may have the options `own` and the server filter. `name` is that of the
+    /// reference's structure. An empty body has no options.
     ///
     /// # Errors
     /// The text of the answer.
@@ -46,7 +46,7 @@ impl Options {
         Options::decode_fields(body, name, &[own, &FILTER].concat())
     }
 
-    /// The same for requests that have nothing but a filter.
+    /// Decodes a request that has only the server filter.
     ///
     /// # Errors
     /// The text of the answer.
@@ -54,7 +54,7 @@ impl Options {
         Options::decode_fields(body, "EventFilterOptions", &BARE_FILTER)
     }
 
-    /// The same without a filter; an empty body is no JSON.
+    /// Decodes a request without a server filter; an empty body is an error.
     ///
     /// # Errors
     /// The text for the log.
@@ -231,10 +231,10 @@ pub const STATZ: [Field; 2] = [
 /// The connection that `KICK` and `LDM` are about.
 pub const CID: [Field; 1] = [("cid", UINT64)];
 
-/// What `CONNS` may say of itself.
+/// Options of `CONNS`.
 pub const CONNS: [Field; 1] = [("acc", Kind::Text)];
 
-/// What servers ask of each other about subscriptions.
+/// Options of `NSUBS`, with which servers ask each other for subscriber counts.
 pub const NSUBS: [Field; 3] = [("acc", Kind::Text), ("subject", Kind::Text), ("queue", Kind::Text)];
 
 #[cfg(test)]

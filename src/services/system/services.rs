@@ -66,20 +66,20 @@ enum Service {
     UserInfo,
     DebugSubscribers,
     Nsubs,
-    /// New claims, where no operator is trusted.
+    /// A claims update, on a server without operators.
     ClaimsUpdate,
-    /// An answer to something that this server has asked.
+    /// A response to a request of this server.
     Answer,
-    /// Connections of an account to another server.
+    /// An account's connection counts on another server.
     ConnectionsElsewhere,
     /// Statistics of another server.
     StatsElsewhere,
-    /// Another server goes.
+    /// Another server shuts down or enters lame duck mode.
     Goodbye,
-    /// How long a service took, by the server that it is connected to.
+    /// A latency measurement from the responder's server.
     Latency,
-    /// A leafnode has connected elsewhere. The reference tells all interest of its account from then on; here
-    /// it is always told.
+    /// A leafnode has connected to another server. The reference then sends all interest of its account; this
+    /// server always does.
     LeafnodeElsewhere,
 }
 
@@ -208,15 +208,15 @@ pub(super) fn subscribe(server: &ServerServices, client: &Arc<Client>) -> Vec<In
     interests
 }
 
-/// What comes of a request.
+/// The result of a request.
 enum Outcome {
     /// The JSON of `data`.
     Data(Vec<u8>),
     /// Done; there is nothing to show.
     Done,
-    /// It failed. `null` says that `data` is shown all the same.
+    /// It failed. `null` means that the response still has `"data": null`.
     Failed { text: String, null: bool },
-    /// The body was no request.
+    /// The body is not a valid request.
     BadRequest(String),
     /// No answer.
     Silent,
@@ -234,7 +234,7 @@ fn result(result: Result<impl Serialize, String>) -> Outcome {
     }
 }
 
-/// An envelope.
+/// The `error` member of a response envelope.
 #[derive(Serialize)]
 struct Failure<'a> {
     code: u16,
@@ -279,7 +279,7 @@ impl Request<'_> {
         self.decoded(Options::decode(self.message.body, name, fields), then)
     }
 
-    /// The same for requests with nothing but a filter.
+    /// Like `with`, for requests that have only the server filter.
     fn filtered(&self, then: impl FnOnce(&Options) -> Outcome) -> Outcome {
         self.decoded(Options::decode_filter(self.message.body), then)
     }
@@ -430,7 +430,7 @@ impl Request<'_> {
                     name: o.text("name"),
                     accounts: o.switch("accounts"),
                     account: o.text("account_name"),
-                    // Both asked for, the list wins.
+                    // If both are requested, the list wins.
                     subscriptions: match (
                         o.switch("subscriptions"),
                         o.switch("subscriptions_detail"),
@@ -506,7 +506,7 @@ impl Request<'_> {
             }
             Service::UserInfo => match self.message.client {
                 Some(client) => data(&UserInfo::of(server, client)),
-                // The server that a user is connected to knows about it.
+                // Only the server that the user is connected to responds.
                 None => Outcome::Silent,
             },
             // These have no envelope.
@@ -527,7 +527,7 @@ impl Request<'_> {
     }
 }
 
-/// What of accounts a request for `JSZ` asks for.
+/// The account details that a `JSZ` request asks for.
 fn asked(o: &Options) -> Asked {
     Asked {
         account: o.text("account"),
@@ -550,7 +550,7 @@ struct Idz {
     id: String,
 }
 
-/// Looks at a message that came for a service.
+/// Dispatches a message to its service.
 pub(super) fn serve(speaker: &mut Speaker<'_>, message: &Received<'_>) {
     let index = usize::try_from(message.tag()).unwrap_or(usize::MAX);
     let Some(service) = SERVICES.get(index).copied() else { return };
@@ -584,7 +584,7 @@ fn answer(speaker: &mut Speaker<'_>, message: &Received<'_>, outcome: Outcome) {
     answer_to(speaker, message.reply, message.header, outcome);
 }
 
-/// The same, to a request of which reply subject and header are left.
+/// Sends the answer to a request of which only reply subject and header were kept.
 fn answer_to(speaker: &mut Speaker<'_>, reply: &[u8], header: &[u8], outcome: Outcome) {
     let encoding = Encoding::of(header);
     let (data, error) = match &outcome {
@@ -655,7 +655,7 @@ fn serve_conns(speaker: &mut Speaker<'_>, request: &Request<'_>) {
     }
 }
 
-/// Somebody sends the claims of an account to a server that has none.
+/// Refuses a claims update on a server without operators.
 fn serve_claims(speaker: &mut Speaker<'_>, message: &Received<'_>) {
     let Some(account) = updates::named(message.subject) else { return };
     let outcome = updates::refused(speaker.server(), &account, message.body);
@@ -696,7 +696,7 @@ fn serve_profile(speaker: &mut Speaker<'_>, request: &Request<'_>) {
             "cpu" => {
                 let duration = Duration::from_nanos(duration.unsigned_abs());
                 match speaker.profile(request.message, duration) {
-                    // It answers when the time is over.
+                    // The response is sent when the profile is finished.
                     Ok(()) => Outcome::Silent,
                     Err(e) => failed(format!("Failed to start CPU profile: {}", error_text(&e))),
                 }
@@ -715,7 +715,7 @@ pub(super) fn answer_profile(speaker: &mut Speaker<'_>, done: &Profiled) {
     answer_to(speaker, &done.reply, &done.header, data(&Profile::of(&done.outcome)));
 }
 
-/// The statistics for whoever asked.
+/// Builds the body of a `STATSZ` message.
 pub(super) fn stats_body(speaker: &mut Speaker<'_>) -> Vec<u8> {
     let stamp = speaker.stamp();
     json::to_vec(&StatszMessage::of(speaker.server(), stamp)).unwrap_or_default()

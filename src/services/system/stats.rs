@@ -130,7 +130,7 @@ impl StatszMessage {
         let sent = |t: [i64; 4]| Data { msgs: t[2], bytes: t[3] };
         let accounts = server.accounts();
         let jetstream = running(server);
-        // Accounts with streams have clients that are parts of the server, as the system's has.
+        // An account with streams has internal clients, like the system account, so it counts as active.
         let in_use = jetstream.as_deref().map(|handle| handle.accounts()).unwrap_or_default();
         let is_active = |account: &Account| {
             account.client_count() > 0
@@ -181,18 +181,18 @@ impl Schedule {
         Schedule { interval: FIRST, next: now + FIRST, sent: None }
     }
 
-    /// When to look again.
+    /// When the next broadcast is due.
     pub fn next(&self) -> Instant {
         self.next
     }
 
-    /// The time has come: the interval grows.
+    /// Schedules the next broadcast, doubling the interval up to its maximum.
     pub fn beat(&mut self, now: Instant) {
         self.interval = (self.interval * 2).min(INTERVAL);
         self.next = now + self.interval;
     }
 
-    /// Whether a broadcast may be sent now. One that may not is due when it may.
+    /// Whether a broadcast may be sent now. If not, it is rescheduled for the earliest allowed time.
     pub fn admits(&mut self, now: Instant) -> bool {
         let apart = LIMIT.min(self.interval);
         if let Some(sent) = self.sent {
@@ -206,7 +206,7 @@ impl Schedule {
         true
     }
 
-    /// Whoever asked for the next broadcast need not wait for it.
+    /// Lifts the rate limit for the next broadcast.
     pub fn forget_last(&mut self) {
         self.sent = None;
     }

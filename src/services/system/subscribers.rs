@@ -1,4 +1,4 @@
-//! How many subscribe to a subject: for clients that look for mistakes, and for other servers.
+//! Subscriber counts for a subject, for debugging clients and for other servers.
 
 use super::requests::{self, Options};
 use super::thread::Speaker;
@@ -11,12 +11,12 @@ use ::sublist::{Matches, Subscription as _};
 use data_encoding::BASE64;
 use std::sync::Arc;
 
-/// How many clients subscribe to that in that account, in that queue group if one is named.
+/// Counts the local subscribers of a subject in an account, or only those of a queue group.
 fn count_subscribers(account: &Account, subject: &str, queue: Option<&[u8]>) -> usize {
     let counts = |s: &Arc<Subscription>| {
         let subscribes = match &s.to {
             Destination::Client(_) | Destination::Mqtt(_) => true,
-            // Those of leafnodes are known here only.
+            // Only this server knows the subscriptions of its leafnodes.
             Destination::Link(remote) => remote.link.kind == Kind::Leaf && remote.link.hub,
             _ => false,
         };
@@ -59,7 +59,7 @@ fn requestor(info: &[u8]) -> Option<String> {
     text("svc").or_else(|| text("acc"))
 }
 
-/// Another server asks how many subscribe to something here.
+/// Answers another server's request for the local subscriber count.
 pub(super) fn serve_nsubs(speaker: &mut Speaker<'_>, message: &Received<'_>) {
     if message.reply.is_empty() {
         return;

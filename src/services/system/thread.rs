@@ -1,5 +1,5 @@
-//! The thread that speaks for the system account: events in the order in which they were left,
-//! answers in the order of the requests, statistics when they are due.
+//! The system account's thread: it publishes events in the order queued, responses in request order, and statistics
+//! when they are due.
 
 use super::events::{
     ACCOUNT_AUTH_ERROR_SUBJECT, ConnectEvent, ConnectionsEvent, DisconnectEvent, LeafnodeEvent,
@@ -27,7 +27,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// What the thread needs to say something.
+/// The state of the system account's thread.
 pub(super) struct Speaker<'a> {
     server: &'a Arc<ServerServices>,
     context: &'a mut Context,
@@ -37,7 +37,7 @@ pub(super) struct Speaker<'a> {
     pub schedule: Schedule,
     /// What is known of other servers.
     pub others: Others,
-    /// Other servers were told that this one goes.
+    /// This server has announced lame duck mode.
     leaving: bool,
 }
 
@@ -74,7 +74,7 @@ impl Speaker<'_> {
         self.send_with(subject, b"", body);
     }
 
-    /// The same with a header.
+    /// Publishes in the system account, with a header.
     pub fn send_with(&mut self, subject: &[u8], header: &[u8], body: &[u8]) {
         tracing::sent(self.context.server(), subject, header, body);
         let message = Outgoing { subject, header, body, ..Outgoing::default() };
@@ -131,7 +131,7 @@ impl Speaker<'_> {
     /// Starts a profile of the processor; its answer comes when `duration` has passed.
     ///
     /// # Errors
-    /// When the system has no thread to give.
+    /// The system cannot create a thread.
     pub fn profile(&mut self, message: &Received<'_>, duration: Duration) -> io::Result<()> {
         let (reply, header) = (message.reply.to_vec(), message.header.to_vec());
         let system = self.system.clone();
@@ -245,7 +245,7 @@ impl Speaker<'_> {
     }
 }
 
-/// Speaks until the server ends. `interests` are the thread's subscriptions.
+/// Runs the system account's thread until shutdown. `interests` are its subscriptions.
 pub(super) fn run(
     server: &Arc<ServerServices>,
     mut context: Context,
@@ -270,7 +270,7 @@ pub(super) fn run(
     loop {
         let deadline = speaker.schedule.next().min(heartbeat.next()).min(speaker.others.deadline());
         let wake = speaker.context.wait(Some(deadline));
-        // What happened comes before what is asked, so that answers do not run ahead of events.
+        // Publish events before answering requests, so that responses do not overtake them.
         for order in system.take() {
             speaker.obey(order);
         }

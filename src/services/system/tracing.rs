@@ -1,4 +1,4 @@
-//! What the system account's own client does, in the log: with `trace_verbose` (spec 02 §10.6).
+//! Protocol traces of the system account's internal client, with `trace_verbose` (spec 02 §10.6).
 
 use crate::base::logging::Logger;
 use crate::base::logging::trace::{Direction, Operation, Payload};
@@ -7,19 +7,19 @@ use crate::core::server::ServerCore;
 /// How the client is named.
 const LABEL: &str = "SYSTEM";
 
-/// Whether it is traced.
+/// Whether the system client is traced.
 pub(super) fn is_traced(log: &Logger) -> bool {
     log.trace_enabled() && log.trace_verbose_enabled()
 }
 
-/// It has subscribed to that.
+/// Traces a subscription.
 pub(super) fn subscribed(server: &ServerCore, subject: &str, sid: usize) {
     if is_traced(&server.log) {
         operation(server, "SUB", &format!("{subject}  {sid}"));
     }
 }
 
-/// It sends that.
+/// Traces a publish.
 pub(super) fn sent(server: &ServerCore, subject: &[u8], header: &[u8], body: &[u8]) {
     if !is_traced(&server.log) {
         return;

@@ -1,4 +1,4 @@
-//! What a user is told about itself (spec 03 §12.5).
+//! The response to `$SYS.REQ.USER.INFO` (spec 03 §12.5).
 
 use crate::base::config::options::auth::{Permissions, SubjectPermission};
 use crate::core::peers::ClientShared;

@@ -64,7 +64,7 @@ struct Family {
 /// Labels of a sample, in order.
 pub type Labels<'a> = [(&'a str, &'a str)];
 
-/// Labels as they stand in a sample. Those of many samples are made once.
+/// Formats labels for a sample, so that many samples can share the result.
 pub fn labelled(labels: &Labels<'_>) -> String {
     let mut out = String::with_capacity(256);
     for (key, value) in labels {
@@ -90,7 +90,7 @@ pub fn labelled(labels: &Labels<'_>) -> String {
     out
 }
 
-/// What a name may consist of.
+/// Replaces the characters that are invalid in a metric name.
 pub fn name_part(text: &str) -> String {
     let good = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
     text.trim_matches('/').chars().map(good).collect()
@@ -136,7 +136,7 @@ impl Families {
             return;
         }
         let (name, samples) = self.family(prefix, rest, "gauge");
-        // As much as they take, with numbers of the usual length.
+        // Reserve enough for values of typical length.
         samples.reserve(things.iter().map(|(labels, _)| name.len() + labels.len() + 16).sum());
         for (labels, thing) in things {
             write_sample(samples, &name, labels, value(thing));
@@ -195,7 +195,7 @@ impl Families {
         let length = self.by_name.iter().map(|(name, f)| name.len() + f.samples.len() + 32).sum();
         let mut out = String::with_capacity(length);
         for (name, family) in self.by_name {
-            // A counter's name includes its ending in the one format, and does not in the other.
+            // A counter's family name includes `_total` in the Prometheus format, but not in OpenMetrics.
             let ending = match (format, family.kind) {
                 (Format::Prometheus, "counter") => "_total",
                 _ => "",

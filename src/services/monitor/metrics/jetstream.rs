@@ -12,9 +12,9 @@ use std::time::SystemTime;
 
 /// The first part of names, unless another is asked for.
 pub(super) const PREFIX: &str = "jetstream";
-/// Streams that are shown, by account and name.
+/// The most streams shown, ordered by account and name.
 pub(super) const MAX_STREAMS: usize = 1000;
-/// Consumers that are shown where that is asked for.
+/// The most consumers shown, if they are requested.
 pub(super) const MAX_CONSUMERS: usize = 10_000;
 
 /// What the exporter calls the figures of an account, and where they stand in its details.
@@ -25,7 +25,7 @@ const ACCOUNT: [(&str, &str); 4] = [
     ("storage_used", "/storage"),
 ];
 
-/// The same for a stream.
+/// The exporter's names for the metrics of a stream, and their JSON pointers.
 const STREAM: [(&str, &str); 8] = [
     ("total_messages", "/state/messages"),
     ("total_bytes", "/state/bytes"),
@@ -37,7 +37,7 @@ const STREAM: [(&str, &str); 8] = [
     ("limit_messages", "/config/max_msgs"),
 ];
 
-/// The same for a consumer.
+/// The exporter's names for the metrics of a consumer, and their JSON pointers.
 const CONSUMER: [(&str, &str); 8] = [
     ("delivered_consumer_seq", "/delivered/consumer_seq"),
     ("delivered_stream_seq", "/delivered/stream_seq"),
@@ -57,7 +57,7 @@ const CONSUMER_EXTENSIONS: [(&str, &str); 4] = [
     ("dead_letters_failed_attempts", "/dead_letters/failed_attempts"),
 ];
 
-/// When something last happened to a consumer, and where that stands.
+/// The metrics for a consumer's last activity, and their JSON pointers.
 const CONSUMER_TIMES: [(&str, &str); 2] = [
     ("last_delivery_seconds", "/delivered/last_active"),
     ("last_ack_seconds", "/ack_floor/last_active"),
@@ -86,7 +86,7 @@ fn sorted<'a>(labels: &Labels<'a>, more: &Labels<'a>) -> Vec<(&'a str, &'a str)>
     all
 }
 
-/// Adds them all.
+/// Adds all JetStream metrics.
 pub(super) fn all(
     figures: &mut Figures,
     server: &ServerServices,

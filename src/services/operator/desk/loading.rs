@@ -1,10 +1,9 @@
-//! Getting accounts, and those that they import from, without waiting for any of them.
+//! Loads accounts, and the accounts that they import from, without blocking.
 //!
-//! A [`Load`] is one account that somebody wants. What it needs is looked up ([`LookUp`]), each
-//! account once at a time, whoever wants it; resolvers that have their answer at once give it at
-//! once, a server is asked by [`Fetches`](crate::services::operator::resolver::fetches::Fetches), and other
-//! servers are asked by messages. When a load has all it wants, its accounts are applied, those that
-//! export first.
+//! A [`Load`] is one requested account. Each account that it needs has one [`LookUp`] at a time, shared between
+//! loads. Local resolvers answer at once, a URL resolver through
+//! [`Fetches`](crate::services::operator::resolver::fetches::Fetches), and other NATS servers by messages. When a
+//! load has all its claims, they are applied, exporters first.
 
 use super::requests;
 use super::{BOOTSTRAP_INTERVAL, Desk, Done, Order, SLOW_FETCH, unix_now};
@@ -19,28 +18,28 @@ use jetstream::server::AccountFacts;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-/// What is done when a load has come to its end.
+/// What to do when a load has finished.
 pub(super) enum Then {
-    /// Somebody wants to know whether the account is there.
+    /// Report whether the account was loaded.
     Tell(Done),
-    /// The same about an account whose time was over.
+    /// Report whether an expired account was renewed.
     TellRenewed(Done),
-    /// A request is answered, at this subject.
+    /// Answer a request on this reply subject.
     Answer(Vec<u8>, Outcome),
-    /// It was the system account, at start.
+    /// Finish an attempt to fetch the system account at startup.
     Bootstrapped,
 }
 
-/// An account that is wanted.
+/// The loading of one account and its exporters.
 struct Load {
     name: String,
-    /// It was pushed: the number of the update, by which the latest one counts.
+    /// For pushed claims, the number of the update; only the latest one is applied.
     update: Option<u64>,
-    /// Claims that are there, verified.
+    /// The verified claims collected so far.
     fetched: Vec<(AccountClaims, String)>,
     /// Accounts that are being looked up for it.
     wanted: BTreeSet<String>,
-    /// Accounts that are not to be had.
+    /// Accounts whose lookup failed.
     failed: BTreeSet<String>,
     then: Vec<Then>,
 }
@@ -50,7 +49,7 @@ struct LookUp {
     begun: Instant,
     /// The loads that want it.
     loads: Vec<u64>,
-    /// How other servers are asked.
+    /// The pending request to other servers, if any.
     asked: Option<Asked>,
 }
 
@@ -60,26 +59,26 @@ struct Asked {
     deadline: Instant,
 }
 
-/// What was found out about an account: its claims and their token.
+/// The result of a lookup: the account's claims and their JWT.
 type Found = Result<(AccountClaims, String), String>;
 
-/// All loads and look-ups. Loads are as many as connections wait for accounts and claims are pushed.
+/// All loads and lookups. The number of loads is bounded by waiting connections and pushed claims.
 #[derive(Default)]
 pub(super) struct Loading {
     loads: BTreeMap<u64, Load>,
     look_ups: BTreeMap<String, LookUp>,
-    /// What was found out and not told to the loads yet.
+    /// Lookup results that are not yet passed to the loads.
     found: VecDeque<(String, Found)>,
-    /// The latest update of each account that is being loaded for one.
+    /// The number of the latest pushed update of each account, while it is loading.
     updates: BTreeMap<String, u64>,
-    /// Loads at their end, of whose accounts JetStream is being told.
+    /// Finished loads that wait for JetStream to apply their accounts.
     settling: BTreeMap<u64, (Vec<Then>, Result<(), String>)>,
     last: u64,
     pub(super) bootstrapping: bool,
 }
 
 impl Loading {
-    /// When the first of the other servers' answers is late.
+    /// The earliest deadline of a request to other servers.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.look_ups.values().filter_map(|l| l.asked.as_ref().map(|asked| asked.deadline)).min()
     }
@@ -91,7 +90,7 @@ impl Loading {
 }
 
 impl Desk {
-    /// Gets an account from wherever its claims are.
+    /// Starts loading an account, or joins a load in progress.
     pub(super) fn load(&mut self, name: &str, then: Then) {
         let same = |load: &&mut Load| load.update.is_none() && load.name == name;
         if let Some(load) = self.loading.loads.values_mut().find(same) {
@@ -111,7 +110,7 @@ impl Desk {
         self.tell_loads();
     }
 
-    /// Puts verified claims in force, and gets what they import from.
+    /// Loads the exporters of verified claims, then applies the claims.
     pub(super) fn load_claims(&mut self, claims: AccountClaims, token: String, then: Option<Then>) {
         let number = self.loading.next_number();
         let name = claims.base.subject.clone();
@@ -130,7 +129,7 @@ impl Desk {
         self.tell_loads();
     }
 
-    /// A load wants an account: sees to it that somebody looks for it.
+    /// Adds an account to a load, and starts its lookup unless one is running.
     fn want(&mut self, number: u64, name: &str) {
         let Some(load) = self.loading.loads.get_mut(&number) else { return };
         load.wanted.insert(name.to_owned());
@@ -183,7 +182,7 @@ impl Desk {
         Ok(())
     }
 
-    /// Another server has answered. An empty answer says that it has no claims; others may.
+    /// Handles another server's response to a lookup. An empty one is ignored, since other servers may have the claims.
     pub(super) fn lookup_answer(&mut self, message: &Received<'_>) {
         if message.body.is_empty() {
             return;
@@ -203,13 +202,13 @@ impl Desk {
         self.tell_loads();
     }
 
-    /// The server of claims has answered, or not in time.
+    /// Handles the URL resolver's result or timeout.
     pub(super) fn fetched(&mut self, name: &str, fetched: Result<String, String>) {
         self.looked_up(name, fetched);
         self.tell_loads();
     }
 
-    /// Gives up on servers that should have answered.
+    /// Fails the lookups whose requests to other servers have timed out.
     pub(super) fn give_up_late(&mut self, now: Instant) {
         let is_late = |l: &LookUp| l.asked.as_ref().is_some_and(|asked| asked.deadline <= now);
         let late = self.loading.look_ups.iter().filter(|(_, look_up)| is_late(look_up));
@@ -220,7 +219,7 @@ impl Desk {
         self.tell_loads();
     }
 
-    /// Gives up on everything: the server ends.
+    /// Fails all lookups at shutdown.
     pub(super) fn give_up(&mut self) {
         let all: Vec<String> = self.loading.look_ups.keys().cloned().collect();
         for name in all {
@@ -232,7 +231,7 @@ impl Desk {
         }
     }
 
-    /// An account was found, or not: logs that and verifies what was found.
+    /// Logs and verifies the result of a lookup, and queues it for the loads.
     fn looked_up(&mut self, name: &str, fetched: Result<String, String>) {
         let Some(look_up) = self.loading.look_ups.get_mut(name) else { return };
         let took = look_up.begun.elapsed();
@@ -264,7 +263,7 @@ impl Desk {
         self.loading.found.push_back((name.to_owned(), verified));
     }
 
-    /// Tells the loads what was found out. What they want next may be there at once.
+    /// Passes lookup results to the loads. The lookups that they start next may complete at once.
     fn tell_loads(&mut self) {
         while let Some((name, found)) = self.loading.found.pop_front() {
             let Some(look_up) = self.loading.look_ups.remove(&name) else { continue };
@@ -285,7 +284,7 @@ impl Desk {
         }
     }
 
-    /// Gives a load claims. It now wants the accounts that they import from.
+    /// Adds claims to a load, and looks up the accounts that they import from.
     fn give(&mut self, number: u64, claims: AccountClaims, token: String) {
         let mut wanted: Vec<String> = exporters(&claims).map(str::to_owned).collect();
         wanted.retain(|name| !self.is_loaded(name));
@@ -317,12 +316,12 @@ impl Desk {
         for (claims, token) in exporters_first(fetched) {
             let name = &claims.base.subject;
             let counts = if update.is_some() && *name == wanted {
-                // Later claims may have had less to wait for.
+                // A later update may have finished first.
                 self.loading.updates.get(name).copied() == update
             } else {
-                // Somebody else may have wanted it too.
+                // Another load may have applied this account already.
                 let present = self.server.account(name).filter(|a| a.trust().is_some());
-                // The same claims again make nobody's time longer, and bring nothing back.
+                // Reapplying the same claims would not renew an expired account.
                 present.is_none_or(|account| {
                     let before = account.trust().map(|trust| trust.token.clone());
                     let before = before.unwrap_or_default();
@@ -343,12 +342,12 @@ impl Desk {
             }
             _ => Ok(()),
         });
-        // Whoever comes in now finds JetStream as the claims have it.
+        // Wait for JetStream, so that a client that logs in next finds the new limits.
         let handle = self.server.jetstream().filter(|_| !stored.is_empty());
         self.loading.settling.insert(number, (then, result));
         let orders = self.orders.clone();
         let settled = move || {
-            // A desk that has ended has told everybody.
+            // This fails only if the desk has stopped, and then it has completed all loads.
             let _ = orders.send(Order::Settled(number));
         };
         if !handle.is_some_and(|handle| handle.set_accounts(stored, settled)) {
@@ -366,7 +365,7 @@ impl Desk {
         Some(crate::services::jetstream::facts(&account, limits, false))
     }
 
-    /// Everybody knows of a load.
+    /// Completes a load by reporting its result to everything that waits for it.
     pub(super) fn settled(&mut self, number: u64) {
         let Some((then, result)) = self.loading.settling.remove(&number) else { return };
         for then in then {
@@ -392,7 +391,7 @@ impl Desk {
     }
 }
 
-/// In an order in which those that others import from come before them, as far as there is one.
+/// Sorts claims so that exporters come before their importers, as far as cycles allow.
 fn exporters_first(all: Vec<(AccountClaims, String)>) -> Vec<(AccountClaims, String)> {
     let at: BTreeMap<String, usize> =
         all.iter().enumerate().map(|(at, (c, _))| (c.base.subject.clone(), at)).collect();
@@ -404,7 +403,7 @@ fn exporters_first(all: Vec<(AccountClaims, String)>) -> Vec<(AccountClaims, Str
     let mut begun = vec![false; all.len()];
     let mut ordered = Vec::with_capacity(all.len());
     for start in 0..all.len() {
-        // Each entry with how many of those it wants were looked at.
+        // The search stack: each entry with the number of its exporters already visited.
         let mut path: Vec<(usize, usize)> = Vec::new();
         if let Some(begun @ false) = begun.get_mut(start) {
             *begun = true;

@@ -15,7 +15,7 @@ use std::time::Instant;
 
 /// Accounts whose claims are sent to another server in one turn.
 const PACKED_IN_A_TURN: usize = 32;
-/// Servers that are sent all claims at a time.
+/// The most pack requests served at a time.
 const MAX_PACKING: usize = 64;
 
 const UPDATE_OF_ACCOUNT: u64 = 1;
@@ -28,7 +28,7 @@ const DELETE: u64 = 7;
 /// Answers to look-ups of this server.
 pub(super) const LOOKUP_ANSWER: u64 = 8;
 
-/// The claims that another server has asked for and not got yet.
+/// A pack request in progress, with the accounts still to send.
 pub(super) struct Packing {
     reply: Vec<u8>,
     accounts: std::vec::IntoIter<String>,
@@ -83,7 +83,7 @@ impl Desk {
         }
     }
 
-    /// The account that the subject names.
+    /// Handles a claims update for the account that the subject names.
     fn update_of_account(&mut self, message: &Received<'_>) {
         let Some(account) = updates::named(message.subject) else { return };
         let account = account.as_str();
@@ -107,7 +107,8 @@ impl Desk {
         }
     }
 
-    /// Claims for a server that stores none. Nothing if they are answered when they are in force.
+    /// Handles a claims update without a directory. Returns `None` if the response is sent later, once the claims
+    /// are in force.
     fn update_loaded(&mut self, account: &str, message: &Received<'_>) -> Option<Outcome> {
         let of = account.to_owned();
         let token = match updates::check(account, message.body) {
@@ -124,7 +125,8 @@ impl Desk {
         }
     }
 
-    /// Claims for a directory. Nothing if they are answered when they are in force.
+    /// Handles a claims update with a directory. Returns `None` if the response is sent later, once the claims are
+    /// in force.
     fn update_stored(&mut self, account: Option<&str>, message: &Received<'_>) -> Option<Outcome> {
         let stored = self.store_update(account, message.body);
         let (of, updated) = match stored {
@@ -139,8 +141,8 @@ impl Desk {
         self.apply_stored(&of, Some(answered)).err().map(|()| outcome)
     }
 
-    /// Stores claims; whose they are and the text of the answer, or the answer if they are not to be
-    /// put in force.
+    /// Stores claims. Returns their account and the response text, or as `Err` the final outcome if they must not
+    /// be applied.
     fn store_update(
         &mut self,
         account: Option<&str>,
@@ -169,7 +171,7 @@ impl Desk {
             let error = "operator requires issuer to be a signing key";
             return Err((of, failed, Err(error.to_owned())));
         }
-        // Whoever else issued them does not make the server look at what they say.
+        // Reject an untrusted issuer before spending time on validation.
         if !self.operators.trusted.contains(&claims.base.issuer) {
             return Err((of, failed, Err("account validation failed".to_owned())));
         }
@@ -193,8 +195,7 @@ impl Desk {
         }
     }
 
-    /// Claims of an account were stored: if it is loaded, they are put in force, and then that is
-    /// done. An error was logged.
+    /// Applies newly stored claims if their account is loaded, then runs `then`. An error has already been logged.
     fn apply_stored(&mut self, account: &str, then: Option<Then>) -> Result<(), ()> {
         if !self.is_loaded(account) {
             return Ok(());
@@ -252,15 +253,14 @@ impl Desk {
         let Some(directory) = self.resolver.directory() else { return };
         let has_the_same = message.body == directory.hash();
         let accounts = if has_the_same { Vec::new() } else { directory.accounts(unix_now()) };
-        // Servers ask again when nothing comes.
+        // A dropped request is harmless: the server asks again.
         if self.packing.len() < MAX_PACKING {
             let reply = message.reply.to_vec();
             self.packing.push_back(Packing { reply, accounts: accounts.into_iter() });
         }
     }
 
-    /// Sends some of the claims that other servers have asked for. Those who want to log in come
-    /// between two of these turns.
+    /// Sends one batch of the claims that other servers have requested, so that logins are served between batches.
     pub(super) fn pack(&mut self) {
         let Some(mut packing) = self.packing.pop_front() else { return };
         let Some(directory) = self.resolver.directory() else { return };
@@ -270,13 +270,13 @@ impl Desk {
             self.send(&packing.reply, b"", line.as_bytes());
         }
         if packing.accounts.as_slice().is_empty() {
-            // That was all.
+            // An empty message marks the end.
             return self.send(&packing.reply, b"", b"");
         }
         self.packing.push_back(packing);
     }
 
-    /// Another server's claims.
+    /// Merges claims received from another server.
     fn merge_answer(&mut self, message: &Received<'_>) {
         if message.body.is_empty() {
             return;
@@ -287,7 +287,7 @@ impl Desk {
             match directory.merge(line, unix_now()) {
                 Ok(None) => {}
                 Ok(Some(account)) => {
-                    // What fails is logged, and the others still count.
+                    // A failure is logged, and the remaining lines are still merged.
                     let _ = self.apply_stored(&account, None);
                 }
                 Err(error) => {
@@ -298,7 +298,7 @@ impl Desk {
         }
     }
 
-    /// Asks another server for what it has and this one has not.
+    /// Asks another server for its claims, unless their hash equals ours.
     pub(super) fn synchronise(&mut self, now: Instant) {
         let Some(directory) = self.resolver.directory() else { return };
         self.next_sync = directory.interval.map(|interval| now + interval);
@@ -365,7 +365,7 @@ impl Desk {
         self.send_json(reply, &Answer { server, data, error });
     }
 
-    /// Who asks for a deletion, and the accounts to delete.
+    /// Validates a delete request. Returns its subject and the accounts to delete.
     fn deletion(&mut self, token: &str) -> (String, Result<Vec<String>, String>) {
         let claims = match decode_generic(token) {
             Ok(claims) => claims,

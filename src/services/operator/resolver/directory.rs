@@ -1,13 +1,12 @@
 //! Account claims in a directory: one file `<account>.jwt` for each (spec 03 §22.3).
 //!
-//! What is in the directory is indexed when it is opened, and what others put there afterwards when it
-//! is asked for. A file is written beside its place and moved there, so that a crash leaves
-//! the old or the new one. Whatever is answered to those who send or delete claims survives a power
-//! loss.
+//! The directory is indexed when it is opened; files added later are indexed on first use. A file is written under
+//! a temporary name and renamed, so a crash leaves the old or the new version. An update or deletion is durable
+//! before it is acknowledged.
 //!
-//! Claims come from other people. They are kept under their account's public key and under nothing
-//! else, which could be a path, and only if an operator issued them whom this server trusts: others
-//! would take the place of good ones, and let nobody in after the next start.
+//! Claims are untrusted input. They are stored only under a valid account public key, since any other name could be
+//! a path, and only if a trusted operator issued them: other claims would replace good ones and lock the account's
+//! users out after the next start.
 
 use crate::base::config::options::operator::{DeleteMode, DirectoryResolver};
 use crate::base::jwt::{Base, decode_generic};
@@ -23,20 +22,20 @@ use std::time::Duration;
 
 /// Expired claims are looked for at most this often, in seconds.
 const LONGEST_CHECK: i64 = 60;
-/// Nothing ever ends.
+/// The expiry time of an entry that never expires.
 const NEVER: i64 = i64::MAX;
-/// The answer to claims of whoever is no account.
+/// The error for claims whose subject is not an account key.
 const NO_ACCOUNT: &str = "subject is not a public account key";
-/// The answer to claims that no operator of this server issued.
+/// The error for claims that no trusted operator issued.
 const NOT_TRUSTED: &str = "account validation failed";
 
 struct Entry {
     hash: [u8; 32],
-    /// When it goes, in seconds since the epoch.
+    /// When the entry is removed, in seconds since the epoch.
     until: i64,
     /// When the claims end, in seconds since the epoch; 0 for never.
     expires: i64,
-    /// Counts up with every use.
+    /// The value of the directory's use counter at the last use, for LRU eviction.
     used: u64,
 }
 
@@ -44,11 +43,11 @@ struct Entry {
 pub struct Directory {
     disk: SharedDisk,
     path: PathBuf,
-    /// The keys of those who issue accounts.
+    /// The trusted operator keys.
     trusted: BTreeSet<String>,
     limit: usize,
-    /// A cache drops what was not used for longest when it is full, and what was not used for that
-    /// many seconds, if any.
+    /// Whether it is a cache, which evicts the least recently used entry when full. With `ttl`, it also drops
+    /// entries unused for that many seconds.
     evicts: bool,
     ttl: Option<i64>,
     delete: DeleteMode,
@@ -65,11 +64,10 @@ fn error_text(error: &io::Error) -> String {
 }
 
 impl Directory {
-    /// Opens the directory, which is made if it is not there. It keeps what the owners of these
-    /// keys issue.
+    /// Opens the directory, creating it if necessary. It accepts only claims issued by the `trusted` keys.
     ///
     /// # Errors
-    /// The text for the operator.
+    /// Returns a message for the operator.
     pub fn open(
         o: &DirectoryResolver,
         cache: bool,
@@ -119,7 +117,7 @@ impl Directory {
         self.delete != DeleteMode::None
     }
 
-    /// Where the claims of an account are; nowhere if that is no account's public key.
+    /// The path of an account's file; `None` if the name is not an account public key.
     fn file(&self, account: &str) -> Option<PathBuf> {
         let is_account = nkey::is_public(KeyType::Account, account);
         is_account.then(|| self.path.join(format!("{account}.jwt")))
@@ -130,18 +128,17 @@ impl Directory {
         String::from_utf8(content).ok()
     }
 
-    /// What a file says, unless somebody issued it whom nobody here trusts: it is as if it were not
-    /// there, and good claims take its place.
+    /// Decodes a JWT's base claims. Returns `None` for an untrusted issuer, so that the file counts as missing and
+    /// trusted claims can replace it.
     fn trusted_base(&self, token: &str) -> Option<Base> {
         let base = decode_generic(token).ok()?.base;
         self.trusted.contains(&base.issuer).then_some(base)
     }
 
-    /// Reads the directory as it is now; files that are gone are forgotten. Returns the accounts
-    /// whose claims are others than before.
+    /// Rescans the directory and forgets files that are gone. Returns the accounts whose claims have changed.
     ///
     /// # Errors
-    /// The text for the operator.
+    /// Returns a message for the operator.
     pub fn reread(&mut self, now: i64) -> Result<Vec<String>, String> {
         let describe = |e: io::Error| format!("open {}: {}", self.path.display(), error_text(&e));
         let (mut found, mut changed) = (BTreeSet::new(), Vec::new());
@@ -184,7 +181,7 @@ impl Directory {
         Some(token)
     }
 
-    /// Claims that are used stay for longer. Tells whether they are there.
+    /// Marks claims as used, which renews their TTL. Returns whether they are indexed.
     fn touch(&mut self, account: &str, now: i64) -> bool {
         let Some(entry) = self.entries.get_mut(account) else { return false };
         self.uses += 1;
@@ -195,10 +192,10 @@ impl Directory {
         true
     }
 
-    /// Keeps claims, unless those that are there are the same or newer. Tells whether it did.
+    /// Stores claims unless the existing ones are the same or newer. Returns whether it stored them.
     ///
     /// # Errors
-    /// The text for whoever sent them.
+    /// Returns a message for the sender.
     pub fn save_if_newer(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
         let new = decode_generic(token).map_err(|e| e.to_string())?.base;
         if new.subject != account {
@@ -219,11 +216,10 @@ impl Directory {
         self.put(account, token, &new, now)
     }
 
-    /// Keeps claims that somebody sends on purpose, however old they are. Tells whether they are
-    /// others than before.
+    /// Stores explicitly pushed claims, however old they are. Returns whether they differ from the existing ones.
     ///
     /// # Errors
-    /// The text for whoever sent them.
+    /// Returns a message for the sender.
     pub fn save(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
         let base = decode_generic(token).map_err(|e| e.to_string())?.base;
         self.put(account, token, &base, now)
@@ -255,8 +251,8 @@ impl Directory {
         Ok(true)
     }
 
-    /// Deletes the claims of accounts; those that are not there count as deleted. Returns the
-    /// accounts that have none any more, and what went wrong with the others.
+    /// Deletes the claims of accounts; missing ones count as deleted. Returns the deleted accounts, and the errors
+    /// for the others.
     pub fn delete(&mut self, accounts: &[String]) -> (Vec<String>, Vec<String>) {
         if !self.allows_delete() {
             let refused = accounts.iter().map(|_| "store is not set up to for delete".to_owned());
@@ -278,7 +274,7 @@ impl Directory {
         (deleted, errors)
     }
 
-    /// A power loss may bring it back until the directory has been synced.
+    /// Removes an account's file. The removal is not durable until the directory is synced.
     fn remove(&mut self, account: &str, mode: DeleteMode) -> io::Result<()> {
         let Some(file) = self.file(account) else { return Ok(()) };
         let gone = match mode {
@@ -297,7 +293,7 @@ impl Directory {
         }
     }
 
-    /// Removes what has ended. Returns the accounts.
+    /// Removes expired entries and returns their accounts.
     pub fn expire(&mut self, now: i64) -> Vec<String> {
         let over = self.entries.iter().filter(|(_, entry)| entry.until <= now);
         let over: Vec<String> = over.map(|(account, _)| account.clone()).collect();
@@ -309,7 +305,7 @@ impl Directory {
         over
     }
 
-    /// Seconds between two looks for what has ended.
+    /// The interval of expiry checks, in seconds.
     #[must_use]
     pub fn check_interval(&self) -> i64 {
         self.ttl.map_or(LONGEST_CHECK, |ttl| (ttl / 2).clamp(1, LONGEST_CHECK))
@@ -341,8 +337,8 @@ impl Directory {
         self.read(account).map(|token| format!("{account}|{token}"))
     }
 
-    /// Takes over a line `account|claims` of another server, unless what is here is newer. Returns
-    /// the account if it brought something new.
+    /// Merges a line `account|claims` from another server, unless the local claims are newer. Returns the account
+    /// if its claims changed.
     ///
     /// # Errors
     /// The text for the log.

@@ -1,7 +1,6 @@
-//! Fetching claims from a server without the desk waiting for it: a few threads that come as they are
-//! needed and go when they are not. A server that does not answer for one account holds up that
-//! account alone, and where more are wanted than can be asked for at a time, the latest comes first:
-//! whoever asks for many accounts that are not there makes the others wait no longer than that.
+//! Fetches claims from a URL resolver on threads that start on demand and end when idle, so that the desk never
+//! waits. A slow response delays only its own account. When fetches queue up, the newest is served first, so a
+//! flood of requests for unknown accounts delays others by at most one fetch.
 
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
@@ -9,17 +8,16 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Accounts fetched at a time; each waits for the server for at most 1.9 s, and does nothing else.
+/// The most concurrent fetches; each takes a thread for at most 1.9 s.
 const MAX_THREADS: usize = 1024;
-/// Accounts that wait for their turn; beyond that the one that has waited for longest has waited in
-/// vain. Connections do not wait for longer than a few seconds either.
+/// The most queued fetches; beyond that the oldest one fails. Connections wait only a few seconds anyway.
 const MAX_WAITING: usize = 4096;
 /// A thread that had nothing to do for this long ends.
 const IDLE: Duration = Duration::from_secs(10);
 
 /// Fetches the claims of an account.
 type Fetch = dyn Fn(&str) -> Result<String, String> + Send + Sync;
-/// Takes what came of fetching an account. `false` if nobody wants to know any more.
+/// Receives the result of a fetch. Returns `false` if the receiver is gone.
 type Deliver = dyn Fn(String, Result<String, String>) -> bool + Send + Sync;
 
 struct State {
@@ -58,10 +56,10 @@ impl Fetches {
         }
     }
 
-    /// Has an account fetched. The caller asks for one account once at a time.
+    /// Queues a fetch. The caller must not have two fetches of one account pending.
     ///
     /// # Errors
-    /// When there is no thread, and the system has none to give.
+    /// No thread is running and the system cannot create one.
     pub fn fetch(&self, account: &str) -> io::Result<()> {
         let mut state = self.shared.state.lock();
         if state.idle <= state.waiting.len() && state.threads < MAX_THREADS {
@@ -69,7 +67,7 @@ impl Fetches {
             let thread = std::thread::Builder::new().name("fetch".to_owned());
             match thread.spawn(move || shared.run()) {
                 Ok(_) => state.threads += 1,
-                // Those that are there will come to it.
+                // The existing threads will get to it.
                 Err(_) if state.threads > 0 => {}
                 Err(error) => return Err(error),
             }
@@ -79,7 +77,7 @@ impl Fetches {
         self.shared.more.notify_one();
         drop(state);
         if let Some(late) = late {
-            // Nobody wants to know only when the server ends.
+            // This fails only at shutdown.
             let _ = (self.shared.deliver)(late, Err("fetching jwt timed out".to_owned()));
         }
         Ok(())

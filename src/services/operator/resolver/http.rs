@@ -9,7 +9,7 @@ use parser::quote::quote;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Time for a request, all in all.
+/// The total timeout of a request.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(1_900);
 /// The longest answer, head included: the longest token and some room.
 const MAX_ANSWER_BYTES: usize = crate::base::jwt::MAX_TOKEN_BYTES + 64 * 1024;
@@ -25,13 +25,13 @@ impl Fetcher {
     /// For a URL that ends with a slash.
     ///
     /// # Errors
-    /// The URL is none, or TLS cannot be used as configured.
+    /// The URL is invalid, or TLS cannot be used as configured.
     pub fn new(base: &str, tls: Option<&TlsOptions>) -> Result<Fetcher, String> {
         let url = Url::parse(base)?;
         let tls = match client::config(tls) {
             Ok(tls) => Some(tls),
             Err(error) if url.scheme == "https" => return Err(error),
-            // Only a redirection could ask for it.
+            // Only a redirect could need TLS.
             Err(_) => None,
         };
         Ok(Fetcher { base: base.to_owned(), tls })
@@ -41,7 +41,7 @@ impl Fetcher {
     /// there.
     ///
     /// # Errors
-    /// The reason.
+    /// Returns why the fetch failed.
     pub fn fetch(&self, account: &str) -> Result<String, String> {
         let url = format!("{}{account}", self.base);
         let shown = match Url::parse(&url) {

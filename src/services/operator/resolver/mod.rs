@@ -1,5 +1,5 @@
-//! Where the claims of accounts come from (spec 03 §22.3). Used by the desk only, which may wait for
-//! disks; a server is asked by [`fetches`], and what other servers know by the desk itself.
+//! The account resolvers (spec 03 §22.3). Only the desk uses them, and it may block on the disk. A URL resolver is
+//! queried through [`fetches`], and other NATS servers by the desk itself.
 
 pub mod directory;
 pub mod fetches;
@@ -18,11 +18,11 @@ use std::time::Duration;
 pub enum Resolver {
     /// Only what was configured or pushed.
     Memory(BTreeMap<String, String>),
-    /// A server.
+    /// An HTTP server.
     Url(Arc<Fetcher>),
-    /// All of them, in a directory.
+    /// All accounts' claims, in a directory.
     Full(Directory),
-    /// Those in use, in a directory.
+    /// The claims of the accounts in use, in a directory.
     Cache(Directory),
 }
 
@@ -35,7 +35,7 @@ pub enum FetchError {
     Other(String),
 }
 
-/// Accounts whose configured claims cannot be used are told of now, not when somebody comes.
+/// Warns about preloaded claims with validation issues now, rather than at the first login.
 pub fn warn_of_claims(tokens: &BTreeMap<String, String>, log: &Logger) {
     let now = jiff::Timestamp::now().as_second();
     for (account, token) in tokens {
@@ -51,10 +51,10 @@ pub fn warn_of_claims(tokens: &BTreeMap<String, String>, log: &Logger) {
 }
 
 impl Resolver {
-    /// As configured, with what is preloaded. `now` is in seconds since the epoch.
+    /// Opens the configured resolver and stores the preloaded claims. `now` is in seconds since the epoch.
     ///
     /// # Errors
-    /// The text for the operator.
+    /// Returns a message for the operator.
     pub fn open(o: &Options, now: i64) -> Result<Option<Resolver>, String> {
         let Some(mut resolver) = Resolver::configured(o, now)? else { return Ok(None) };
         if let Resolver::Url(fetcher) = &resolver {
@@ -64,10 +64,10 @@ impl Resolver {
         Ok(Some(resolver))
     }
 
-    /// The same without what is preloaded, and whether or not its server answers.
+    /// Creates the configured resolver, without preloading claims or checking that its server responds.
     ///
     /// # Errors
-    /// The text for the operator.
+    /// Returns a message for the operator.
     pub fn configured(o: &Options, now: i64) -> Result<Option<Resolver>, String> {
         let Some(configured) = &o.account_resolver else { return Ok(None) };
         let trusted = || o.trusted_keys.iter().cloned().collect();
@@ -81,10 +81,10 @@ impl Resolver {
         }))
     }
 
-    /// Stores what the configuration brings.
+    /// Stores the claims of `resolver_preload`.
     ///
     /// # Errors
-    /// Claims that are none, or a resolver that stores nothing.
+    /// A JWT is invalid, or the resolver is read-only.
     pub fn preload(&mut self, tokens: &BTreeMap<String, String>, now: i64) -> Result<(), String> {
         if tokens.is_empty() {
             return Ok(());
@@ -106,11 +106,10 @@ impl Resolver {
         Ok(())
     }
 
-    /// The claims of an account, as far as this server has them or its resolver's server, which is
-    /// waited for.
+    /// Returns an account's claims from local storage, or from the URL resolver, which blocks.
     ///
     /// # Errors
-    /// There are none.
+    /// The claims are not stored here, or the fetch failed.
     pub fn fetch(&mut self, account: &str, now: i64) -> Result<String, FetchError> {
         match self {
             Resolver::Memory(tokens) => {
@@ -124,11 +123,10 @@ impl Resolver {
         }
     }
 
-    /// Keeps claims that somebody sends on purpose, however old they are. Tells whether they are
-    /// others than before.
+    /// Stores explicitly pushed claims, however old they are. Returns whether they differ from the existing ones.
     ///
     /// # Errors
-    /// The text for whoever sent them.
+    /// Returns a message for the sender.
     pub fn update(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
         match self {
             Resolver::Full(directory) | Resolver::Cache(directory) => {
@@ -138,10 +136,10 @@ impl Resolver {
         }
     }
 
-    /// Keeps claims, in a directory only newer ones. Tells whether they are others than before.
+    /// Stores claims; a directory accepts only newer ones. Returns whether they differ from the existing ones.
     ///
     /// # Errors
-    /// The text for whoever sent them.
+    /// Returns a message for the sender.
     pub fn store(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
         match self {
             Resolver::Memory(tokens) => {
