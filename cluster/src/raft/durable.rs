@@ -1,8 +1,7 @@
-//! Promises: what may be said only once it is durable.
+//! Messages that may be sent only after the state they promise is durable.
 //!
-//! A vote and a confirmation are promises that have to outlive a power loss. They are made from a
-//! [`Durable`] value and in no other way, and only [`LogView`](super::log_view::LogView) makes
-//! those, of what its log has reported as synced.
+//! Votes and confirmations must survive a power loss. They can be built only from a [`Durable`] value, which only
+//! [`LogView`](super::log_view::LogView) creates, from writes that the log has reported as synced.
 
 use super::types::{
     AppendEntryResponse, HardState, PeerId, Position, Term, VoteRequest, VoteResponse,
@@ -13,7 +12,7 @@ use super::types::{
 pub struct Durable<T>(T);
 
 impl<T: Copy> Durable<T> {
-    /// For `LogView` alone.
+    /// Only `LogView` may call this.
     pub(super) fn reported(value: T) -> Durable<T> {
         Durable(value)
     }
@@ -49,7 +48,7 @@ pub(super) fn refuse(term: Term, voter: PeerId, empty: bool) -> VoteResponse {
     VoteResponse { term, voter, granted: false, empty }
 }
 
-/// Tells a leader something other than a confirmation. Promises nothing.
+/// Builds an unsuccessful append response. Promises nothing.
 pub(super) fn decline(position: Position, peer: PeerId) -> AppendEntryResponse {
     AppendEntryResponse { position, peer, success: false }
 }

@@ -1,4 +1,4 @@
-//! What goes into an engine and what comes out of it.
+//! The inputs and outputs of the RAFT engine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use super::types::{
     Snapshot, Term, VoteRequest, VoteResponse,
 };
 
-/// A moment: the time since any fixed one, by a clock that is never set.
+/// Monotonic time since an arbitrary origin.
 pub type Time = Duration;
 
-/// What a member hears from the others.
+/// A message from another member.
 #[derive(Clone, Debug)]
 pub enum Incoming {
     /// From `$NRG.V.<group>`.
@@ -27,39 +27,39 @@ pub enum Incoming {
     VoteResponse(VoteResponse),
     /// From `$NRG.AE.<group>` or an inbox for catching up.
     AppendEntry {
-        /// The entry, with the bytes that came.
+        /// The entry, with its bytes as received.
         record: Arc<Record>,
         /// Where the answer goes.
         reply: Option<Inbox>,
-        /// The inbox, if it came by one.
+        /// The catch-up inbox it arrived on, if any.
         by: Option<Inbox>,
     },
     /// From [`Raft::append_inbox`](super::Raft::append_inbox).
     AppendEntryResponse {
         /// The answer.
         response: AppendEntryResponse,
-        /// Where what is missing is to be sent.
+        /// The follower's catch-up inbox, if it asks for missing entries.
         reply: Option<Inbox>,
     },
     /// From `$NRG.P.<group>`, which only a leader listens on.
     Proposal {
         /// The operation.
         data: Bytes,
-        /// Who wants to know that it was taken.
+        /// Where to acknowledge that the proposal was accepted.
         reply: Option<Inbox>,
     },
     /// From `$NRG.RP.<group>`, which only a leader listens on.
     Removal(PeerId),
 }
 
-/// What happens to an engine, apart from requests, which are methods of their own.
+/// An event for the engine. Requests, such as proposals, are separate methods.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// The deadline is over.
+    /// The deadline has passed.
     Time,
     /// A message came.
     Message(Incoming),
-    /// The log has something to say.
+    /// The log reports a sync, a read or a failure.
     Log(LogEvent),
     /// All committed entries up to this one are applied.
     Applied(Index),
@@ -68,8 +68,8 @@ pub enum Input {
     Unreachable(PeerId),
 }
 
-/// What a member says to the others. All of it may leave at once: what promises something is not
-/// handed out before the promise is durable (see [`Durable`](super::durable::Durable)).
+/// A message to other members. The driver may send it at once: the engine emits a vote or confirmation only when it
+/// is durable (see [`Durable`](super::durable::Durable)).
 #[derive(Clone, Debug)]
 pub enum Outgoing {
     /// To `$NRG.V.<group>`.
@@ -101,28 +101,27 @@ pub enum Outgoing {
         to: Inbox,
         /// The answer.
         response: AppendEntryResponse,
-        /// Where what is missing is to be sent.
+        /// The catch-up inbox, if this member asks for missing entries.
         reply: Option<Inbox>,
     },
-    /// An empty message: a forwarded proposal was taken.
+    /// An empty message that acknowledges a forwarded proposal.
     Taken(Inbox),
 }
 
-/// What the layer above is told.
+/// An event for the layer above.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// Entries up to this one are committed. They are read from the log and applied in order; then
     /// the engine is given [`Input::Applied`].
     Committed(Index),
-    /// A leader's snapshot takes the place of the replicated state. [`Input::Applied`] follows when
-    /// it has.
+    /// The replicated state must be replaced by the leader's snapshot. Report [`Input::Applied`] afterwards.
     Restore(Arc<Snapshot>),
     /// This member leads, and has applied all that earlier leaders have committed. It listens on
     /// `$NRG.P` and `$NRG.RP` from now on.
     Leading(Term),
     /// This member no longer leads.
     NotLeading(Term),
-    /// Another leader is known, or none.
+    /// The known leader has changed.
     Leader(Option<PeerId>),
     /// Listen on this inbox.
     Subscribe(Inbox),
@@ -130,19 +129,19 @@ pub enum Event {
     Unsubscribe(Inbox),
     /// The group has removed this member.
     Removed,
-    /// Something that an operator should read in the log.
+    /// Something to log for the operator.
     Notice(Notice),
-    /// The engine does nothing any more.
+    /// The engine has stopped, for this reason.
     Closed(String),
 }
 
-/// What an operator should know.
+/// A condition to log for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// Another server has this server's name: it sends under the same id.
     SameId,
-    /// A leader's log contradicts what this member knows to be committed. Confirmed entries were
-    /// lost somewhere. This member takes nothing from that leader.
+    /// A leader's log contradicts what this member knows to be committed. Confirmed entries were lost somewhere.
+    /// This member accepts no entries from that leader.
     Diverged {
         /// Where the logs differ.
         at: Position,
@@ -151,24 +150,24 @@ pub enum Notice {
     },
     /// This member's log is damaged. It waits for a leader, and for each of these members.
     WaitsFor(Vec<PeerId>),
-    /// The damage is mended.
+    /// The member has recovered from the damage.
     Sound,
     /// The leader hears from too few members.
     LostQuorum,
-    /// More is committed than can be applied; the member takes nothing more for now.
+    /// Too many entries are waiting to be committed or applied; the member accepts no more for now.
     Overrun,
     /// A message claims an impossible term.
     ImpossibleTerm(Term),
 }
 
-/// What a step asks for. The log gets `writes` in their order; everything else has no order.
+/// The effects of a step. The log must get `writes` in order; everything else is unordered.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// For the log.
     pub writes: Vec<LogWrite>,
-    /// For the log too. Their answers may wait until there is room to send what they bring.
+    /// Reads for the log. The driver may delay the results until there is room to send the entries.
     pub reads: Vec<LogRead>,
-    /// For the others.
+    /// Messages for the other members.
     pub messages: Vec<Outgoing>,
     /// For the layer above.
     pub events: Vec<Event>,

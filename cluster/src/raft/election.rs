@@ -1,8 +1,7 @@
 //! Elections: campaigning, voting, rescue.
 //!
-//! Beyond the reference: a candidate repeats its request within the term, and a term that can no
-//! longer be won is given up at once, so that a lost message or a split vote costs less than a
-//! second.
+//! Unlike in the reference, a candidate repeats its request within the term, and a term that can no longer be won
+//! is given up at once, so that a lost message or a split vote costs less than a second.
 
 use super::durable::{Durable, refuse};
 use super::effects::{Effects, Event, Notice, Outgoing, Time};
@@ -13,7 +12,7 @@ use super::quorum::{Outcome, Tally, Vote};
 use super::refused::Refused;
 use super::types::{HardState, Inbox, PeerId, Position, Term, VoteRequest, VoteResponse};
 
-/// What a candidate knows.
+/// The state of a candidate.
 pub(super) struct Candidate {
     votes: Tally,
     /// When the request is repeated. `Time::MAX` until the candidate's own vote is durable.
@@ -21,7 +20,7 @@ pub(super) struct Candidate {
 }
 
 impl Raft {
-    /// Campaigns soon, as the layer above asks for when it prefers this member.
+    /// Campaigns soon. The layer above calls this on the member that it prefers as leader.
     pub fn campaign(&mut self, now: Time) {
         let soon = now + self.random.between(self.parameters.campaign_timeout);
         self.election_due = self.election_due.min(soon);
@@ -38,7 +37,7 @@ impl Raft {
         self.election_due = now + self.random.between(self.parameters.election_timeout);
     }
 
-    /// Changes how many members a group expects that has never had a leader.
+    /// Changes the expected size of a group that has never had a leader.
     pub fn expect_members(&mut self, count: u32, now: Time, effects: &mut Effects) {
         if self.log.last() != Position::START || !self.members.incomplete() {
             return;
@@ -51,8 +50,8 @@ impl Raft {
         self.campaign(now);
     }
 
-    /// Lowers the quorum for five minutes, for a group that has lost most of its members for good.
-    /// What only those had is lost. Returns the quorum before and after.
+    /// Lowers the quorum for five minutes, for a group that has lost most of its members for good. Entries that
+    /// only they had are lost. Returns the quorum before and after.
     pub fn rescue(&mut self, quorum: usize, now: Time) -> Result<(usize, usize), Refused> {
         let before = self.quorum();
         if matches!(self.role, Role::Closed) {
@@ -75,8 +74,8 @@ impl Raft {
         Ok((before, quorum))
     }
 
-    /// Drops members without a log entry, for a managed group that has no leader because of them.
-    /// The meta layer must have removed them. Returns those that were members.
+    /// Removes members without writing a log entry, from a managed group that cannot elect a leader because of
+    /// them. The meta layer must have removed them already. Returns the peers that were evicted.
     pub fn evict(
         &mut self,
         peers: &[PeerId],
@@ -109,11 +108,11 @@ impl Raft {
         Ok(evicted)
     }
 
-    /// The election timer is over.
+    /// Handles the election timeout.
     pub(super) fn campaign_if_allowed(&mut self, now: Time, effects: &mut Effects) {
-        // Who is being removed may be the only one that has the entry which says so. Then nobody
-        // else can be elected, and the removal is completed only if this member leads once more.
-        // Its own vote does not count. The reference waits for ever.
+        // A member that is being removed may be the only one with the removal entry. Then no other member can be
+        // elected, and the removal completes only if this member leads once more. Its own vote does not count. The
+        // reference waits forever in this case.
         let outside = !self.members.contains(self.id)
             && !self.members.at(self.commit).peers.contains(&self.id);
         if self.observer || self.applied < self.commit {
@@ -138,7 +137,7 @@ impl Raft {
         }
     }
 
-    /// Term and vote are durable: what waited for that goes out.
+    /// Sends the vote or vote request that waited for term and vote to become durable.
     pub(super) fn vote_saved(&mut self, now: Time, effects: &mut Effects) {
         let Some(saved) = self.saved_vote() else { return };
         if let Some(to) = self.waiting_candidate.take() {
@@ -174,7 +173,7 @@ impl Raft {
         }
     }
 
-    /// Whether this member's vote promises less than others': its log may lack confirmed entries.
+    /// Whether this member marks its votes as empty, because its log may lack confirmed entries.
     fn votes_empty(&self) -> bool {
         let damaged = self.recovery.is_some() && self.guards(Safeguard::DamagedVotesAreEmpty);
         damaged || (self.log.last() == Position::START && !self.initializing)
@@ -213,7 +212,7 @@ impl Raft {
             return self.vote_saved(now, effects);
         }
         if request.term == self.hard_state.term && vote.is_none() {
-            // This log is better. Without its own campaign, worse ones would go on asking.
+            // This member's log is more up to date. Unless it campaigns, candidates with worse logs keep trying.
             self.campaign(now);
         }
         let response = refuse(self.hard_state.term, self.id, self.votes_empty());
@@ -250,8 +249,7 @@ impl Raft {
         }
         candidate.votes.take(voter, vote);
         let members = self.members.current().cluster_size as usize;
-        // A rescue is for what is left: its quorum counts empty votes too, if there is a log to
-        // save.
+        // The rescue quorum counts empty votes too, provided that this member has a log to save.
         let rescued = self.rescue.is_some_and(|(quorum, _)| {
             self.log.last() != Position::START && candidate.votes.granted().count() >= quorum
         });

@@ -1,5 +1,5 @@
-//! One member of one group. This file has its state, the way in, deadlines and terms; elections,
-//! following, leading and recovery from damage are in files of their own.
+//! One member of one group: its state, entry points, deadlines and terms. Elections, following, leading and
+//! recovery from damage have their own files.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,13 +28,12 @@ const TERMS_AHEAD: u64 = 1 << 40;
 
 /// A member of a RAFT group.
 ///
-/// Its driver calls [`Raft::step`] for everything that happens, and again when [`Raft::deadline`]
-/// is over. After each call it hands `writes` to the log in their order, sends `messages`, and
-/// passes `events` up. Nothing has to be waited for in between: a message that promises something
-/// comes out only after the log has reported the write behind the promise as synced.
+/// The driver calls [`Raft::step`] for every input, and when [`Raft::deadline`] has passed. After each call it
+/// hands `writes` to the log in order, sends `messages`, and passes `events` up. It never has to wait in between:
+/// the engine emits a vote or confirmation only after the log has reported the underlying write as synced.
 ///
-/// When a driver gathers proposals, it makes them before it calls `step(Input::Time)`: a commit
-/// index that no entry carries is then sent in a heartbeat of its own.
+/// A driver that batches proposals should submit them before it calls `step(Input::Time)`, which sends an extra
+/// heartbeat if no entry has carried the new commit index yet.
 pub struct Raft {
     pub(super) id: PeerId,
     group: u64,
@@ -55,23 +54,23 @@ pub struct Raft {
     pub(super) election_due: Time,
     /// An observer replicates and votes, but never campaigns.
     pub(super) observer: bool,
-    /// An observer only until its log has something.
+    /// The member is an observer only until its log has an entry.
     joining: bool,
-    /// The member is new, so its log is empty for a good reason: its votes are full ones.
+    /// The member is new, so its empty log is not a sign of loss and its votes count fully.
     pub(super) initializing: bool,
     /// A leader has named this member as its successor.
     pub(super) transfer: bool,
     /// The candidate that waits until this member's vote is durable.
     pub(super) waiting_candidate: Option<Inbox>,
-    /// What is missing after damage, until it is mended.
+    /// The state of recovery, while the member is damaged.
     pub(super) recovery: Option<Recovery>,
     /// The lowered quorum and when it ends.
     pub(super) rescue: Option<(usize, Time)>,
-    /// Members that were removed, and when. They are not added again by themselves for a while.
+    /// Removed members and the time of removal. They are not re-added automatically for a while.
     pub(super) removed: BTreeMap<PeerId, Time>,
-    /// The servers that the meta group may add when they answer; all, as long as none is named.
+    /// The servers that the meta group may add when they respond. Empty admits all.
     pub(super) admitted: std::collections::BTreeSet<PeerId>,
-    /// More is committed than is applied, by so much that nothing more is taken.
+    /// Too many committed entries are not applied yet, so the member accepts no new ones.
     pub(super) overrun: bool,
     pub(super) vote_inbox: Inbox,
     pub(super) append_inbox: Inbox,
@@ -84,7 +83,7 @@ pub(super) enum Role {
     Closed,
 }
 
-/// What a member does, as RAFTZ shows it.
+/// A member's role, as RAFTZ shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     /// Follows, or waits for a leader.
@@ -93,13 +92,13 @@ pub enum State {
     Candidate,
     /// Leads.
     Leader,
-    /// Does nothing any more.
+    /// Has stopped.
     Closed,
 }
 
 impl Raft {
-    /// Starts a member from what its log has found. The layer above must have the state of the
-    /// snapshot in `recovered`, if there is one, before the first step.
+    /// Starts a member from its recovered log. If `recovered` has a snapshot, the layer above must restore it
+    /// before the first step.
     pub fn new(config: Config, recovered: &Recovered, now: Time, effects: &mut Effects) -> Raft {
         let mut random = Random::new(config.seed);
         let (vote_inbox, append_inbox) =
@@ -158,7 +157,7 @@ impl Raft {
         raft
     }
 
-    /// Takes in what has happened and adds to `effects` what is to be done.
+    /// Handles one input and appends the resulting effects to `effects`.
     pub fn step(&mut self, input: Input, now: Time, effects: &mut Effects) {
         if matches!(self.role, Role::Closed) {
             return;
@@ -190,7 +189,7 @@ impl Raft {
         self.check_in_debug_builds();
     }
 
-    /// When [`Raft::step`] wants to be called with [`Input::Time`] at the latest.
+    /// The latest time at which to call [`Raft::step`] with [`Input::Time`].
     pub fn deadline(&self) -> Time {
         let role = match &self.role {
             Role::Follower(follower) => self.election_due.min(follower.deadline(&self.parameters)),
@@ -203,8 +202,7 @@ impl Raft {
         role.min(recovery).min(rescue)
     }
 
-    /// Puts a snapshot of the replicated state in place of the entries that made it. `index` must
-    /// be the last entry that `data` contains.
+    /// Compacts the log up to `index` into a snapshot. `index` must be the last entry that `data` includes.
     pub fn snapshot(
         &mut self,
         index: Index,
@@ -226,13 +224,13 @@ impl Raft {
         Ok(())
     }
 
-    /// Names a server that exists. Once one is named, the meta group adds no others: a peer id with a flipped bit
-    /// would raise its quorum for ever.
+    /// Registers a known server. Once any is registered, the meta group adds only registered ones: a corrupt peer
+    /// id would otherwise raise its quorum permanently.
     pub fn admit(&mut self, peer: PeerId) {
         self.admitted.insert(peer);
     }
 
-    /// Lets the member campaign, or not.
+    /// Sets whether the member is an observer, which never campaigns.
     pub fn set_observer(&mut self, observer: bool, now: Time) {
         if self.observer && !observer {
             self.election_due = now + self.random.between(self.parameters.election_timeout);
@@ -254,7 +252,7 @@ impl Raft {
         }
     }
 
-    /// Ends the member's work. Its driver may start it again from the disk.
+    /// Stops the member. The driver may restart it from disk.
     pub fn close(&mut self, reason: String, effects: &mut Effects) {
         if matches!(self.role, Role::Leader(Leader { announced: true, .. })) {
             effects.events.push(Event::NotLeading(self.hard_state.term));
@@ -263,7 +261,7 @@ impl Raft {
         effects.events.push(Event::Closed(reason));
     }
 
-    /// What the member does.
+    /// The member's role.
     pub fn state(&self) -> State {
         match self.role {
             Role::Follower(_) => State::Follower,
@@ -283,7 +281,7 @@ impl Raft {
         self.log.last()
     }
 
-    /// What the log begins after: the last snapshot's last entry.
+    /// The position before the log's first entry: the last entry of the latest snapshot.
     pub fn log_start(&self) -> Position {
         self.log.start()
     }
@@ -293,7 +291,7 @@ impl Raft {
         (self.commit, self.applied)
     }
 
-    /// The members that count now.
+    /// The current members, including uncommitted changes.
     pub fn members(&self) -> &PeerState {
         self.members.current()
     }
@@ -330,8 +328,8 @@ impl Raft {
         self.observer
     }
 
-    /// Marks a log that is opened again after a failure as damaged if it lacks something that this member had:
-    /// what only the journal held may have been confirmed.
+    /// Marks a log that was reopened after a failure as damaged if it lacks a vote or entry that this member had.
+    /// Writes that were only in the journal may already have been confirmed.
     pub fn note_losses(&self, recovered: &mut Recovered) {
         let votes_lost = recovered.hard_state != self.hard_state;
         if !votes_lost && recovered.log.last() >= self.log.last() {
@@ -352,8 +350,8 @@ impl Raft {
         self.recovery.is_some()
     }
 
-    /// Whether the member is up to date: it leads, or hears from its leader, has all that it knows
-    /// of and has applied it.
+    /// Whether the member is up to date: it leads, or it hears from its leader, lacks no known entry and has
+    /// applied all committed ones.
     pub fn current(&self, now: Time) -> bool {
         let follows = match &self.role {
             Role::Leader(_) => return self.commit > Index(0),
@@ -416,7 +414,7 @@ impl Raft {
             }
             Incoming::Proposal { data, reply } => self.on_proposal(data, reply, now, effects),
             Incoming::Removal(peer) => {
-                // The reference drops these as silently.
+                // The reference also ignores a refused removal silently.
                 let _refused = self.remove_peer(peer, now, effects);
             }
         }
@@ -450,7 +448,7 @@ impl Raft {
         plausible
     }
 
-    /// Goes on in a later term, as a follower that knows no leader.
+    /// Moves to a later term, as a follower without a leader.
     pub(super) fn adopt_term(&mut self, term: Term, now: Time, effects: &mut Effects) {
         debug_assert!(term > self.hard_state.term);
         self.become_follower(now, effects);
@@ -464,7 +462,7 @@ impl Raft {
         self.log.save(hard_state, effects);
     }
 
-    /// Follows nobody yet.
+    /// Becomes a follower without a leader.
     pub(super) fn become_follower(&mut self, now: Time, effects: &mut Effects) {
         let known = self.leader();
         match &mut self.role {
@@ -485,7 +483,7 @@ impl Raft {
         }
     }
 
-    /// Takes over what is known to be committed.
+    /// Advances the commit index.
     pub(super) fn commit_to(&mut self, index: Index, effects: &mut Effects) {
         if index <= self.commit {
             return;
@@ -503,7 +501,7 @@ impl Raft {
         }
     }
 
-    /// The log is not empty any more.
+    /// Records that the log is no longer empty.
     pub(super) fn has_entries(&mut self, now: Time) {
         self.initializing = false;
         if self.joining {
@@ -511,7 +509,7 @@ impl Raft {
         }
     }
 
-    /// Notes who has left, so that nobody is added again merely by answering.
+    /// Records removed members, so that a late response does not add them again.
     pub(super) fn note_removed(&mut self, before: &PeerState, now: Time) {
         let current = self.members.current();
         for peer in before.peers.iter().filter(|peer| !current.peers.contains(peer)) {
@@ -536,7 +534,7 @@ impl Raft {
         }
     }
 
-    /// Panics if the engine contradicts itself. Nothing that peers or files say can make it do so.
+    /// Panics if an invariant is broken. No input from peers or files can cause that.
     pub fn check_invariants(&self) {
         self.log.check_invariants();
         let (start, last) = (self.log.start().index, self.log.last().index);
@@ -558,7 +556,7 @@ impl Raft {
     }
 }
 
-/// A new inbox: eight characters that nobody else has chosen, least significant first.
+/// A new inbox with eight random base-62 digits, least significant first.
 pub(super) fn inbox(prefix: &str, random: &mut Random) -> Inbox {
     const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let mut subject = Vec::with_capacity(prefix.len() + 8);
@@ -572,8 +570,8 @@ pub(super) fn inbox(prefix: &str, random: &mut Random) -> Inbox {
 }
 
 impl Raft {
-    /// How long a member waits at first. One member, the same for all, goes ahead, so that a group
-    /// that starts has its leader soon. A leader that exists is heard from earlier.
+    /// The first election timeout. All members pick the same one to campaign early, so that a starting group elects
+    /// a leader quickly. An existing leader's heartbeat arrives before that.
     fn first_election(&mut self) -> Duration {
         let members = &self.members.current().peers;
         let hash = |peer: &PeerId| Random::new(self.group ^ u64::from_le_bytes(peer.0)).next();

@@ -1,9 +1,8 @@
-//! Following a leader: taking its entries in, confirming them, and asking for those that are
-//! missing.
+//! The follower role: appending the leader's entries, confirming them, and requesting missing ones.
 //!
-//! The log changes only where a leader's entry follows on one that both have. Whatever is out of
-//! order, doubled or out of date finds no such place, or one where the entry already stands, and
-//! changes nothing. The reference truncates in such cases, and asks again seconds later.
+//! The log changes only after an entry that follower and leader share. A reordered, duplicate or stale message
+//! either does not connect or finds its entry already there, and changes nothing. The reference truncates in such
+//! cases and asks again seconds later.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use super::types::{
 /// No log gets this far; a corrupt message may claim it.
 const INDEX_END: Index = Index(1 << 62);
 
-/// What a follower knows. Without a leader, the rest is empty.
+/// The state of a follower. Without a leader, the other fields are empty.
 #[derive(Default)]
 pub(super) struct Follower {
     leader: Option<KnownLeader>,
@@ -31,7 +30,7 @@ pub(super) struct Follower {
     ahead_bytes: usize,
     /// The leader has this entry and the log does not; when to ask for it.
     gap: Option<(Index, Time)>,
-    /// The leader contradicts what is committed here. An operator has been told.
+    /// The leader's log contradicts an entry committed here, and this has been reported.
     diverged: bool,
 }
 
@@ -52,9 +51,9 @@ struct CatchUp {
     inbox: Inbox,
     /// The last entry that the leader was seen to have.
     target: Index,
-    /// Bytes that came since the request.
+    /// Bytes received since the request.
     received: usize,
-    /// When the last of them came.
+    /// When the catch-up last made progress.
     progress: Time,
 }
 
@@ -119,7 +118,7 @@ impl Follower {
 }
 
 impl CatchUp {
-    /// A leader of the reference's kind stops after a window, and waits to be asked again.
+    /// When the catch-up counts as stalled. A Go leader stops after one window and waits for a new request.
     fn stalled_at(&self, parameters: &Parameters) -> Time {
         let window_over = self.received > parameters.catch_up_window;
         self.progress
@@ -196,7 +195,7 @@ impl Raft {
         self.check_recovery(now, effects);
     }
 
-    /// Takes the sender for the leader of this term. `false`: there is nothing to be taken from it.
+    /// Accepts the sender as leader of this term. Returns `false` if its entry must be ignored.
     fn follow(
         &mut self,
         leader: Option<PeerId>,
@@ -206,8 +205,7 @@ impl Raft {
     ) -> bool {
         let (Some(id), Some(reply)) = (leader, reply) else { return false };
         if !matches!(self.role, Role::Follower(_)) {
-            // In the role of a leader this can only be because a vote was lost somewhere, or given
-            // twice.
+            // A leader gets here only if a vote was lost or cast twice somewhere.
             self.become_follower(now, effects);
         }
         let Role::Follower(follower) = &mut self.role else { return false };
@@ -223,8 +221,7 @@ impl Raft {
         self.may_answer(id, now, effects)
     }
 
-    /// Follows on an entry of the leader: appends it, finds it in the log already, or keeps it for
-    /// later.
+    /// Handles an entry from the leader: appends it, finds it already in the log, or buffers it for later.
     fn take(
         &mut self,
         record: Arc<Record>,
@@ -284,7 +281,8 @@ impl Raft {
         if record.entry.entries.is_empty()
             && let Some(reply) = reply
         {
-            // At once, and with what is durable: a slow disk is no dead server.
+            // Answer heartbeats at once with the durable position, so that a slow disk does not look like a dead
+            // server.
             self.confirm(reply, self.log.durable_last(), effects);
         }
     }
@@ -318,14 +316,14 @@ impl Raft {
         }
     }
 
-    /// Tells a leader how far the log is durable, unless this member may promise nothing.
+    /// Reports the durable end of the log to the leader. A member that lost its votes declines instead.
     pub(super) fn confirm(&self, to: Inbox, last: Durable<Position>, effects: &mut Effects) {
         let response =
             if self.votes_lost() { decline(self.seen(), self.id) } else { last.confirm(self.id) };
         effects.messages.push(Outgoing::AppendEntryResponse { to, response, reply: None });
     }
 
-    /// What an inquiry asks for: the latest term, and the last index in whatever term.
+    /// The answer to an inquiry: the current term and the last index, whatever that entry's term.
     fn seen(&self) -> Position {
         Position { term: self.hard_state.term, index: self.log.last().index }
     }
@@ -350,7 +348,7 @@ impl Raft {
             Some(catch_up) => {
                 catch_up.target = catch_up.target.max(previous);
                 if caught_up {
-                    // One of those that were asked for is lost.
+                    // One of the requested entries was lost.
                     follower.gap.get_or_insert(gap);
                 }
             }
@@ -364,8 +362,8 @@ impl Raft {
         }
     }
 
-    /// The leader has another entry at `previous`. What it has there replaces ours, but only where
-    /// its entries connect: they are asked for from before the term that differs.
+    /// Handles a different entry at `previous` in the leader's log. Requests entries from before the conflicting
+    /// term; they replace ours once they connect.
     fn conflict(&mut self, previous: Position, caught_up: bool, now: Time, effects: &mut Effects) {
         if previous.index <= self.commit {
             return self.diverge(previous, effects);
@@ -410,8 +408,7 @@ impl Raft {
         effects.messages.push(Outgoing::AppendEntryResponse { to, response, reply });
     }
 
-    /// A deadline of a follower may be over: a gap did not close by itself, or a catch-up stands
-    /// still.
+    /// Requests missing entries if a gap has not closed in time or a catch-up has stalled.
     pub(super) fn look_for_missing_entries(&mut self, now: Time, effects: &mut Effects) {
         let Role::Follower(follower) = &self.role else { return };
         let gap = follower.gap.is_some_and(|(_, due)| due <= now);
@@ -419,7 +416,7 @@ impl Raft {
         let stalled = catch_up.is_some_and(|request| request.stalled_at(&self.parameters) <= now);
         let last = self.log.last().index;
         if stalled && !gap && catch_up.is_some_and(|request| request.target <= last) {
-            // Everything came. The reference steps down when it is asked for more than it has.
+            // The catch-up is complete. A Go leader steps down if asked for more than it has.
             if let Role::Follower(follower) = &mut self.role {
                 follower.stop_catch_up(effects);
             }
@@ -435,7 +432,7 @@ impl Raft {
         follower.catch_up.as_ref().is_some_and(|catch_up| catch_up.inbox == *inbox)
     }
 
-    /// Takes a leader's snapshot in place of the log, unless the log has all of it.
+    /// Replaces the log with the leader's snapshot, unless the log already contains the snapshot's last entry.
     fn take_snapshot(&mut self, snapshot: Snapshot, now: Time, effects: &mut Effects) {
         let last = snapshot.last;
         if let Role::Follower(Follower { catch_up: Some(catch_up), .. }) = &mut self.role {
@@ -459,8 +456,8 @@ impl Raft {
         self.check_recovery(now, effects);
     }
 
-    /// Takes nothing more while the layer above is far behind: the leader's next snapshot will
-    /// bring it further than so many entries would.
+    /// Whether to refuse entries because applying lags far behind. The leader's next snapshot catches up faster
+    /// than that many entries would.
     fn overrun_by_commits(&mut self, effects: &mut Effects) -> bool {
         let behind = self.commit.0 - self.applied.max(self.log.start().index).0;
         let bound =
@@ -484,7 +481,7 @@ impl Raft {
     }
 }
 
-/// The snapshot that a leader sends first to who is too far behind.
+/// Extracts the snapshot that a leader sends first to a follower that is too far behind.
 fn snapshot_of(entry: &AppendEntry) -> Option<Snapshot> {
     let [snapshot, peers] = entry.entries.as_slice() else { return None };
     if (snapshot.kind, peers.kind) != (EntryKind::Snapshot, EntryKind::PeerState) {

@@ -1,8 +1,6 @@
-//! Leading: proposals, counting confirmations, sending what members lack, changing members,
-//! stepping down.
+//! The leader role: proposals, counting confirmations, catching up followers, membership changes, stepping down.
 //!
-//! Entries go out while the leader's own log syncs them; the leader counts itself when that sync is
-//! back.
+//! The leader sends entries while its own log syncs them, and counts itself toward the quorum once that sync completes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +17,7 @@ use super::types::{
     LogReadOutcome, PeerId, PeerState, Position, Record, Snapshot, Term,
 };
 
-/// What a leader knows.
+/// The state of a leader.
 pub(super) struct Leader {
     /// The first entry of the leader's term. When it is applied, so is everything before.
     pub(super) first: Index,
@@ -29,20 +27,20 @@ pub(super) struct Leader {
     peers: BTreeMap<PeerId, Progress>,
     heartbeat_due: Time,
     quorum_due: Time,
-    /// No entry has told the others yet what is committed.
+    /// The current commit index has not been sent to the followers yet.
     commit_untold: bool,
 }
 
 struct Progress {
     /// The last entry that the member has confirmed in this term.
     matched: Index,
-    /// As far as the member said its log goes, whatever the term.
+    /// The last index that the member has reported, in any term.
     reached: Index,
     heard: Time,
     sending: Option<Sending>,
 }
 
-/// Older entries on their way to a member that asked.
+/// A catch-up in progress for one follower.
 struct Sending {
     inbox: Inbox,
     next: Index,
@@ -75,8 +73,7 @@ impl Leader {
 }
 
 impl Raft {
-    /// Appends operations of the replicated state, in as many entries as their size asks for.
-    /// `term` is that of [`Event::Leading`].
+    /// Appends operations to the log, batched into entries by size. `term` is the one from [`Event::Leading`].
     pub fn propose(
         &mut self,
         term: Term,
@@ -145,8 +142,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Hands leadership over, to `preferred` if that member was heard from lately, else to the one
-    /// with the best log of those that were.
+    /// Transfers leadership to one of the recently heard members: `preferred` if possible, else the one with the
+    /// most complete log.
     pub fn step_down(
         &mut self,
         preferred: Option<PeerId>,
@@ -169,7 +166,7 @@ impl Raft {
         Ok(())
     }
 
-    /// How the other members are doing. Empty unless this member leads.
+    /// The progress of the other members. Empty unless this member leads.
     pub fn replicas(&self) -> Vec<Replica> {
         let Role::Leader(leader) = &self.role else { return Vec::new() };
         let replica = |(peer, progress): (&PeerId, &Progress)| Replica {
@@ -194,7 +191,7 @@ impl Raft {
         for peer in &members.peers {
             leader.progress(*peer, now);
         }
-        // A new group may know only how many members it has. Now they have shown themselves.
+        // A new group may know only its size. The voters supply the missing ids.
         for voter in voters {
             if members.peers.len() < members.cluster_size as usize && !members.peers.contains(voter)
             {
@@ -246,7 +243,7 @@ impl Raft {
         record
     }
 
-    /// Looks whether a deadline of a leader is over.
+    /// Checks the quorum and sends a heartbeat when they are due.
     pub(super) fn lead(&mut self, now: Time, effects: &mut Effects) {
         let Role::Leader(leader) = &mut self.role else { return };
         if leader.quorum_due <= now {
@@ -327,7 +324,7 @@ impl Raft {
         }
     }
 
-    /// In `_meta_`, whoever answers becomes a member, unless it was removed lately.
+    /// In `_meta_`, adds a responding peer as a member, unless it was removed recently.
     fn add_who_answered(&mut self, peer: PeerId, now: Time, effects: &mut Effects) {
         let is_unknown = !self.admitted.is_empty() && !self.admitted.contains(&peer);
         if self.managed || self.members.contains(peer) || is_unknown {
@@ -421,7 +418,7 @@ impl Raft {
                 vec![self.as_entry(&snapshot)]
             }
             Found::Nothing => {
-                // What this leader cannot read it cannot give to others. One of them can.
+                // This leader cannot read the entries that the follower needs. Another member may be able to.
                 let _refused = self.step_down(None, now, effects);
                 return;
             }
@@ -435,7 +432,7 @@ impl Raft {
     }
 
     fn as_old_entry(&self, entry: &AppendEntry) -> AppendEntry {
-        // The reference takes a commit index beyond the entry itself for a damaged log.
+        // The reference treats a commit index beyond the entry itself as a damaged log.
         let commit = self.commit.min(entry.position().index);
         AppendEntry { sender_term: self.hard_state.term, commit, ..entry.clone() }
     }
@@ -486,7 +483,7 @@ fn next_tick(now: Time, interval: Time) -> Time {
 }
 
 impl PeerState {
-    /// Members by number only, as a new `_meta_` group knows them.
+    /// A membership of known size with possibly unknown ids, as a new `_meta_` group has.
     pub fn expecting(cluster_size: u32, known: &[PeerId]) -> PeerState {
         PeerState { cluster_size, peers: known.to_vec(), domain_extension: 0 }
     }

@@ -1,5 +1,5 @@
-//! What the engine knows of its log: where it begins and ends, which term each entry is of, and how
-//! much of it is durable. The entries themselves are the log's.
+//! The engine's view of its log: first and last position, the term of each entry, and how much is durable. It holds
+//! no entries.
 //!
 //! Invariants: `terms` ascends in term and index; `last` is `start` or in the last run of `terms`;
 //! what is in flight is newer than what is durable, and nothing in flight was truncated.
@@ -28,13 +28,13 @@ pub(super) struct LogView {
     keeps_truncated: bool,
 }
 
-/// A write whose end matters.
+/// A write whose completion the engine waits for.
 #[derive(Debug)]
 enum InFlight {
     HardState(HardState),
     Entry {
         position: Position,
-        /// Who waits for the confirmation.
+        /// Where to send the confirmation.
         answer: Option<Inbox>,
     },
     Snapshot(Position),
@@ -43,11 +43,11 @@ enum InFlight {
 /// What a sync has made durable.
 #[derive(Default)]
 pub(super) struct Landed {
-    /// Entries that somebody waits for.
+    /// Confirmations to send.
     pub(super) answers: Vec<(Inbox, Durable<Position>)>,
-    /// Whether term and vote are among it.
+    /// Whether term and vote became durable.
     pub(super) hard_state: bool,
-    /// Whether the end of what is durable has moved.
+    /// Whether the durable end of the log has moved.
     pub(super) entries: bool,
 }
 
@@ -105,9 +105,8 @@ impl LogView {
         self.term_at(position.index) == Some(position.term)
     }
 
-    /// The last place up to which this log may agree with one that has `position`, seen from here:
-    /// what follows has a later term than any entry up to `position`. Before the start it does
-    /// agree.
+    /// The last position up to which this log may match one that contains `position`: later entries here have a
+    /// higher index or term. A position before the start is assumed to match.
     pub(super) fn may_agree(&self, position: Position) -> Position {
         if position.index < self.start.index {
             return position;
@@ -125,7 +124,7 @@ impl LogView {
         self.start
     }
 
-    /// The entry before the term that the entry at `index` is of.
+    /// The last entry before the term of the entry at `index`.
     pub(super) fn before_term_of(&self, index: Index) -> Position {
         let run = self.terms.partition_point(|run| run.index <= index);
         let Some(begin) = run.checked_sub(1).and_then(|run| self.terms.get(run)) else {
@@ -163,8 +162,8 @@ impl LogView {
         self.in_flight.push_back((id, InFlight::Entry { position, answer }));
     }
 
-    /// Removes what comes after `end`. Syncs that are under way no longer confirm any of it: one
-    /// that ends late would confirm the entries that take these places now.
+    /// Removes the entries after `end`. Syncs in flight no longer confirm them: a late sync would otherwise confirm
+    /// the new entries at the same indexes.
     pub(super) fn truncate(&mut self, end: Index, effects: &mut Effects) {
         let Some(term) = self.term_at(end) else { return };
         self.last = Position { term, index: end };
@@ -180,7 +179,7 @@ impl LogView {
         self.write(LogWrite::Truncate(end), effects);
     }
 
-    /// Puts a leader's snapshot in place of everything.
+    /// Replaces the whole log with the leader's snapshot.
     pub(super) fn install(&mut self, snapshot: Arc<Snapshot>, effects: &mut Effects) {
         (self.start, self.last) = (snapshot.last, snapshot.last);
         self.terms.clear();
@@ -190,7 +189,7 @@ impl LogView {
         self.in_flight.push_back((id, InFlight::Snapshot(self.last)));
     }
 
-    /// Puts an own snapshot in place of the entries that it covers.
+    /// Compacts the entries that this member's own snapshot covers.
     pub(super) fn compact(&mut self, snapshot: Arc<Snapshot>, effects: &mut Effects) {
         let end = snapshot.last;
         debug_assert!(self.contains(end) && end.index > self.start.index);
@@ -205,7 +204,7 @@ impl LogView {
         self.write(LogWrite::Compact(snapshot), effects);
     }
 
-    /// Takes in that all writes up to `id` are durable.
+    /// Records that all writes up to `id` are durable.
     pub(super) fn synced(&mut self, id: WriteId) -> Landed {
         let mut landed = Landed::default();
         while self.in_flight.front().is_some_and(|(write, _)| *write <= id) {
@@ -235,7 +234,7 @@ impl LogView {
         landed
     }
 
-    /// Nobody waits for confirmations any more: their leader is not the leader any more.
+    /// Drops the pending confirmations, because the leader has changed.
     pub(super) fn forget_answers(&mut self) {
         for (_, write) in &mut self.in_flight {
             if let InFlight::Entry { answer, .. } = write {

@@ -1,4 +1,4 @@
-//! Who belongs to the group, as of every entry in the log.
+//! The group's membership at every index of the log.
 //!
 //! A change counts from the moment when its entry is stored, committed or not, and is undone when
 //! the entry is truncated. Snapshots and `peers.idx` hold the members as of a committed entry.
@@ -6,7 +6,7 @@
 use super::types::{Entry, EntryKind, Index, PeerId, PeerState};
 
 pub(super) struct Members {
-    /// Those at the start of the log.
+    /// The members at the start of the log.
     base: PeerState,
     /// The log's entries that change members, oldest first.
     changes: Vec<(Index, Entry)>,
@@ -20,7 +20,7 @@ impl Members {
         members
     }
 
-    /// The members that count now.
+    /// The current members, including uncommitted changes.
     pub(super) fn current(&self) -> &PeerState {
         &self.current
     }
@@ -54,12 +54,12 @@ impl Members {
         self.changes.last().is_some_and(|(at, _)| *at > index)
     }
 
-    /// Whether the members after the entry `from` have changed up to the entry `to`.
+    /// Whether an entry after `from`, up to and including `to`, changes the membership.
     pub(super) fn changed_between(&self, from: Index, to: Index) -> bool {
         self.changes.iter().any(|(at, _)| *at > from && *at <= to)
     }
 
-    /// The last entry that added this member when it was none.
+    /// The index at which `peer` last joined, unless it has been removed since.
     pub(super) fn added_at(&self, peer: PeerId) -> Option<Index> {
         let mut state = self.base.clone();
         let mut added = None;
@@ -99,8 +99,7 @@ impl Members {
         (self.base, self.current) = (state.clone(), state);
     }
 
-    /// Drops members as if they had never been any, and every change after `committed` that is
-    /// about one of them or about `own`.
+    /// Removes `peers` without a log entry, and drops every change after `committed` that concerns them or `own`.
     pub(super) fn evict(&mut self, peers: &[PeerId], own: PeerId, committed: Index) {
         self.changes.retain(|(at, change)| {
             let about = peer_of(change);

@@ -1,18 +1,18 @@
-//! Timers and thresholds of a group (spec 08a §5), and what a group is told when it starts.
+//! Timers and thresholds of a group (spec 08a §5), and its start configuration.
 
 use std::time::Duration;
 
 use super::types::PeerId;
 
-/// What the engine has to be told about its group.
+/// The configuration of one group member.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This member.
     pub id: PeerId,
     /// A hash of the group's name, the same at all members.
     pub group: u64,
-    /// The stream and consumer groups, whose members the meta layer decides. In `_meta_`, the only
-    /// group that is not managed, the leader adds whoever answers it.
+    /// True for stream and consumer groups, whose members the meta layer decides. In `_meta_`, the only unmanaged
+    /// group, the leader adds any peer that responds.
     pub managed: bool,
     /// The members as the meta layer has assigned them, those on their way out included. Unknown,
     /// and empty, in `_meta_`. See [`Raft::assign`](super::Raft::assign).
@@ -26,13 +26,13 @@ pub struct Config {
     pub seed: u64,
     /// Timers and thresholds.
     pub parameters: Parameters,
-    /// The safeguard that the simulator takes out to see whether it notices.
+    /// The safeguard that the simulator disables, to check that it detects the loss.
     #[cfg(any(test, feature = "simulation"))]
     pub without: Option<Safeguard>,
 }
 
 impl Config {
-    /// A group that has been here before, with the usual parameters.
+    /// The configuration for restarting an existing group, with default parameters.
     pub fn new(id: PeerId, group: u64, seed: u64) -> Config {
         Config {
             id,
@@ -58,13 +58,13 @@ pub struct Parameters {
     /// How soon a member campaigns that has a reason to: its log is better than a candidate's, the
     /// leader's server is gone, or a vote was split.
     pub campaign_timeout: (Duration, Duration),
-    /// How soon the successor campaigns whom a leader has named.
+    /// How soon the target of a leader transfer campaigns.
     pub transfer_timeout: Duration,
     /// How long a member waits that must not campaign yet.
     pub campaign_retry: Duration,
     /// How often a candidate repeats its request within a term. The reference asks once.
     pub vote_repeat: Duration,
-    /// How often a leader is heard from at least.
+    /// The longest interval between a leader's messages.
     pub heartbeat: Duration,
     /// How often a leader checks whether it hears from a quorum; also how long an answer counts.
     pub quorum_check: Duration,
@@ -84,14 +84,14 @@ pub struct Parameters {
     /// Entries that are committed but not applied, or written but not committed, at which a leader
     /// steps down and a follower takes nothing more.
     pub overrun: u64,
-    /// How few of these a follower must have before it goes on.
+    /// The backlog at which an overrun follower accepts entries again.
     pub overrun_end: u64,
-    /// How long a removed member is not added again by itself.
+    /// How long a removed member is not re-added automatically.
     pub removed: Duration,
     /// How long a rescue lasts.
     pub rescue: Duration,
-    /// How often a damaged member asks the others what they have. Longer than an election timeout:
-    /// the question postpones elections of the reference.
+    /// The interval between a damaged member's inquiries. Longer than an election timeout, because an inquiry
+    /// resets the election timer of Go servers.
     pub inquiry: Duration,
 }
 
@@ -121,13 +121,12 @@ impl Default for Parameters {
     }
 }
 
-/// A rule without which a confirmed entry can be lost. The simulator takes out one at a time, and
-/// has to find the loss.
+/// A rule without which a confirmed entry can be lost. The simulator disables one at a time and must detect the loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Safeguard {
-    /// A vote leaves when it is durable.
+    /// A vote is sent only once it is durable.
     VotesAreSaved,
-    /// A confirmation leaves when the entry is durable.
+    /// A confirmation is sent only once the entry is durable.
     EntriesAreSaved,
     /// A sync that ends after a truncation confirms nothing that was truncated.
     TruncationVoidsSyncs,
@@ -137,9 +136,9 @@ pub enum Safeguard {
     DamagedVotesAreEmpty,
     /// A damaged member votes when it has heard from all others, for the best log among them.
     DamagedVotersInquire,
-    /// Who lost its votes confirms nothing until the others have told their terms.
+    /// A member that lost its votes confirms nothing until the others have reported their terms.
     LostVotesAreInquired,
-    /// A damaged member is sound when it has what its leader had after the damage, not before.
+    /// A damaged member is sound only once it matches a state of the leader's log from after the damage.
     SoundnessIsFresh,
     /// One change of members at a time, and the first one after an entry of the leader's own term.
     OneMembershipChange,

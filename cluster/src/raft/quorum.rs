@@ -1,4 +1,4 @@
-//! Counting: whether an election is decided, and up to where a majority has the log.
+//! Quorum arithmetic: the outcome of an election, and the last index that a majority has.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub(super) enum Vote {
 pub(super) enum Outcome {
     Open,
     Won,
-    /// Whatever comes, this term is lost.
+    /// The election cannot be won in this term.
     Lost,
 }
 

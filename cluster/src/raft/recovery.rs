@@ -1,37 +1,29 @@
-//! Damaged is not short: how a member that has lost confirmed entries or votes becomes a full one
-//! again.
+//! Recovery of a member that has lost confirmed entries or votes ("damaged is not short").
 //!
-//! A log that lost its end looks like a short one, and a short one may vote for a log without
-//! entries that a majority had confirmed. So a damaged member marks its votes as empty: they count
-//! only if every member votes. It is sound again when its log has everything that it ever
-//! confirmed. That is so when it agrees with a leader, but not with just any message of one: an
-//! entry that was sent before the damage may arrive after it, agree with the little that is left,
-//! and prove nothing. Two proofs are taken:
+//! A log that lost its tail looks like a lagging one, and could help elect a leader that lacks committed entries.
+//! So a damaged member marks its votes as empty: they count only if every member votes. It is sound again once its
+//! log has everything that it ever confirmed. Matching an arbitrary message from the leader does not prove that: an
+//! entry sent before the damage may arrive after it and match the little that is left. Two proofs are accepted:
 //!
-//! - The entry is of a leader whose term began after the damage. That leader has all committed
-//!   entries.
-//! - The leader of the old term has answered an *inquiry* that was sent after the damage, and the
-//!   log goes as far as the leader's did then. Whatever the member had confirmed, the leader had
-//!   before.
+//! - The entry comes from a leader whose term began after the damage. That leader has all committed entries.
+//! - The leader of the old term has answered an *inquiry* sent after the damage, and the log has reached the index
+//!   in that answer. The leader already had everything that the member had confirmed.
 //!
-//! An inquiry is a heartbeat of no leader in term 0. Every member, the reference's too, turns it
-//! away with its own term and last index.
+//! An inquiry is a heartbeat in term 0 without a leader. Every member, Go servers included, rejects it with its own
+//! term and last index.
 //!
-//! Votes of damaged members count only together with everybody else's. But a candidate may not know
-//! who everybody is: it lacks the entry that added a member, and that member has what was confirmed
-//! since. So a damaged member asks all others that it knows of before it votes, and votes for none
-//! but the best log.
+//! Empty votes count only if all members vote. But a candidate may not know all members: it may lack the entry that
+//! added one, and that member may hold entries committed since. So a damaged member queries all members it knows
+//! before it votes, and votes only for the most up-to-date log.
 //!
-//! A member that lost `tav.idx` has also forgotten from which leaders it had turned away and whom
-//! it has voted for. If it confirmed an old leader's entries now, these could be committed against
-//! a later leader's. It confirms nothing until every other member has answered an inquiry: whoever
-//! had its vote named the term then. If one of them is gone for good, an operator has to remove it
-//! (spec 10a §6.4, or a rescue of the meta group).
+//! A member that lost `tav.idx` has also forgotten its term and vote. If it confirmed an old leader's entries now,
+//! they could be committed in conflict with a later leader's. It confirms nothing until every other member has
+//! answered an inquiry, because any member it voted for reports that term or a later one. If a member is
+//! permanently gone, an operator has to remove it (spec 10a §6.4, or a rescue of the meta group).
 //!
-//! A new server in `_meta_` cannot know that it is new: its disk looks like a wiped one. The log
-//! tells it: the leader adds it with an entry that is younger than the leader's answer to its
-//! inquiry. Who was no member before has nothing to have forgotten. To know that the leader is none
-//! of the past, it needs answers from a majority of those that were members before.
+//! A new server in `_meta_` cannot tell an empty disk from a wiped one. It learns that it is new from the log: the
+//! entry that adds it comes after the leader's answer to its inquiry, so it cannot have voted before. To rule out a
+//! stale leader, it also needs answers from a majority of the previous members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +36,7 @@ use super::types::{
     Record, Term, VoteRequest,
 };
 
-/// What a damaged member has found out.
+/// The recovery state of a damaged member.
 pub(super) struct Recovery {
     damage: Damage,
     /// Leaders of later terms were elected after the damage.
@@ -62,14 +54,14 @@ pub(super) struct Recovery {
     pub(super) inquiry_due: Time,
 }
 
-/// What another member has told since the damage.
+/// What another member has reported since the damage.
 #[derive(Clone, Copy)]
 struct Heard {
     /// The first answer to an inquiry: the member's term and last index.
     first: Position,
     /// The latest one.
     latest: Position,
-    /// The log's last entry with the term that it is of, from a later request for votes.
+    /// The member's last log position, from a later vote request.
     last: Option<Position>,
 }
 
@@ -97,7 +89,7 @@ impl Recovery {
         }
     }
 
-    /// The members but `own` that have not answered: by assignment, else as far as the log tells.
+    /// The members other than `own` that have not answered. Uses the assignment if there is one, else the log.
     fn silent<'a>(
         &'a self,
         members: &'a PeerState,
@@ -113,7 +105,7 @@ impl Recovery {
         self.silent(members, own).next().is_none() && self.heard.len() + 1 >= expected
     }
 
-    /// The latest term and the last index that anyone has told.
+    /// The highest term and the highest index that any member has reported.
     fn furthest(&self) -> Position {
         let all = self.heard.values().map(|heard| heard.latest);
         all.fold(Position::START, |furthest, heard| Position {
@@ -124,16 +116,14 @@ impl Recovery {
 }
 
 impl Raft {
-    /// Whether this member may promise nothing, because it does not know what it has promised
-    /// before.
+    /// Whether this member has lost its term and vote, and so must not confirm entries.
     pub(super) fn votes_lost(&self) -> bool {
         self.recovery.as_ref().is_some_and(|recovery| recovery.damage.votes_lost)
             && self.guards(Safeguard::LostVotesAreInquired)
     }
 
-    /// Tells a damaged member who the others are: the meta layer knows it better than a damaged
-    /// log. Who is being removed belongs to them until the group has committed that, or until an
-    /// operator has given it up for lost.
+    /// Gives a damaged member the assigned peers, which are more reliable than its log. Include a peer that is
+    /// being removed until the group has committed the removal or an operator has declared the peer lost.
     pub fn assign(&mut self, peers: Vec<PeerId>, now: Time, effects: &mut Effects) {
         if let Some(recovery) = &mut self.recovery {
             recovery.assigned = peers;
@@ -141,14 +131,13 @@ impl Raft {
         }
     }
 
-    /// Whom a damaged member waits for before it counts as a full one again. If one of them is gone
-    /// for good, an operator has to remove it.
+    /// The members whose answers a damaged member still needs. An operator has to remove any that are permanently gone.
     pub fn waits_for(&self) -> Vec<PeerId> {
         let Some(recovery) = &self.recovery else { return Vec::new() };
         recovery.silent(self.members.current(), self.id).collect()
     }
 
-    /// Another server has come: a member that waits for the others asks again.
+    /// Repeats a damaged member's inquiry because another server has connected.
     pub fn peer_came(&mut self, now: Time, effects: &mut Effects) {
         if self.recovery.is_some() {
             self.inquire(now, effects);
@@ -193,8 +182,8 @@ impl Raft {
         self.check_recovery(now, effects);
     }
 
-    /// Whether a leader may be answered. Who cannot know whether it is a new member asks first: the
-    /// answer would make the leader add it.
+    /// Whether this member may respond to `leader`. A member that may be new must get an answer to its inquiry
+    /// first, because a response would make the leader add it.
     pub(super) fn may_answer(&mut self, leader: PeerId, now: Time, effects: &mut Effects) -> bool {
         let (term, votes_lost) = (self.hard_state.term, self.votes_lost());
         let Some(recovery) = &mut self.recovery else { return true };
@@ -210,8 +199,8 @@ impl Raft {
         known || !votes_lost
     }
 
-    /// Whether a damaged member may vote for a log that ends at `last`: if it has heard from all
-    /// others and none of them has a better one.
+    /// Whether this member may vote for the candidate. A damaged one may only if it has heard from all others and
+    /// none has a more up-to-date log.
     pub(super) fn may_vote_for(&mut self, request: &VoteRequest) -> bool {
         let guarded = self.guards(Safeguard::DamagedVotersInquire)
             && self.guards(Safeguard::DamagedVotesAreEmpty);
@@ -234,7 +223,7 @@ impl Raft {
         }
     }
 
-    /// Looks whether the damage is mended.
+    /// Ends the recovery if the member is sound again.
     pub(super) fn check_recovery(&mut self, now: Time, effects: &mut Effects) {
         if self.recovery.as_ref().is_some_and(|recovery| recovery.damage.votes_lost) {
             self.check_lost_votes(now, effects);
@@ -267,12 +256,11 @@ impl Raft {
         }
     }
 
-    /// Looks whether enough others have told their terms for this member to promise something
-    /// again.
+    /// Clears `votes_lost` once enough members have reported their terms.
     fn check_lost_votes(&mut self, now: Time, effects: &mut Effects) {
         let Some(recovery) = &self.recovery else { return };
         let furthest = recovery.furthest();
-        // Who the members are is in the log, and nowhere else if the disk was wiped.
+        // After a disk wipe, only the replicated log says who the members are.
         let everyone = self.log.last().index >= furthest.index
             && recovery.heard_from(self.members.current(), self.id);
         if !everyone && !self.joined_after_inquiry(recovery, furthest.term) {
@@ -297,7 +285,7 @@ impl Raft {
         self.try_commit(now, effects);
     }
 
-    /// Whether the log shows that this member was none when it asked.
+    /// Whether the log shows that this member joined after its inquiry.
     fn joined_after_inquiry(&self, recovery: &Recovery, latest_term: Term) -> bool {
         let Some(added) = self.members.added_at(self.id) else { return false };
         let Some(leader) = self.leader().and_then(|leader| recovery.heard.get(&leader)) else {

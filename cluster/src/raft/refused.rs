@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The reason.
+/// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
     /// This member does not lead, or not in the term that the request is for.
@@ -11,7 +11,7 @@ pub enum Refused {
     Closed,
     /// Another change of members is not committed yet.
     MembershipChange,
-    /// The member to be removed is none.
+    /// The peer to remove is not a member.
     PeerNotFound,
     /// The last member cannot be removed.
     LastPeer,
@@ -29,7 +29,7 @@ pub enum Refused {
     NotManaged,
     /// A group with a leader removes members through its log.
     NotLeaderless,
-    /// Those that would remain besides this member could go on without it.
+    /// The other remaining members could reach a quorum without this one.
     QuorumPossible,
 }
 

@@ -1,4 +1,4 @@
-//! What RAFT members say to each other, what they store, and how a group's engine and its log meet.
+//! The messages and stored state of RAFT members, and the interface between a group's engine and its log.
 //!
 //! The engine reads and writes no file. Each of its steps returns [`LogWrite`]s in the order in
 //! which they were decided; the log numbers them ([`WriteId`], the first one of a started engine is
@@ -55,7 +55,7 @@ pub struct VoteRequest {
     pub term: Term,
     /// The candidate's last entry.
     pub last: Position,
-    /// Who asks.
+    /// The candidate.
     pub candidate: PeerId,
 }
 
@@ -64,7 +64,7 @@ pub struct VoteRequest {
 pub struct VoteResponse {
     /// The voter's term.
     pub term: Term,
-    /// Who answers.
+    /// The voter.
     pub voter: PeerId,
     /// Whether the candidate has the vote.
     pub granted: bool,
@@ -89,8 +89,7 @@ pub enum EntryKind {
     LeaderTransfer,
     /// The replicated state as a whole.
     Snapshot,
-    /// A kind of a later version, or 7, which the reference never writes. Kept as it came, and
-    /// passed over.
+    /// A kind of a later version, or 7, which the reference never writes. Preserved but ignored.
     Unknown(u8),
 }
 
@@ -128,7 +127,7 @@ pub struct AppendEntryResponse {
     /// Term and index of the responder's last synced entry; the responder's own term if it has seen
     /// a later leader than the sender.
     pub position: Position,
-    /// Who answers.
+    /// The responder.
     pub peer: PeerId,
     /// Whether the log matches the leader's up to `position`. `false` with an inbox asks for what
     /// is missing.
@@ -151,7 +150,7 @@ pub struct PeerState {
 pub struct HardState {
     /// The latest term this member has seen.
     pub term: Term,
-    /// Whom it has given its vote in that term.
+    /// The candidate it voted for in that term.
     pub vote: Option<PeerId>,
 }
 
@@ -192,8 +191,7 @@ pub struct Damage {
     /// The log had reached this position at least: it ends below it now, or does not match a
     /// leader's yet.
     pub mark: Position,
-    /// `tav.idx` is lost, alone or with everything else: the member does not know any more in which
-    /// terms it has voted, nor which leaders it has turned away from.
+    /// `tav.idx` is lost, so the member no longer knows its term or its votes.
     pub votes_lost: bool,
 }
 
@@ -227,7 +225,7 @@ pub enum LogWrite {
 pub enum LogEvent {
     /// All writes up to this one are durable.
     Synced(WriteId),
-    /// The log gives up.
+    /// The log has failed and accepts no more writes.
     Failed(String),
     /// The answer to a [`LogRead`].
     Read(LogReadOutcome),
@@ -284,8 +282,7 @@ pub struct Recovered {
     pub condition: Condition,
 }
 
-/// What the engine has to know of its log without reading it: which term each entry is of, and
-/// which ones change the members.
+/// A summary of the log for the engine: the term of each entry, and the membership changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogSummary {
     /// The position that the first entry follows: the snapshot's last entry, or (0, 0).
@@ -403,8 +400,7 @@ impl LogSummary {
         LogSummary { start, last: start, terms: Vec::new(), memberships: Vec::new() }
     }
 
-    /// Takes in the next entry. `false`: it does not follow the last one, or its term is lower;
-    /// nothing has changed then.
+    /// Adds the next entry. Returns `false` and changes nothing if it does not follow the last one or has a lower term.
     pub fn push(&mut self, entry: &AppendEntry) -> bool {
         let position = entry.position();
         if entry.previous != self.last

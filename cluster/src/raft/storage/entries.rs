@@ -1,8 +1,8 @@
 //! The entries of one group in a message store: each append entry, as it was sent, is a message
 //! without subject whose sequence is the entry's index (spec 08a §4).
 //!
-//! Of what a store can do, a log needs little: the entries from a snapshot on, without a gap. What
-//! the store holds before the snapshot is kept as long as it costs nothing, for members that lag.
+//! A log needs only the contiguous entries after its snapshot. Older entries are kept for lagging members as long
+//! as that is cheap.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,15 +23,14 @@ use crate::raft::types::{Index, LogSummary, Position, Record};
 /// The block sizes of the reference.
 const META_BLOCK: u64 = 1 << 20;
 const BLOCK: u64 = 4 << 20;
-/// Entries that no one needs any more are removed, even if that takes more than removing files,
-/// once they are so many bytes.
+/// Once compacted entries exceed this many bytes, they are removed even if that takes more than deleting files.
 const MOST_STALE: u64 = 256 << 10;
 /// Sequences have two bits for other uses in the files.
 const LAST_INDEX: Index = Index((1 << 62) - 2);
 /// Bytes of loaded blocks. A log is read from one end to the other, if at all.
 const CACHE: usize = 1 << 20;
 
-/// See the module.
+/// The message store that holds a group's log entries.
 pub(super) struct Entries {
     home: Arc<Home>,
     /// `None` while nobody uses it: a store takes several times the memory of everything else.
@@ -53,11 +52,11 @@ impl Stored {
     }
 }
 
-/// See [`Entries::find`].
+/// The result of [`Entries::find`].
 pub(super) struct FoundEntries {
-    /// The entries that are good.
+    /// The intact entries.
     pub log: LogSummary,
-    /// They can stay where they are.
+    /// The stored entries connect to the snapshot and can be kept.
     follows: bool,
     /// The last entry of a log whose snapshot is lost, or (0, 0).
     pub headless: Position,
@@ -96,7 +95,7 @@ impl Entries {
         self.store.as_mut().ok_or(StoreError::Closed)
     }
 
-    /// Calls the store, and takes note of what it had to say.
+    /// Calls the store and collects its warnings.
     fn call<T>(
         &mut self,
         now: Timestamp,
@@ -109,7 +108,7 @@ impl Entries {
 
     fn drain(&mut self) {
         let Some(store) = &mut self.store else { return };
-        // The bytes that a log holds are nobody's business.
+        // Other effects are dropped: logs do not count toward storage usage.
         while let Some(effect) = store.as_store().poll_effect() {
             if let StoreEffect::Warn { text } = effect {
                 self.warnings.push(text);
@@ -130,7 +129,7 @@ impl Entries {
         Ok((Index(first), Index(last)))
     }
 
-    /// What an operator should read, since the last call.
+    /// Takes the warnings collected since the last call.
     pub fn take_warnings(&mut self) -> Vec<String> {
         std::mem::take(&mut self.warnings)
     }
@@ -224,9 +223,8 @@ impl Entries {
         Ok(())
     }
 
-    /// The entries up to `last` are in a snapshot. Those that stand in files of their own go; the
-    /// others only when nothing comes behind them and they are many, so that members that lag find
-    /// them.
+    /// Drops entries up to `last`, which a snapshot covers. A file store removes only whole blocks, to keep entries
+    /// for lagging members, unless the snapshot covers the whole log and it exceeds `MOST_STALE`.
     pub fn compact(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
         let end = self.bounds(now)?.1;
         let behind = sequence(last.next());
@@ -255,19 +253,19 @@ impl Entries {
         self.call(now, |store| store.sync()).map(|_| ())
     }
 
-    /// Gives back files and the memory of what is durable, until the next use.
+    /// Releases open files and cached durable data until the next use.
     pub fn rest(&mut self) {
         if let Some(Stored::File(store)) = &mut self.store {
             store.rest_until_used();
         }
     }
 
-    /// Whether [`Entries::close`] has something to do.
+    /// Whether [`Entries::close`] has nothing left to do.
     pub fn is_closed(&self) -> bool {
         !matches!(self.store, Some(Stored::File(_)))
     }
 
-    /// Gives back all memory until the next use. What is synced can be found again.
+    /// Closes the store to free its memory. The next use reopens it.
     pub fn close(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.is_closed() {
             return Ok(());

@@ -1,5 +1,4 @@
-//! All files of one group: what the engine's writes do to them, and what is found in them at a
-//! start.
+//! The files of one group: applying the engine's writes to them, and recovering from them at start.
 
 use std::io;
 use std::path::Path;
@@ -45,12 +44,12 @@ pub(super) struct GroupFiles {
     leased_at: Timestamp,
 }
 
-/// How much of a group's files is at rest.
+/// How much upkeep a group's files still need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rest {
     /// The journal is needed, or the mark is behind.
     Unsettled,
-    /// Everything is where it belongs, and some of it in memory as well.
+    /// Everything is synced, but the store is still open.
     Open,
     /// Nothing is left to do.
     Closed,
@@ -80,7 +79,7 @@ impl GroupFiles {
         let mark = MarkFile::open(&home);
         let (snapshots, found) = SnapshotFiles::open(&home)?;
         let start = snapshots.last();
-        // The directory has its name for good before anything is promised in it.
+        // Make the directory durable before any vote or entry is stored in it.
         entries.sync(now)?;
         let found_entries = entries.find(start, now)?;
         let end = found_entries.log.last();
@@ -95,7 +94,7 @@ impl GroupFiles {
         let votes_lost = !has_voted && was_used;
         let mut reached = found_entries.headless.max(found.damaged.unwrap_or_default());
         let is_cut = reached > end;
-        // A mark of a term that the member never saw is of another time of this directory.
+        // A mark with a term that the member never saw is left over from an earlier use of this directory.
         if votes_lost || mark.marked().term <= hard_state.term {
             reached = reached.max(mark.marked());
         }
@@ -119,7 +118,7 @@ impl GroupFiles {
             leases,
             leased_at: now,
         };
-        // What tells of the damage is about to go.
+        // Record the damage before truncation removes the evidence.
         files.keep_promises()?;
         files.entries.cut(&found_entries, now)?;
         files.entries.sync(now)?;
@@ -128,8 +127,7 @@ impl GroupFiles {
         Ok((files, Recovered { hard_state, peers, snapshot: start, log, condition }))
     }
 
-    /// Takes over into a closed group what the journal has of it and the group lacks; the number of
-    /// entries.
+    /// Replays the journal's records into a closed group. Returns the number of entries appended.
     pub fn take_over(
         options: LogOptions,
         recorded: &Recorded,
@@ -145,9 +143,8 @@ impl GroupFiles {
         Ok(taken)
     }
 
-    /// Carries out a write. Entries, terms and votes are durable with the next
-    /// [`GroupFiles::sync`], or when the journal has `shared`; everything else is when this
-    /// returns.
+    /// Performs a write. Entries, terms and votes become durable with the next [`GroupFiles::sync`], or when the
+    /// journal has synced `shared`; all other writes are durable on return.
     pub fn carry_out(
         &mut self,
         write: &LogWrite,
@@ -205,8 +202,7 @@ impl GroupFiles {
         if last == snapshot.index {
             self.end = snapshot;
         } else if last == Index(0) {
-            // Nothing of the group is to stay. Without its log, the snapshot does no harm if it
-            // does.
+            // The group is being reset. A snapshot left behind without its log does no harm.
             self.entries.begin_after(last, now)?;
             self.end = Position::START;
             return self.snapshots.clear();
@@ -276,8 +272,7 @@ impl GroupFiles {
         }
     }
 
-    /// Syncs, notes up to where, and gives back the journal. Once that is done, gives back all
-    /// memory.
+    /// Syncs, writes the mark and returns the journal leases. If that is already done, closes the store.
     pub fn settle(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.rest() != Rest::Unsettled {
             return self.entries.close(now);
@@ -322,7 +317,7 @@ impl GroupFiles {
         self.entries.state()
     }
 
-    /// What an operator should read, since the last call.
+    /// Takes the warnings collected since the last call.
     pub fn take_warnings(&mut self) -> Vec<String> {
         self.entries.take_warnings()
     }
@@ -334,7 +329,7 @@ fn latest(known: Option<HardState>, recorded: Option<HardState>) -> Option<HardS
     [recorded, known].into_iter().flatten().max_by_key(rank)
 }
 
-/// What was known to be damaged, and what else is.
+/// Merges new damage into the known condition.
 fn worse(known: Condition, damage: Damage) -> Condition {
     let Condition::Damaged(known) = known else { return Condition::Damaged(damage) };
     Condition::Damaged(Damage {
@@ -349,6 +344,6 @@ fn prepare_memory_group(home: &Home) -> io::Result<()> {
     remove_dir_if_exists(disk.as_ref(), &dir.join("snapshots"))?;
     let missing: Vec<&Path> = dir.ancestors().take_while(|above| !disk.exists(above)).collect();
     disk.create_dir_all(dir)?;
-    // The outermost first: a name that is durable in a directory that is not would be lost.
+    // Sync the outermost first: a durable entry is lost if its parent directory is not durable.
     missing.iter().rev().filter_map(|made| made.parent()).try_for_each(|above| disk.sync_dir(above))
 }

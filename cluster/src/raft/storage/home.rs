@@ -8,7 +8,7 @@ use jetstream::disk::SharedDisk;
 use jetstream::server::{Keys, Secrets};
 use xxhash_rust::xxh64::xxh64;
 
-/// One for each group, however idle: it holds nothing that can be found elsewhere.
+/// The location and storage settings of a group. Kept small, because even idle groups have one.
 pub(super) struct Home {
     pub disk: SharedDisk,
     /// The group's directory.

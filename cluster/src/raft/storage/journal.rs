@@ -1,14 +1,13 @@
-//! One file for what many groups write at the same time, so that they share its syncs (CLUSTER.md
-//! §4).
+//! A journal shared by many groups, so that concurrent writes need only one sync (CLUSTER.md §4).
 //!
 //! A [`Journal`] runs the jobs of many logs together: their entries, terms and votes go to the
 //! logs, unsynced, and to the journal, which is synced once. When the journal has begun a new part,
 //! or after 8 to 16 seconds, each log syncs its own files ([`super::GroupLog::next_deadline`]) and
 //! returns its [`Lease`]; a part without leases is removed.
 //!
-//! After a crash, [`Journal::open`] takes over into the logs what
-//! they lack, before any group is opened; a clean stop leaves nothing to take over. A Go server does
-//! not know the journal: it is to get the directory after a clean stop only.
+//! After a crash, [`Journal::open`] replays missing records into the logs before any group is opened; a clean stop
+//! leaves nothing to replay. A Go server does not read the journal, so it may take over the directory only after a
+//! clean stop.
 //!
 //! ```text
 //! <number>   0 u64 number · 8 u32 length of key file · 12 key file · XXH64 of what is before
@@ -18,11 +17,10 @@
 //!
 //! With encryption the key file holds the part's own key, and everything behind it is encrypted.
 //!
-//! Which records count: a log may have been cut and written anew since they were. Of one index, the
-//! last record counts, and it ends what was recorded above it. What the log has itself is as new or
-//! newer, since it is cut in its own files at once. And an entry is appended only if the log ends
-//! with exactly the position that it follows: two logs that agree in one position agree in all
-//! before it.
+//! Replay must allow for logs that were truncated and rewritten. The last record for an index wins and discards
+//! earlier records with higher indexes. The log's own entries are at least as new, because truncation goes to its
+//! files at once. An entry is appended only if the log ends exactly at its previous position: two logs that agree
+//! at one position agree at all earlier ones.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -58,7 +56,7 @@ pub const DIR: &str = "_journal_";
 const ENTRY: u8 = 1;
 const HARD_STATE: u8 = 2;
 
-/// How many logs lean on a part of the journal.
+/// Counts the logs that depend on a part of the journal.
 #[derive(Debug, Default)]
 pub(super) struct Lease {
     holders: AtomicUsize,
@@ -70,8 +68,7 @@ impl Lease {
         self.holders.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Called when the log's own files are synced. Whoever does not call it keeps the part for the
-    /// next start.
+    /// Call once the log's own files are synced. Otherwise the part is kept for the next start.
     pub fn give_back(&self) {
         self.holders.fetch_sub(1, Ordering::Release);
     }
@@ -86,7 +83,7 @@ impl Lease {
     }
 }
 
-/// What is written to the journal at once, behind room for its head.
+/// The records of one journal write, preceded by space for the frame header.
 #[derive(Debug)]
 pub(super) struct Frame(Vec<u8>);
 
@@ -141,7 +138,7 @@ pub struct JournalOptions {
     pub keys: Option<Keys>,
     /// Randomness for keys and nonces.
     pub secrets: Secrets,
-    /// The threads that take over what a crash has left.
+    /// The threads that replay the journal after a crash.
     pub spread: Spread,
 }
 
@@ -151,11 +148,11 @@ impl fmt::Debug for JournalOptions {
     }
 }
 
-/// The journal of one server. See the module.
+/// The journal of one server: syncs the writes of many groups at once.
 #[derive(Debug)]
 pub struct Journal {
     parts: Mutex<Parts>,
-    /// Groups that lack what the journal has of them.
+    /// Groups whose replay failed.
     behind: BTreeMap<String, StoreError>,
 }
 
@@ -167,7 +164,7 @@ struct Parts {
     next_number: u64,
     /// The part that is written to.
     current: Option<Part>,
-    /// Parts that are only waited for.
+    /// Retired parts that wait for their leases to be returned.
     full: Vec<Part>,
 }
 
@@ -203,8 +200,8 @@ impl Part {
 }
 
 impl Journal {
-    /// Takes over what a crash has left in the journal into the logs of the groups, then starts a
-    /// new one. To be called before any group is opened. Returns what an operator should read.
+    /// Replays the journal left by a crash into the groups' logs, then starts a new one. Call before opening any
+    /// group. Also returns warnings to log.
     ///
     /// A group that cannot be opened does not keep the others from starting: see
     /// [`Journal::is_behind`].
@@ -283,8 +280,8 @@ impl Journal {
         Ok((Journal { parts: Mutex::new(parts), behind }, warnings))
     }
 
-    /// Why a group must not be opened before the next start, if it must not: it lacks entries or
-    /// votes that it has confirmed, and the journal still has them.
+    /// The replay error of a group, if any. Such a group must not be opened before the next start: it lacks
+    /// confirmed entries or votes that only the journal has.
     pub fn is_behind(&self, group: &str) -> Option<&StoreError> {
         self.behind.get(group)
     }
@@ -306,7 +303,7 @@ impl Journal {
         // One thread at a time: whoever waits here would have waited for the disk.
         let mut parts = self.parts.lock().unwrap_or_else(PoisonError::into_inner);
         let lease = parts.write(frame).ok();
-        // Before another thread looks for parts that nobody leans on.
+        // Take the leases before another thread can remove the part as unused.
         jobs.iter_mut().for_each(|job| job.lean_on(lease.as_ref()));
         drop(parts);
         let shared = jobs.iter_mut().filter(|job| job.is_shared);
@@ -323,7 +320,7 @@ impl Journal {
 }
 
 impl Parts {
-    /// Writes and syncs a frame; the lease of the part that has it.
+    /// Writes and syncs a frame. Returns the lease of the part that holds it.
     fn write(&mut self, frame: Frame) -> StoreResult<Arc<Lease>> {
         let is_full = self.current.as_ref().is_some_and(|part| part.len >= PART_LEN);
         if is_full && let Some(part) = self.current.take() {
@@ -379,7 +376,7 @@ impl Parts {
         Ok(Part { number, path, file, key, len, lease })
     }
 
-    /// Removes the parts that nobody leans on. What cannot be removed costs time at the next start.
+    /// Removes the parts without leases. A part that cannot be removed only slows the next start.
     fn remove_free(&mut self) {
         let disk = &self.disk;
         self.full.retain(|part| {
@@ -474,7 +471,7 @@ fn take_record(body: &mut Bytes) -> Option<(u8, String, Bytes)> {
     Some((kind, group, body.split_to(data_len)))
 }
 
-/// What the journal has of one group.
+/// The journal's records for one group.
 #[derive(Debug, Default)]
 pub(super) struct Recorded {
     /// The last term and vote.

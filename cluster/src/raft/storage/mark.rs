@@ -1,13 +1,13 @@
-//! `mark.idx`: up to where the log was synced, in its own files or in the journal, as far as that
-//! was noted (CLUSTER.md §2). The file is ours alone.
+//! `mark.idx`: the last position known to be synced, in the log's own files or in the journal (CLUSTER.md §2). The
+//! reference does not have this file.
 //!
 //! ```text
 //! two slots of 32 bytes: 0 number · 8 term · 16 index · 24 XXH64 of what is before
 //! ```
 //!
-//! The mark is written within a second after a sync, never before it, and is itself not synced: an
-//! old mark, or none, costs only that a loss since then is not noticed. The slots take turns, so
-//! that a write that breaks off leaves the mark before it.
+//! The mark is written within a second after a sync, never before it, and is not synced itself: a stale or missing
+//! mark only means that a later loss goes undetected. Writes alternate between the slots, so a torn write leaves
+//! the previous mark intact.
 
 use std::io;
 use std::sync::Arc;

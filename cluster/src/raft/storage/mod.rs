@@ -1,10 +1,9 @@
 //! The durable log of a RAFT group (spec 08a §4, spec 06 §2.1; CLUSTER.md §2 and §4).
 //!
-//! A [`GroupLog`] belongs to the thread of its group's engine and never waits for the disk. It
-//! collects what the engine wants written and read; [`GroupLog::begin`] makes a [`LogJob`] of it,
-//! which has the group's files and is run by any thread; [`GroupLog::finish`] takes the files back
-//! and tells the engine what is durable. So a leader sends an entry while it syncs the same bytes,
-//! and what comes meanwhile shares the next sync.
+//! A [`GroupLog`] belongs to the engine's thread and never waits for the disk. It queues the engine's writes and
+//! reads. [`GroupLog::begin`] moves them and the group's files into a [`LogJob`], which any thread can run;
+//! [`GroupLog::finish`] takes the files back and reports what is durable. So a leader sends an entry while it syncs
+//! it, and writes that arrive meanwhile share the next sync.
 //!
 //! When the jobs of many groups wait, a [`Journal`] runs them together with one sync.
 //!
@@ -18,9 +17,9 @@
 //! | `checked.idx` | term, vote, members and condition, with a checksum | ours |
 //! | `mark.idx` | up to where the log was synced | ours |
 //!
-//! What is relied on of the disk: what was synced is there after a crash, or noticeably damaged.
-//! Damage is noticed by the checksums of entries, snapshots and our own files. A log that is cut
-//! because of it ends below the mark, and its member says so when it votes.
+//! We assume that synced data either survives a crash or is detectably damaged. Checksums on entries, snapshots and
+//! our own files detect damage. A log truncated because of damage ends below the mark, and its member then marks
+//! its votes as empty.
 
 mod entries;
 mod group;
@@ -54,7 +53,7 @@ use self::journal::{Frame, Lease};
 
 /// How long the mark may lag behind the last durable entry.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
-/// How long a log that nobody uses keeps what it has in memory: a server may have ten thousand.
+/// How long an idle log keeps its store open. A server may have ten thousand logs.
 const CLOSE_AFTER: Duration = Duration::from_secs(60);
 
 /// How a group's log is opened.
@@ -75,7 +74,7 @@ pub struct LogOptions {
     pub metadata: Metadata,
     /// Randomness for keys and nonces.
     pub secrets: Secrets,
-    /// The members, where the directory does not say.
+    /// The initial members, used if the directory names none.
     pub bootstrap: Option<PeerState>,
     /// Whether the group has run with this member before, so that an empty directory means a loss.
     /// Where nobody can tell (`_meta_`): `true`.
@@ -88,8 +87,8 @@ impl fmt::Debug for LogOptions {
     }
 }
 
-/// The reference seals logs with one cipher, whatever is configured, and derives their keys from
-/// the group's name.
+/// The reference always encrypts logs with ChaCha, whatever is configured, and derives their keys from the group's
+/// name.
 fn encryption(keys: Option<&Keys>, group: &str) -> Option<EncryptionConfig> {
     let keys = keys?;
     let config = EncryptionConfig::new(&keys.current, group, Cipher::ChaCha);
@@ -99,14 +98,14 @@ fn encryption(keys: Option<&Keys>, group: &str) -> Option<EncryptionConfig> {
     })
 }
 
-/// The log of one group. See the module for who calls what.
+/// The log of one group. Queues writes and reads, which run in jobs between `begin` and `finish`.
 #[derive(Debug)]
 pub struct GroupLog {
     /// `None` while a job has them, and after a failure.
     files: Option<Box<GroupFiles>>,
     writes: Vec<LogWrite>,
     reads: Vec<LogRead>,
-    /// The number of the last write that was taken.
+    /// The id of the last queued write.
     taken: WriteId,
     settle_at: Option<Timestamp>,
     failure: Option<StoreError>,
@@ -119,8 +118,7 @@ impl GroupLog {
     /// Opens a log, or makes one. Waits for the disk.
     ///
     /// # Errors
-    /// A directory that cannot be used, or keys that do not open it. Damage is no error:
-    /// `Recovered` tells of it.
+    /// The directory is unusable or the keys do not decrypt it. Damage is not an error: `Recovered` reports it.
     pub fn open(options: LogOptions, now: Timestamp) -> StoreResult<(GroupLog, Recovered)> {
         let (mut files, recovered) = GroupFiles::open(options, now)?;
         let warnings = files.take_warnings();
@@ -138,7 +136,7 @@ impl GroupLog {
         Ok((log, recovered))
     }
 
-    /// Takes a write. It is carried out by the next job, after those taken before.
+    /// Queues a write for the next job. Writes run in order.
     pub fn write(&mut self, write: LogWrite) -> WriteId {
         self.taken.0 += 1;
         if self.failure.is_none() {
@@ -147,25 +145,25 @@ impl GroupLog {
         self.taken
     }
 
-    /// Takes a question. The next job answers it, after its writes.
+    /// Queues a read. The next job runs it after its writes.
     pub fn read(&mut self, read: LogRead) {
         if self.failure.is_none() {
             self.reads.push(read);
         }
     }
 
-    /// Whether writes or questions wait for the next job.
+    /// Whether writes or reads are queued.
     pub fn has_work(&self) -> bool {
         !self.writes.is_empty() || !self.reads.is_empty()
     }
 
-    /// When [`GroupLog::begin`] has work without having been asked, if ever.
+    /// When to call [`GroupLog::begin`] for upkeep, even if nothing is queued.
     pub fn next_deadline(&self) -> Option<Timestamp> {
         self.files.as_ref().and(self.settle_at)
     }
 
-    /// Everything that waits, as a job to be run; `None` when nothing does, when a job is under
-    /// way, and after a failure. The job must come back to [`GroupLog::finish`].
+    /// Moves the queued work into a job, which the caller must run and pass to [`GroupLog::finish`]. Returns `None`
+    /// if there is no work, a job is running, or the log has failed.
     pub fn begin(&mut self, now: Timestamp) -> Option<LogJob> {
         // Also after the clock was set back.
         let is_due = |due: Timestamp| due <= now || due.saturating_since(now) > CLOSE_AFTER;
@@ -209,7 +207,7 @@ impl GroupLog {
         })
     }
 
-    /// Takes back the files of a job that was run, and says what came of it.
+    /// Takes the files back from a completed job and returns its events.
     pub fn finish(&mut self, job: LogJob) -> Vec<LogEvent> {
         let LogJob { mut files, written, events, upkeep, now, .. } = job;
         self.warnings.extend(files.take_warnings());
@@ -230,8 +228,8 @@ impl GroupLog {
         events
     }
 
-    /// Removes the group's directory. Waits for the disk. Nothing happens while a job is under way,
-    /// and after a failure: the directory is the caller's then.
+    /// Removes the group's directory, waiting for the disk. Does nothing while a job is running or after a failure;
+    /// the caller must remove the directory then.
     ///
     /// # Errors
     /// Files that cannot be removed.
@@ -249,18 +247,18 @@ impl GroupLog {
         self.last_snapshot
     }
 
-    /// Why the log gave up, if it did.
+    /// The error that stopped the log, if any.
     pub fn failure(&self) -> Option<&StoreError> {
         self.failure.as_ref()
     }
 
-    /// What an operator should read, since the last call.
+    /// Takes the warnings collected since the last call.
     pub fn take_warnings(&mut self) -> Vec<String> {
         std::mem::take(&mut self.warnings)
     }
 }
 
-/// When the files want a job of their own.
+/// When the next upkeep job is due.
 fn settle_at(files: &GroupFiles, before: Option<Timestamp>, now: Timestamp) -> Option<Timestamp> {
     let within = match files.rest() {
         Rest::Unsettled => SETTLE_WITHIN,
@@ -292,7 +290,7 @@ pub struct LogJob {
     now: Timestamp,
     upkeep: Upkeep,
     written: StoreResult<()>,
-    /// The journal has it.
+    /// The job's writes are synced through the journal.
     is_shared: bool,
     events: Vec<LogEvent>,
 }
@@ -306,7 +304,7 @@ impl LogJob {
         self.upkeep != Upkeep::Settle && !self.writes.is_empty() && self.writes.iter().all(is_small)
     }
 
-    /// Does everything, with syncs of its own.
+    /// Runs the job and syncs the log's own files.
     pub fn run(&mut self) {
         let (files, now) = (&mut self.files, self.now);
         self.written =
@@ -328,15 +326,14 @@ impl LogJob {
         self.is_shared = true;
     }
 
-    /// Takes note of the part of the journal that has its writes, if one has.
+    /// Takes a lease on the journal part that holds the job's writes, if any.
     fn lean_on(&mut self, lease: Option<&Arc<Lease>>) {
         if let (true, Ok(()), Some(lease)) = (self.is_shared, &self.written, lease) {
             self.files.lean_on(lease, self.now);
         }
     }
 
-    /// Ends a job whose writes the journal was to have. Where it has not, the log syncs its own
-    /// files.
+    /// Completes a journaled job. If the journal write failed, syncs the log's own files instead.
     fn conclude_shared(&mut self, is_in_journal: bool) {
         if self.written.is_ok() && !is_in_journal {
             self.written = self.files.sync(self.now);
@@ -344,7 +341,7 @@ impl LogJob {
         self.conclude();
     }
 
-    /// Says what is durable, and answers the questions.
+    /// Reports the sync or failure, and runs the reads.
     fn conclude(&mut self) {
         if let Err(error) = &self.written {
             self.events.push(LogEvent::Failed(error.to_string()));

@@ -156,7 +156,7 @@ impl SnapshotFiles {
         }
     }
 
-    /// Removes all other files. What cannot be removed is in nobody's way: the latest one counts.
+    /// Removes all other snapshot files. Failures are harmless, because the latest snapshot wins.
     fn remove_all_but(&self, kept: Position) {
         let (disk, dir) = (&self.home.disk, self.dir());
         let Ok(entries) = disk.list(&dir) else { return };
@@ -172,7 +172,7 @@ impl SnapshotFiles {
 fn position_of(name: &str) -> Option<Position> {
     let (term, index) = name.strip_prefix("snap.")?.split_once('.')?;
     let position = Position::new(term.parse().ok()?, index.parse().ok()?);
-    // Not every name that reads as two numbers is the one it would be written with.
+    // Accept only the canonical spelling of the numbers.
     (name == file_name(position)).then_some(position)
 }
 

@@ -30,7 +30,7 @@ const VERSION: u8 = 1;
 const DAMAGED: u8 = 1;
 const VOTES_LOST: u8 = 2;
 
-/// What these files say, and where they are.
+/// The files that hold a group's term, vote and members.
 #[derive(Debug)]
 pub(super) struct VoteFiles {
     home: Arc<Home>,
@@ -62,7 +62,7 @@ impl VoteFiles {
         let peers = files.read("peers.idx")?;
         let condition = match &copy {
             Some(copy) => copy.condition,
-            // It had said whether the log is damaged.
+            // The unreadable copy may have recorded damage.
             None if is_copied => Condition::Damaged(Damage::default()),
             None => Condition::Sound,
         };
@@ -118,8 +118,8 @@ impl VoteFiles {
     }
 }
 
-/// Term and vote by both files. A later term counts: nothing was promised in it that the file does
-/// not say. In the same term a vote counts, and the checked one first.
+/// Reconciles term and vote from both files. The later term wins. Within one term, a vote wins over none, and the
+/// checked vote over the plain one.
 fn settle_hard_state(plain: Option<HardState>, checked: Option<HardState>) -> Option<HardState> {
     let (Some(plain), Some(checked)) = (plain, checked) else { return plain.or(checked) };
     Some(match plain.term.cmp(&checked.term) {
@@ -131,9 +131,8 @@ fn settle_hard_state(plain: Option<HardState>, checked: Option<HardState>) -> Op
     })
 }
 
-/// The members by both files. The reference changes several bytes when a member comes or goes;
-/// where it changes the cluster's size alone, its log or snapshot says so too. So a single byte
-/// that differs is damage.
+/// Reconciles the members from both files. The reference changes several bytes when a member joins or leaves; a
+/// change of the cluster size alone is also in its log or snapshot. So a difference of one byte is damage.
 fn settle_peers(plain: Option<&[u8]>, checked: Option<PeerState>) -> Option<PeerState> {
     let decoded = plain.and_then(|plain| PeerState::decode(plain).ok());
     let (Some(plain), Some(copy)) = (plain, checked.as_ref().map(PeerState::encode)) else {
