@@ -12,9 +12,8 @@
 //! snapshot       0 last term · 8 last index · 16 u32 length of members · 20 members · data
 //! ```
 //!
-//! Decoders take any input: what is not a message is an error, and what they allocate is bounded by
-//! the input's length. Where the reference is lenient (bytes behind the last entry, a missing
-//! sender's term, a missing extension), so are they.
+//! Decoders accept arbitrary input: malformed input is an error, and allocations are bounded by the input's length.
+//! They are lenient where the reference is: trailing bytes, a missing sender's term, a missing extension.
 
 use std::fmt;
 
@@ -43,19 +42,18 @@ const GRANTED: u8 = 1;
 const EMPTY: u8 = 2;
 const NO_PEER: [u8; 8] = [0; 8];
 
-/// Why bytes are no message, or a message has no bytes. The texts are the reference's.
+/// An encoding or decoding error. The texts are the reference's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WireError {
-    /// A message of fixed length has another one.
+    /// A fixed-length message has the wrong length.
     WrongLength(usize),
-    /// An append entry breaks off, or holds an entry of length 0 or of more than
-    /// [`MAX_ENTRY_DATA`].
+    /// An append entry is truncated, or holds an entry of length 0 or of more than [`MAX_ENTRY_DATA`].
     CorruptAppendEntry,
     /// More than [`MAX_ENTRIES`] entries.
     TooManyEntries,
-    /// Members break off.
+    /// The peer state is truncated.
     CorruptPeerState,
-    /// A snapshot breaks off.
+    /// The snapshot is truncated.
     CorruptSnapshot,
 }
 
@@ -104,7 +102,7 @@ fn exactly<const N: usize>(message: &[u8]) -> Result<&[u8; N], WireError> {
 }
 
 impl VoteRequest {
-    /// The message.
+    /// Encodes the message.
     pub fn encode(&self) -> [u8; VOTE_REQUEST_LEN] {
         let mut out = [0; VOTE_REQUEST_LEN];
         let mut rest = &mut out[..];
@@ -133,7 +131,7 @@ impl VoteRequest {
 }
 
 impl VoteResponse {
-    /// The message.
+    /// Encodes the message.
     pub fn encode(&self) -> [u8; VOTE_RESPONSE_LEN] {
         let mut out = [0; VOTE_RESPONSE_LEN];
         let mut rest = &mut out[..];
@@ -162,7 +160,7 @@ impl VoteResponse {
 }
 
 impl AppendEntryResponse {
-    /// The message.
+    /// Encodes the message.
     pub fn encode(&self) -> [u8; APPEND_ENTRY_RESPONSE_LEN] {
         let mut out = [0; APPEND_ENTRY_RESPONSE_LEN];
         let mut rest = &mut out[..];
@@ -188,7 +186,7 @@ impl AppendEntryResponse {
 }
 
 impl AppendEntry {
-    /// The message, which is also what the log holds.
+    /// Encodes the entry, for both the wire and the log.
     ///
     /// # Errors
     /// Too many entries, or one that is too long.
@@ -319,7 +317,7 @@ impl HardState {
 }
 
 impl Snapshot {
-    /// What stands before the replicated state in a snapshot's file.
+    /// Encodes the header that precedes the replicated state in a snapshot file.
     pub fn encode_head(&self) -> Vec<u8> {
         let peers = self.peers.encode();
         let mut out = Vec::with_capacity(20 + peers.len());
