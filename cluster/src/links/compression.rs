@@ -6,7 +6,7 @@ use std::time::Duration;
 /// A mode, as it is configured, announced, or in use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// Behave as a server that has never heard of compression.
+    /// Behave like a server without compression support.
     NotSupported,
     /// No compression.
     #[default]
@@ -15,13 +15,13 @@ pub enum Mode {
     Accept,
     /// Choose by round-trip time.
     Auto,
-    /// The format of compression, without compressing.
+    /// S2 framing without compression.
     Uncompressed,
-    /// At its fastest.
+    /// Fastest compression.
     Fast,
-    /// Smaller.
+    /// Better compression.
     Better,
-    /// As small as it gets.
+    /// Best compression.
     Best,
 }
 
@@ -49,7 +49,7 @@ impl Mode {
         NAMES.iter().find(|(known, _)| *known == name).map(|(_, mode)| *mode)
     }
 
-    /// Whether the bytes of the connection are in the format of compression, or may come to be.
+    /// Whether the connection uses S2 framing, or may negotiate it.
     #[must_use]
     pub fn compresses(self) -> bool {
         !matches!(self, Mode::NotSupported | Mode::Off)
@@ -96,9 +96,9 @@ pub fn level(round_trip: Duration, thresholds: &[Duration]) -> Mode {
 
 /// The level of an `s2_auto` connection over time.
 ///
-/// A busy server answers late, which looks like a long way and would make it compress more, and answer
-/// later still (SCENARIOS 40). So the shortest of the last measurements counts, and what was measured
-/// while output was waiting does not count at all.
+/// A busy server answers pings late. That looks like distance, which would raise the compression level and delay it
+/// further (SCENARIOS 40). So the shortest recent measurement counts, and one taken while output was pending counts
+/// only if it is shorter still.
 #[derive(Clone, Debug)]
 pub struct AutoLevel {
     thresholds: Vec<Duration>,
@@ -123,8 +123,8 @@ impl AutoLevel {
         self.level
     }
 
-    /// A ping was answered; `idle` says that no output was waiting when it was sent. Gives the level if it
-    /// has changed.
+    /// Records a round-trip time; `idle` means that no output was pending when the ping was sent. Returns the new
+    /// level if it changed.
     pub fn measured(&mut self, round_trip: Duration, idle: bool) -> Option<Mode> {
         if !idle && round_trip >= self.shortest() {
             return None;
@@ -153,7 +153,7 @@ pub enum AfterReload {
     Reconnect,
 }
 
-/// What becomes of a connection that `agreed` on a mode when another one is `configured`.
+/// The action for a connection that `agreed` on one mode when a reload has `configured` another.
 #[must_use]
 pub fn after_reload(agreed: Mode, configured: Mode) -> AfterReload {
     match (agreed, configured) {

@@ -1,10 +1,9 @@
-//! Which connections a message goes on to (spec 05 §4.1 and §4.2).
+//! Which connections a message is forwarded to (spec 05 §4.1 and §4.2).
 //!
-//! Local subscriptions always get it. What is decided here is about other servers: a message crosses one
-//! route at most, never goes back to the leaf cluster it came from, and goes to one member of each queue
-//! group wherever that is, nearer ones first.
+//! Local subscriptions always get the message. For other servers: a message crosses at most one route, never
+//! returns to the leaf cluster it came from, and reaches one member of each queue group, preferring nearer ones.
 
-/// What a message comes from, or goes to.
+/// The kind of connection that a message comes from or goes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     /// A client or a part of this server.
@@ -29,8 +28,8 @@ pub struct Source<'a> {
     pub side: Side,
     /// The leaf cluster that it comes from, or empty.
     pub cluster: &'a [u8],
-    /// It is an answer that was given its real subject on this server, because it came with a `_GR_.`
-    /// prefix or from another account: it may cross another route or gateway.
+    /// The message is a reply whose real subject was restored here (from a `_GR_.` prefix or another account), so
+    /// it may cross another route or gateway.
     pub any_route: bool,
 }
 
@@ -39,12 +38,12 @@ pub struct Source<'a> {
 pub struct Target<'a> {
     /// The connection.
     pub side: Side,
-    /// The leaf cluster that it stands for, or empty: for a leafnode connection the one at its other
-    /// end, for a route the one that the subscription was told for.
+    /// The subscription's leaf cluster, or empty: the remote cluster of a leafnode connection, or the origin
+    /// announced over a route.
     pub cluster: &'a [u8],
     /// How far a gateway is, in any unit.
     pub distance: u64,
-    /// The permissions of the connection keep this message from this subscription.
+    /// The connection's permissions deny this message to this subscription.
     pub denied: bool,
 }
 
@@ -69,7 +68,7 @@ pub fn takes(source: &Source<'_>, target: &Target<'_>, is_response: bool) -> boo
     match target.side {
         Side::Local => true,
         Side::Route => source.any_route || (source.side != Side::Route && !source.is_spoke()),
-        // Each server has its own way to other clusters.
+        // Each server has its own gateway connections.
         Side::Gateway => source.is_local_or_leaf() || (source.any_route && !is_response),
         Side::Leaf { hub, .. } => {
             source.side != target.side
@@ -79,24 +78,24 @@ pub fn takes(source: &Source<'_>, target: &Target<'_>, is_response: bool) -> boo
     }
 }
 
-/// What is to be done about a member of a queue group, looked at in an order that begins anywhere.
+/// How to treat one member while searching a queue group for a receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Deliver to it: if that works, the group is served.
+    /// Deliver locally. If that succeeds, the group is served.
     Deliver,
-    /// It is the one: the group is served.
+    /// Forward to this member. The group is served.
     Choose,
-    /// Remember it, unless there is one already: it gets the message if nobody else does.
+    /// Use this member if no other takes the message. The first fallback wins.
     Fallback,
-    /// The same, but better than one remembered that stands for a route.
+    /// A fallback that takes precedence over a route.
     BetterFallback,
-    /// Remember it, unless there is a nearer one: it gets the message if nobody in this cluster does.
+    /// Use this member if none in this cluster takes the message. The nearest wins.
     LastResort,
-    /// It does not get it.
+    /// Skip this member.
     Skip,
 }
 
-/// What is to be done about the member `target`.
+/// Decides how to treat the queue member `target`.
 #[must_use]
 pub fn judge_member(source: &Source<'_>, target: &Target<'_>) -> Verdict {
     let leaf = matches!(target.side, Side::Leaf { .. });
@@ -111,8 +110,7 @@ pub fn judge_member(source: &Source<'_>, target: &Target<'_>) -> Verdict {
         return if from_here { Verdict::LastResort } else { Verdict::Skip };
     }
     if source.side == Side::Route {
-        // The server that sent it has chosen this one: local members come first, then a leafnode, then
-        // another route.
+        // The sending server chose this server: prefer local members, then a leafnode, then another route.
         return match leaf {
             true if source.is_from(target.cluster) => Verdict::Skip,
             true => Verdict::BetterFallback,
@@ -120,7 +118,7 @@ pub fn judge_member(source: &Source<'_>, target: &Target<'_>) -> Verdict {
         };
     }
     if !leaf && source.is_spoke() {
-        // Every server of a leaf cluster has its own way to the hub.
+        // Every server of a leaf cluster has its own connection to the hub.
         return Verdict::Skip;
     }
     let from_leaf = matches!(source.side, Side::Leaf { .. });
@@ -138,10 +136,10 @@ pub fn judge_member(source: &Source<'_>, target: &Target<'_>) -> Verdict {
     }
 }
 
-/// Who gets a message of a queue group.
+/// The receiver of a queue group's message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Served<M> {
-    /// A member that it was delivered to.
+    /// A local member has received it.
     Here,
     /// A member on another server.
     There(M),
@@ -150,7 +148,7 @@ pub enum Served<M> {
 }
 
 impl<M> Served<M> {
-    /// The same with something else of the member.
+    /// Maps the remote member.
     pub fn map<T>(self, f: impl FnOnce(M) -> T) -> Served<T> {
         match self {
             Served::Here => Served::Here,
@@ -160,12 +158,12 @@ impl<M> Served<M> {
     }
 }
 
-/// Serves a queue group: goes through its members from `start` on, and once around. `deliver` delivers to
-/// a local one, and tells whether that worked.
+/// Picks the receiver in a queue group, visiting each member once from `start`. `deliver` delivers to a local
+/// member and returns whether it succeeded.
 ///
-/// A message that came over a route because of members that have left meanwhile goes on to another server,
-/// but not to one with plain subscriptions (`has_plain`): those got it from where it was published, and
-/// would get it again. The reference doubles it.
+/// If a routed message finds that the local members have left, it is forwarded to another server, but not to one
+/// with plain subscriptions (`has_plain`): those already got it from the origin. The reference delivers a duplicate
+/// here.
 #[inline]
 pub fn serve_group<'m, M>(
     source: &Source<'_>,

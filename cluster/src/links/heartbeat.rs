@@ -1,8 +1,7 @@
 //! The pings of one connection between servers (spec 05 §1.3).
 //!
-//! The driver calls [`Heartbeat::due`] at the time it gave before, and tells of pongs and of whatever else
-//! was received. Any byte proves that the other side lives: on a slow line a pong can be stuck behind
-//! megabytes (SCENARIOS 46).
+//! The driver calls [`Heartbeat::due`] at each deadline and reports pongs and all other input. Any byte proves that
+//! the peer is alive: on a slow link a pong can be stuck behind megabytes (SCENARIOS 46).
 
 use crate::raft::Time;
 use std::time::Duration;
@@ -21,7 +20,7 @@ pub enum Beat {
     Stale,
 }
 
-/// See the module.
+/// Schedules the pings of one connection, detects staleness and measures the round-trip time.
 #[derive(Clone, Debug)]
 pub struct Heartbeat {
     interval: Duration,

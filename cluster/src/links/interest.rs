@@ -1,14 +1,14 @@
-//! What other servers are told of subscriptions, line by line (spec 05 §5.10).
+//! Interest propagation to other servers (spec 05 §5.10).
 //!
-//! The driver reads the changes of an account from its `sublist::tally`, and keeps there whether the peer
-//! knows of a subscription: that is what these methods return.
+//! The driver reads an account's changes from its `sublist::tally`, and stores there whether the peer knows of each
+//! subscription, as these methods return it.
 
 use super::permissions::Permissions;
 use super::routes::{Place, Registration};
 use parser::link::encode::InterestLine;
 use std::collections::HashMap;
 
-/// Subscriptions that other servers take for one: those with the same subject, queue group and origin.
+/// The key under which subscriptions are propagated as one: subject, queue group and origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subscribed<'a> {
     /// The subject.
@@ -24,13 +24,13 @@ type Key = Box<[u8]>;
 
 #[derive(Debug, Default)]
 struct One {
-    /// Origins that it has.
+    /// The number of origins with this interest.
     parts: u32,
     /// Members of the queue group.
     weight: u32,
 }
 
-/// What a peer is told of that knows no origins: subscriptions that only differ in that are one.
+/// The interest sent to a peer that does not distinguish origins: subscriptions that differ only in origin are merged.
 #[derive(Debug, Default)]
 pub struct Merged {
     told: HashMap<Key, One>,
@@ -38,27 +38,27 @@ pub struct Merged {
     weights: HashMap<(Key, Box<[u8]>), u32>,
 }
 
-/// What there is to tell after a change.
+/// The update to send after a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum News {
     /// Nothing.
     None,
-    /// There was none before; the members of a queue group are counted.
+    /// The interest is new. Carries the weight of a queue group.
     Begins(u32),
-    /// A queue group has so many members now.
+    /// The weight of a queue group has changed.
     Weighs(u32),
-    /// There is none any more.
+    /// The interest is gone.
     Ends,
 }
 
 impl Merged {
-    /// Whether nothing is told.
+    /// Whether the peer knows of no interest.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.told.is_empty() && self.weights.is_empty()
     }
 
-    /// There are `count` of these now; `known` says that there were some before.
+    /// Records the new `count` of `what`; `known` means that the previous count was not zero.
     pub fn change(&mut self, what: &Subscribed<'_>, count: u32, known: bool) -> News {
         if count == 0 && !known {
             return News::None;
@@ -94,7 +94,7 @@ impl Merged {
     }
 }
 
-/// How interest is told to one route.
+/// Encodes interest updates for one route.
 #[derive(Clone, Debug, Default)]
 pub struct RouteTeller {
     names_account: bool,
@@ -115,13 +115,13 @@ impl RouteTeller {
         }
     }
 
-    /// Replaces what may be told. Everything has to be read again then.
+    /// Replaces the permissions. The caller must then go through all interest again.
     pub fn set_permissions(&mut self, permissions: Permissions) {
         self.permissions = permissions;
     }
 
-    /// Appends what the peer is to be told now that there are `count` of these. Returns whether it knows of
-    /// them from now on.
+    /// Appends the interest update, if any, for the new `count` of `what`. Returns whether the peer now knows of
+    /// this interest.
     pub fn tell(
         &self,
         out: &mut Vec<u8>,

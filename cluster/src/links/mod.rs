@@ -1,18 +1,17 @@
-//! What servers agree on with each other: routes within a cluster, gateways between clusters, and
-//! leafnodes.
+//! The rules of server-to-server connections: routes within a cluster, gateways between clusters, and leafnodes.
 //!
-//! Everything here is an engine: it is told what was received, and what time it is, and returns what is
-//! to be done. It has no sockets, threads or clocks, so that whole clusters run in one thread from one
-//! seed. The commands themselves are read and written by `parser::link`.
+//! Everything here is an engine: it takes received input and the time, and returns effects. It has no sockets,
+//! threads or clocks, so whole clusters can run in one thread from one seed. `parser::link` parses and encodes the
+//! commands.
 //!
 //! - [`routes`]: which servers make up the cluster, and the connections between them.
 //! - [`gateways`]: connections to other clusters.
-//! - [`leafnodes`]: accounts that reach to other places.
+//! - [`leafnodes`]: connections that extend one account to a remote server.
 //! - [`heartbeat`]: pings of one connection, and when it is stale.
-//! - [`compression`]: what both ends of a connection agree on.
+//! - [`compression`]: negotiation of the compression mode.
 //! - [`permissions`]: which interest crosses a route.
-//! - [`interest`]: what other servers are told of subscriptions.
-//! - [`forwarding`]: which connections a message goes on to.
+//! - [`interest`]: propagation of subscriptions to other servers.
+//! - [`forwarding`]: which connections a message is forwarded to.
 
 pub mod compression;
 pub mod forwarding;
@@ -25,22 +24,22 @@ pub mod routes;
 #[cfg(any(test, feature = "simulation"))]
 pub mod sim;
 
-/// Names a connection to another server; the driver gives it.
+/// Identifies a connection to another server. Assigned by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 
 /// Why an engine wants a connection closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// The server is connected to already, or is this one.
+    /// The peer is already connected, or is this server.
     DuplicateRoute,
     /// The other side speaks another protocol.
     WrongPort,
-    /// It is a gateway, or another one than was wanted.
+    /// The peer is an unexpected gateway.
     WrongGateway,
     /// The clusters have different names.
     ClusterNameConflict,
-    /// What it said makes no sense.
+    /// The peer violated the protocol.
     ProtocolViolation,
     /// Its credentials are wrong.
     AuthenticationViolation,
@@ -54,14 +53,14 @@ pub enum Reason {
     MinimumVersionRequired,
 }
 
-/// How important a line for the log is.
+/// The level of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
     /// Something failed.
     Error,
     /// For operators.
     Notice,
-    /// For those who look for a mistake.
+    /// For debugging.
     Debug,
 }
 
@@ -75,7 +74,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Whether it is the same place, whatever the user.
+    /// Whether the endpoint has this address, ignoring case and user.
     #[must_use]
     pub fn is_at(&self, address: &str) -> bool {
         self.address.eq_ignore_ascii_case(address)

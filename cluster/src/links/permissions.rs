@@ -13,7 +13,7 @@ pub struct Permissions {
 }
 
 impl Permissions {
-    /// Whether interest in a subject is told.
+    /// Whether interest in a subject is sent to peers.
     #[must_use]
     pub fn imports(&self, subject: &[u8]) -> bool {
         allows(self.import.as_ref(), subject)
@@ -33,7 +33,7 @@ impl Permissions {
         !denied.into_iter().flatten().any(|deny| match_literal(subject, deny.as_bytes()))
     }
 
-    /// Whether messages have to be looked at one by one.
+    /// Whether each message must be checked against the deny list.
     #[must_use]
     pub fn screens_messages(&self) -> bool {
         self.export.as_ref().is_some_and(|lists| !lists.deny.is_empty())

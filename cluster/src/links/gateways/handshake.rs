@@ -1,13 +1,13 @@
-//! Who may be at the other end of a gateway connection (spec 05 §7.2).
+//! Validation of the peer of a gateway connection (spec 05 §7.2).
 
 use crate::links::Reason;
 pub use crate::links::leafnodes::handshake::Refusal;
 use parser::link::{Info, PeerConnect};
 
-/// Looks at the INFO of a server that this one, of the cluster `own`, has connected to for `wanted`.
+/// Validates the INFO on an outbound connection from cluster `own` to cluster `wanted`.
 ///
 /// # Errors
-/// When it is of another cluster, or another port.
+/// The peer belongs to another cluster, or the port is not a gateway port.
 pub fn judge_info(info: &Info, own: &str, wanted: &str) -> Result<(), Refusal> {
     let refuse = |text, reason| Err(Refusal { text, reason });
     let name = &info.gateway;
@@ -25,11 +25,11 @@ pub fn judge_info(info: &Info, own: &str, wanted: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Looks at the CONNECT of a server whose credentials are right. `admitted` says whether its cluster may
-/// connect to this one, which is called `own`.
+/// Validates the CONNECT of an authenticated server. `admitted` says whether its cluster may connect to the cluster
+/// `own`.
 ///
 /// # Errors
-/// When it may not.
+/// The peer is not a gateway, or its cluster is not admitted.
 pub fn judge_connect(
     connect: &PeerConnect,
     own: &str,

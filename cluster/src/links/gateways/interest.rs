@@ -1,7 +1,7 @@
-//! What a server of another cluster is told of subscriptions (spec 05 §7.3 and §7.4).
+//! Interest propagation over gateways (spec 05 §7.3 and §7.4).
 //!
-//! It is told what there is in this cluster as a whole, account by account, and that a queue group has members,
-//! but not how many. Before the first word about an account it hears that all interest is going to be told.
+//! The peer gets the interest of this whole cluster, per account, without queue weights. Each account is switched
+//! to interest-only mode before its first subscription is sent.
 
 use crate::links::interest::{Merged, News, Subscribed};
 use parser::link::Info;
@@ -9,14 +9,14 @@ use parser::link::encode::{InterestLine, info_line};
 use std::collections::HashMap;
 use sublist::tally::Counts;
 
-/// `gateway_cmd`: another gateway is told of.
+/// `gateway_cmd`: announces another gateway.
 pub const TELLS_OF_GATEWAY: u8 = 1;
-/// All interest of an account is about to be told.
+/// `gateway_cmd`: the full interest of an account follows.
 pub const ALL_INTEREST_BEGINS: u8 = 2;
-/// It has been told.
+/// `gateway_cmd`: the full interest has been sent.
 pub const ALL_INTEREST_ENDS: u8 = 3;
 
-/// See the module.
+/// Encodes interest updates for one gateway connection.
 #[derive(Debug, Default)]
 pub struct GatewayTeller {
     /// The name of this cluster.
@@ -25,13 +25,13 @@ pub struct GatewayTeller {
 }
 
 impl GatewayTeller {
-    /// For a connection with nothing told yet.
+    /// Creates the state for a new connection.
     #[must_use]
     pub fn new(name: &str) -> GatewayTeller {
         GatewayTeller { name: name.to_owned(), told: HashMap::new() }
     }
 
-    /// Appends that interest in this account is all told from now on; `payload` is its name in Base64.
+    /// Appends the commands that switch an account to interest-only mode. `payload` is the account name in Base64.
     pub fn begin(&self, out: &mut Vec<u8>, payload: &str) {
         for gateway_cmd in [ALL_INTEREST_BEGINS, ALL_INTEREST_ENDS] {
             let info = Info {
@@ -44,8 +44,8 @@ impl GatewayTeller {
         }
     }
 
-    /// Appends what the other side is to be told now that there are so many of these. Returns whether they
-    /// are among what it knows of from now on.
+    /// Appends the interest update, if any, for the new `counts` of `what`. Returns the next value of `known`:
+    /// whether the peer now knows of this interest.
     pub fn tell(
         &mut self,
         out: &mut Vec<u8>,

@@ -1,17 +1,16 @@
 //! Gateways: connections to other clusters (spec 05 §7).
 //!
-//! Every server connects to one server of each other cluster. Messages go out on the connection that a server
-//! has made; what is subscribed to at the other end comes back on it. So a message crosses from any server at
-//! once, and a cluster takes it wherever it comes in.
+//! Every server connects to one server of each other cluster. Messages leave on this outbound connection, and the
+//! remote interest comes back on it. So any server can send to another cluster directly, and any server there can
+//! receive.
 //!
-//! All peers since 2.9 say that they tell all interest of every account, and are told the same: nothing is
-//! sent to a cluster that has not asked for it. Older ones expect to be sent everything until they say that
-//! they do not want it ([`optimistic`]).
+//! Peers since 2.9 use interest-only mode for every account, as we do: a cluster gets only messages that it has
+//! subscribed to. Older peers expect every message until they refuse it ([`optimistic`]).
 //!
-//! - [`handshake`]: who may be at the other end;
-//! - [`interest`]: what it is told of subscriptions;
-//! - [`replies`]: how an answer finds the server that asks, before its interest in it is known;
-//! - [`Gateways`]: which clusters there are, and whom to connect to.
+//! - [`handshake`]: validation of the peer;
+//! - [`interest`]: propagation of subscriptions;
+//! - [`replies`]: routing of replies that overtake the requester's interest;
+//! - [`Gateways`]: the known clusters, and which servers to dial.
 
 pub mod handshake;
 pub mod interest;
@@ -24,40 +23,41 @@ use jetstream::random::Random;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Time between two rounds, unless it grows.
+/// The pause between two rounds of attempts, before backoff.
 const BETWEEN_ROUNDS: Duration = Duration::from_secs(1);
-/// The longest that it grows to.
+/// The longest pause with backoff.
 const BETWEEN_ROUNDS_MAX: Duration = Duration::from_secs(30);
-/// A lost connection is made again after a random part of this.
+/// The maximum jitter before a lost connection is redialed.
 const AFTER_LOSS: Duration = Duration::from_millis(100);
-/// Addresses of one cluster that are remembered, and clusters that are learned of.
+/// The limit on discovered clusters, and on the addresses taken from one announcement.
 const MAX_TOLD: usize = 1024;
 
-/// What the configuration says.
+/// The gateway configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Settings {
     /// The name of this cluster.
     pub name: String,
     /// Other clusters, and where their servers are.
     pub remotes: Vec<(String, Vec<Endpoint>)>,
-    /// How often to try again to reach a cluster that others told of.
+    /// How often to retry a discovered cluster.
     pub connect_retries: u32,
     /// Wait longer after each round.
     pub connect_backoff: bool,
-    /// Have nothing to do with clusters that are not configured.
+    /// Reject clusters that are not configured.
     pub reject_unknown: bool,
 }
 
-/// Connect there, and call [`Gateways::failed`], or [`Gateways::connected`] and then [`Gateways::ended`].
+/// A request to connect. The driver then calls [`Gateways::failed`], or [`Gateways::connected`] and later
+/// [`Gateways::ended`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
     /// The cluster.
     pub name: String,
     /// The server.
     pub endpoint: Endpoint,
-    /// Whether the cluster stands in the configuration.
+    /// Whether the cluster is configured, as opposed to discovered.
     pub explicit: bool,
-    /// Which round in a row it is.
+    /// The number of this round since the last success, from 1.
     pub attempt: u32,
     /// There was a connection to the cluster before.
     pub again: bool,
@@ -80,11 +80,11 @@ struct Remote {
     state: State,
     failures: u32,
     was_connected: bool,
-    /// Connections that servers of the cluster have made.
+    /// The number of inbound connections from the cluster.
     inbound: u32,
 }
 
-/// See the module.
+/// Tracks the remote clusters and decides when to dial which of their servers.
 #[derive(Debug)]
 pub struct Gateways {
     settings: Settings,
@@ -104,7 +104,7 @@ impl Gateways {
         Gateways { settings, remotes, random: Random::new(seed), stopped: false }
     }
 
-    /// Connects to nobody any more.
+    /// Stops dialing.
     pub fn stop(&mut self) {
         self.stopped = true;
     }
@@ -115,7 +115,7 @@ impl Gateways {
         !self.settings.reject_unknown || self.is_configured(name)
     }
 
-    /// Whether the cluster stands in the configuration.
+    /// Whether the cluster is configured, as opposed to discovered.
     #[must_use]
     pub fn is_configured(&self, name: &str) -> bool {
         self.remotes.get(name).is_some_and(|remote| remote.explicit)
@@ -130,7 +130,7 @@ impl Gateways {
         })
     }
 
-    /// When [`Gateways::due`] has something.
+    /// When to call [`Gateways::due`] next.
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
         let times = self.remotes.values().filter_map(|remote| match remote.state {
@@ -140,7 +140,7 @@ impl Gateways {
         times.min().filter(|_| !self.stopped)
     }
 
-    /// Whom to connect to now.
+    /// Returns the connection attempts that are due.
     pub fn due(&mut self, now: Time) -> Vec<Dial> {
         let mut due = Vec::new();
         if self.stopped {
@@ -160,7 +160,7 @@ impl Gateways {
                     .collect();
             }
             if remote.round.is_empty() {
-                // Whoever has connected may tell more.
+                // No address is known yet. An inbound connection may announce one.
                 remote.state = State::Waits(now + BETWEEN_ROUNDS_MAX);
                 continue;
             }
@@ -179,12 +179,12 @@ impl Gateways {
         due
     }
 
-    /// An attempt came to nothing.
+    /// Records a failed attempt.
     pub fn failed(&mut self, name: &str, now: Time) {
         let settings = &self.settings;
         let Some(remote) = self.remotes.get_mut(name) else { return };
         if !remote.round.is_empty() {
-            // The others of the round come at once.
+            // Try the round's remaining addresses at once.
             remote.state = State::Waits(now);
             return;
         }
@@ -194,7 +194,7 @@ impl Gateways {
         remote.state = State::Waits(now + pause);
         let gives_up = remote.failures > settings.connect_retries && remote.inbound == 0;
         if !remote.explicit && gives_up {
-            // Others will tell of it again when it is back.
+            // Gossip will announce it again when it is back.
             self.remotes.remove(name);
         }
     }
@@ -223,8 +223,8 @@ impl Gateways {
         }
     }
 
-    /// Somebody tells where servers of a cluster are: with `all`, that is how it is now. Returns whether that
-    /// is news.
+    /// Records discovered addresses of a cluster; with `all`, they replace the earlier ones. Returns whether
+    /// anything changed.
     pub fn told_of(&mut self, name: &str, urls: &[String], all: bool, now: Time) -> bool {
         if name.is_empty() || name == self.settings.name || urls.is_empty() || !self.admits(name) {
             return false;
@@ -252,7 +252,7 @@ impl Gateways {
     }
 }
 
-/// A cluster that stands in the configuration.
+/// A configured cluster.
 fn explicit(configured: Vec<Endpoint>) -> Remote {
     Remote {
         explicit: true,

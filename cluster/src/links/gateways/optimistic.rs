@@ -16,7 +16,7 @@ enum Mode {
     Refused,
     /// It has refused these subjects.
     Optimistic(HashSet<Box<[u8]>>),
-    /// It tells all its interest, or is about to.
+    /// The peer sends its full interest, or is about to.
     InterestOnly,
 }
 
@@ -46,8 +46,8 @@ impl Refusals {
         }
     }
 
-    /// `A+`, or with `refused` an `A-`. The latter counts as the former where the peer has queue groups in the
-    /// account: it sends no `A+` after telling of one.
+    /// Handles `A+`, or `A-` if `refused`. Treat `A-` as `A+` if the peer has queue groups in the account, because
+    /// it sends no `A+` after announcing one.
     pub fn set_account(&mut self, account: &[u8], refused: bool) {
         if self.refused_subjects(account).is_some() {
             let mode = if refused { Mode::Refused } else { Mode::Optimistic(HashSet::new()) };
@@ -55,7 +55,7 @@ impl Refusals {
         }
     }
 
-    /// The peer tells of a queue group, so the account is in use there.
+    /// Records that the peer announced a queue group, so the account is in use there.
     pub fn has_queue_group(&mut self, account: &[u8]) {
         if matches!(self.0.get(account), Some(Mode::Refused)) {
             self.0.remove(account);
@@ -75,7 +75,7 @@ impl Refusals {
         true
     }
 
-    /// The peer begins to tell all its interest in the account.
+    /// Switches the account to interest-only mode.
     pub fn switch(&mut self, account: &[u8]) {
         self.0.insert(account.into(), Mode::InterestOnly);
     }

@@ -1,26 +1,26 @@
-//! How an answer finds the server that asks (spec 05 §7.7).
+//! Routing of replies across gateways (spec 05 §7.7).
 //!
-//! A request can be answered before the other cluster has heard that somebody waits for the answer. So its reply
-//! subject leaves with the way back in front: `_GR_.`, six letters for the cluster, six for the server. The
-//! application there sees the plain subject.
+//! A reply can be published before the requester's interest reaches the other cluster. So the reply subject is sent
+//! with a return path as prefix: `_GR_.`, a six-character cluster hash and a six-character server hash. The
+//! responder sees the plain subject.
 
-/// What such subjects begin with.
+/// The prefix of a routed reply subject.
 pub const PREFIX: &[u8] = b"_GR_.";
-/// Letters that stand for a cluster or a server.
+/// The length of a cluster or server hash.
 pub const HASH_LENGTH: usize = 6;
 
-/// A subject with the way back.
+/// A routed reply subject, split into its parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WayBack<'a> {
-    /// Stands for the cluster.
+    /// The hash of the requester's cluster.
     pub cluster: &'a [u8],
-    /// Stands for the server.
+    /// The hash of the requester's server.
     pub server: &'a [u8],
-    /// The subject that somebody waits for.
+    /// The original reply subject.
     pub subject: &'a [u8],
 }
 
-/// The way back that a subject has in front, if it has one.
+/// Splits a routed reply subject; `None` for any other subject.
 #[must_use]
 pub fn way_back(subject: &[u8]) -> Option<WayBack<'_>> {
     let rest = subject.strip_prefix(PREFIX)?;

@@ -1,4 +1,4 @@
-//! What each side makes of what the other one says of itself (spec 05 §8.3).
+//! Validation of a leafnode peer's CONNECT and INFO (spec 05 §8.3).
 
 use crate::links::Reason;
 use parser::link::{Info, LeafConnect};
@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Why a connection is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// For the peer.
+    /// The error text sent to the peer.
     pub text: String,
     /// The state in which the connection is closed.
     pub reason: Reason,
@@ -17,10 +17,10 @@ fn refusal(text: impl Into<String>, reason: Reason) -> Refusal {
     Refusal { text: text.into(), reason }
 }
 
-/// Looks at the CONNECT of a leafnode whose credentials are right.
+/// Validates the CONNECT of an authenticated leafnode.
 ///
 /// # Errors
-/// When it cannot be one of this server.
+/// The peer is a client or a gateway, its cluster name is invalid or the same as ours, or its version is too old.
 pub fn judge_connect(
     connect: &LeafConnect,
     own_cluster: &str,
@@ -50,12 +50,12 @@ pub fn judge_connect(
     Ok(())
 }
 
-/// Looks at the first INFO of the server that a leafnode has connected to.
+/// Validates the first INFO of the server that a leafnode has connected to.
 ///
 /// # Errors
-/// When it is that of another port.
+/// The port is not a leafnode port, or the cluster name contains spaces.
 pub fn judge_info(info: &Info) -> Result<(), Refusal> {
-    // One that does not want its address told has no URLs.
+    // A server that does not advertise its address sends no URLs.
     if info.client_id == 0 || (info.leafnode_urls.is_empty() && !info.info_on_connect) {
         return Err(refusal("attempted to connect to wrong port", Reason::WrongPort));
     }
@@ -66,7 +66,7 @@ pub fn judge_info(info: &Info) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The text for a connection that leads back.
+/// The error text for a detected loop.
 #[must_use]
 pub fn loop_text(account: &str) -> String {
     format!(
@@ -74,8 +74,7 @@ pub fn loop_text(account: &str) -> String {
     )
 }
 
-/// How long to wait before connecting again after that `-ERR`, where it says something that will not change
-/// soon.
+/// The reconnect delay after an `-ERR` whose cause will not go away soon.
 #[must_use]
 pub fn delay_after(error: &str) -> Option<Duration> {
     const DELAYS: [(&str, u64); 3] = [
@@ -87,7 +86,7 @@ pub fn delay_after(error: &str) -> Option<Duration> {
     Some(Duration::from_secs(*seconds))
 }
 
-/// Whether a version is that one or a later one; what is no version is not.
+/// Whether `version` is at least `minimum`. False if either cannot be parsed.
 fn is_at_least(version: &str, minimum: &str) -> bool {
     let parts = |text: &str| -> Option<[u64; 3]> {
         let text = text.trim_start_matches('v');

@@ -1,8 +1,7 @@
-//! What the other side of a leafnode connection is told of subscriptions (spec 05 §8.8).
+//! Interest propagation over leafnode connections (spec 05 §8.8).
 //!
-//! `LS+` names no leaf cluster, so that subscriptions which other servers tell apart are [`Merged`]. What is
-//! there in the account without being a subscription, such as the sources of its mappings, comes in the same
-//! way ([`LeafTeller::also`]).
+//! `LS+` carries no origin, so subscriptions that differ only in origin are [`Merged`]. Interest that is not a
+//! subscription, such as the sources of the account's mappings, is sent the same way ([`LeafTeller::also`]).
 
 use super::LOOP_MARK;
 use super::rules::Subjects;
@@ -11,12 +10,12 @@ use parser::link::encode::InterestLine;
 use std::collections::BTreeSet;
 use sublist::tally::Counts;
 
-/// See the module.
+/// Encodes interest updates for one leafnode connection.
 #[derive(Default)]
 pub struct LeafTeller {
     /// This server is the hub on the connection.
     hub: bool,
-    /// Nothing is told of other leafnodes.
+    /// The interest of other leafnodes is not sent.
     isolated: bool,
     /// The leaf cluster at the other end, or empty.
     cluster: Box<[u8]>,
@@ -30,18 +29,18 @@ fn line<'a>(what: &Subscribed<'a>) -> InterestLine<'a> {
 }
 
 impl LeafTeller {
-    /// For a connection with nothing told yet.
+    /// Creates the state for a new connection.
     #[must_use]
     pub fn new(hub: bool, isolated: bool, cluster: &[u8], rules: Subjects) -> LeafTeller {
         LeafTeller { hub, isolated, cluster: cluster.into(), rules, ..LeafTeller::default() }
     }
 
-    /// Replaces what may be told. Everything has to be read again then.
+    /// Replaces the rules. The caller must then go through all interest again.
     pub fn set_rules(&mut self, rules: Subjects) {
         self.rules = rules;
     }
 
-    /// How many there are to tell of. `own` of them are subscriptions of the other side itself.
+    /// The number of subscriptions to announce. `own` counts those of the peer itself, which are left out.
     fn count(&self, what: &Subscribed<'_>, counts: Counts, own: u32) -> u32 {
         let same = !what.origin.is_empty() && *what.origin == *self.cluster;
         if same || !self.rules.allow_interest(what.subject, what.queue) {
@@ -53,7 +52,7 @@ impl LeafTeller {
         if !self.isolated {
             all = all.saturating_add(leafs);
         }
-        // Marks find their way back whoever the hub is.
+        // Loop detection subjects travel in both directions.
         if self.hub || (what.subject.starts_with(LOOP_MARK) && !self.isolated) {
             all = all.saturating_add(above);
             // Routes name the origin of what leafnodes of other servers have subscribed to.
@@ -64,8 +63,8 @@ impl LeafTeller {
         all
     }
 
-    /// Appends what the other side is to be told now that there are so many of these. Returns whether they
-    /// are among what it knows of from now on.
+    /// Appends the interest update, if any, for the new `counts` of `what`. Returns whether the peer now knows of
+    /// this interest.
     pub fn tell(
         &mut self,
         out: &mut Vec<u8>,
@@ -87,7 +86,7 @@ impl LeafTeller {
         }
     }
 
-    /// What there is besides subscriptions, all of it.
+    /// Replaces the set of subjects announced in addition to subscriptions, and appends the updates.
     pub fn also(&mut self, out: &mut Vec<u8>, subjects: BTreeSet<Vec<u8>>) {
         let before = std::mem::take(&mut self.also);
         let one = |subject| Subscribed { subject, queue: None, origin: b"" };

@@ -1,20 +1,19 @@
-//! Leafnodes: servers that extend one account to another place (spec 05 §8).
+//! Leafnodes: connections that extend one account to a remote server (spec 05 §8).
 //!
-//! The side that connects is the *spoke*, unless it asks to be the hub. A hub tells its spokes everything
-//! that there is to hear in the account; a spoke tells its hub only what there is behind it, so that a
-//! message finds one way.
+//! The side that connects is the *spoke*, unless it asks to be the hub. A hub sends its spokes all interest in the
+//! account; a spoke sends its hub only its own and its leafnodes' interest, so that each message has one path.
 //!
-//! - [`handshake`]: what each side makes of what the other one says of itself;
+//! - [`handshake`]: validation of the peer's CONNECT and INFO;
 //! - [`remotes`]: which servers to connect to, and when;
-//! - [`interest`]: what the other side is told of subscriptions;
-//! - [`rules`]: what may cross.
+//! - [`interest`]: propagation of subscriptions;
+//! - [`rules`]: permissions for messages and interest.
 
 pub mod handshake;
 pub mod interest;
 pub mod remotes;
 pub mod rules;
 
-/// Subjects by which a server finds out that leafnode connections lead back to it.
+/// The prefix of the subjects that detect leafnode loops.
 pub const LOOP_MARK: &[u8] = b"$LDS.";
 
 /// The origin of the interest of an isolated leafnode that has no cluster name (spec 10b §14.4).

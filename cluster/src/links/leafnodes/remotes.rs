@@ -5,27 +5,28 @@ use crate::raft::Time;
 use jetstream::random::Random;
 use std::time::Duration;
 
-/// A place in the configuration: one connection to any of some servers.
+/// A configured remote: one connection to any of several servers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Place {
     /// The servers.
     pub urls: Vec<Endpoint>,
-    /// They are tried in this order; otherwise in any.
+    /// Try the servers in this order, not in random order.
     pub keeps_order: bool,
-    /// Servers that they tell of are tried too.
+    /// Also try the servers that they advertise.
     pub discovers: bool,
-    /// Nobody connects there.
+    /// Do not connect to this remote.
     pub disabled: bool,
 }
 
-/// Connect there, and call [`Remotes::failed`], or [`Remotes::connected`] and then [`Remotes::ended`].
+/// A request to connect. The driver then calls [`Remotes::failed`], or [`Remotes::connected`] and later
+/// [`Remotes::ended`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
-    /// The number of the place.
+    /// The index of the remote.
     pub place: usize,
     /// The server.
     pub endpoint: Endpoint,
-    /// Which attempt in a row it is.
+    /// The number of this attempt since the last success, from 1.
     pub attempt: u32,
     /// There was a connection to one of its servers before.
     pub again: bool,
@@ -48,7 +49,7 @@ struct Remote {
     was_connected: bool,
 }
 
-/// See the module.
+/// Decides when to dial which server of each configured remote.
 #[derive(Debug)]
 pub struct Remotes {
     remotes: Vec<Remote>,
@@ -79,8 +80,7 @@ impl Remotes {
         Remotes { remotes, reconnect, random, stopped: false }
     }
 
-    /// From now on, the place with that number is this one: a new one, or one that has changed. A connection that
-    /// there is stays until it ends; whoever wants another one ends it.
+    /// Adds or replaces the remote at index `number`. An existing connection stays; the caller closes it if needed.
     pub fn set(&mut self, number: usize, place: Place, now: Time) {
         let mut urls = place.urls.clone();
         if !place.keeps_order {
@@ -105,13 +105,13 @@ impl Remotes {
         self.reconnect = reconnect;
     }
 
-    /// Numbers that are or were in use.
+    /// The number of remotes, including removed ones.
     #[must_use]
     pub fn places(&self) -> usize {
         self.remotes.len()
     }
 
-    /// Nobody connects there any more.
+    /// Disables a remote. It keeps its index.
     pub fn remove(&mut self, number: usize) {
         if let Some(remote) = self.remotes.get_mut(number) {
             remote.place = Place { disabled: true, ..Place::default() };
@@ -119,12 +119,12 @@ impl Remotes {
         }
     }
 
-    /// Connects to nobody any more.
+    /// Stops dialing.
     pub fn stop(&mut self) {
         self.stopped = true;
     }
 
-    /// When [`Remotes::due`] has something.
+    /// When to call [`Remotes::due`] next.
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
         let waiting = self.remotes.iter().filter(|remote| !remote.place.disabled);
@@ -135,7 +135,7 @@ impl Remotes {
         times.min().filter(|_| !self.stopped)
     }
 
-    /// Whom to connect to now.
+    /// Returns the connection attempts that are due.
     pub fn due(&mut self, now: Time) -> Vec<Dial> {
         let mut due = Vec::new();
         if self.stopped {
@@ -160,7 +160,7 @@ impl Remotes {
         due
     }
 
-    /// An attempt came to nothing.
+    /// Records a failed attempt.
     pub fn failed(&mut self, place: usize, now: Time) {
         let extra = self.random.between((Duration::ZERO, self.reconnect));
         let until = now + self.reconnect + extra;
@@ -178,7 +178,7 @@ impl Remotes {
         }
     }
 
-    /// The connection has ended. `delay` is set where the peer said something that will not change soon.
+    /// Records that the connection has ended. `delay` overrides the reconnect interval after a lasting error.
     pub fn ended(&mut self, place: usize, delay: Option<Duration>, now: Time) {
         let until = now + delay.unwrap_or(self.reconnect);
         if let Some(remote) = self.remotes.get_mut(place) {
@@ -186,16 +186,16 @@ impl Remotes {
         }
     }
 
-    /// The server at the other end has told of these, as `host:port`.
+    /// Records the servers that the peer advertises, as `host:port`.
     pub fn discovered(&mut self, place: usize, told: &[String]) {
-        // Nobody needs more than a few.
+        // Bounds what a peer can make us remember.
         const MAX: usize = 256;
         let Some(remote) = self.remotes.get_mut(place).filter(|remote| remote.place.discovers)
         else {
             return;
         };
         let configured = &remote.place.urls;
-        // Who logs in here does so there.
+        // Discovered servers use the configured credentials.
         let user = configured.iter().find_map(|endpoint| endpoint.user.clone());
         let is_new = |url: &&String| !configured.iter().any(|endpoint| endpoint.is_at(url));
         let new = told.iter().filter(is_new).take(MAX);

@@ -1,14 +1,13 @@
 //! What may cross a leafnode connection (spec 05 §8.9).
 //!
-//! The user that a leafnode logs in as limits it like a client: what it may publish is what its messages may
-//! be about, what it may subscribe to is what it may ask for. Both sides know these rules, and the side that
-//! connects adds its own.
+//! The leafnode's user limits it like a client: publish permissions apply to its messages, subscribe permissions to
+//! its interest. Both sides know these rules, and the connecting side adds its own.
 
 use crate::links::gateways::replies::way_back;
 use parser::json_input::SubjectLists;
 use sublist::subject::{is_subset_match, match_literal, subject_has_wildcard, subjects_collide};
 
-/// Where JetStream and what is built on it live. Each side has its own (SCENARIOS 51).
+/// The subjects of JetStream, KV and the object store. Each side has its own (SCENARIOS 51).
 const JETSTREAM: [&str; 3] = ["$JS.API.>", "$KV.>", "$OBJ.>"];
 /// The same for the system account.
 const JETSTREAM_OF_SYSTEM: [&str; 5] = ["$JSC.>", "$NRG.>", "$JS.API.>", "$KV.>", "$OBJ.>"];
@@ -49,7 +48,7 @@ impl Entry {
     }
 }
 
-/// Subjects that no rule is about: they are how servers find their way.
+/// Whether the subject is exempt from permissions: loop detection and gateway replies.
 fn is_exempt(subject: &[u8]) -> bool {
     subject.starts_with(super::LOOP_MARK)
         || subject.starts_with(b"$GR.")
@@ -102,14 +101,14 @@ impl Subjects {
         if self.denied().any(|entry| matches(entry) && entry.is_about(queue)) {
             return false;
         }
-        // Sessions of MQTT and answers find their way, whatever is allowed.
+        // MQTT subjects, service replies and JetStream acks bypass the allow list.
         self.allow.is_empty()
             || self.allow.iter().any(matches)
             || [&b"$MQTT."[..], b"_R_.", b"$JS.ACK."].iter().any(|p| subject.starts_with(p))
     }
 
-    /// Whether a subscription may cross. One with a wildcard may if a part of it is allowed: the messages
-    /// are looked at too.
+    /// Whether a subscription may cross. A wildcard may if it overlaps an allowed subject, because each message is
+    /// checked too.
     #[must_use]
     pub fn allow_interest(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         if is_exempt(subject) {
@@ -135,17 +134,17 @@ impl Subjects {
 /// The rules of one connection, as one side has them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// Messages that go out, and subscriptions that are taken from the other side.
+    /// Applies to outgoing messages and to the peer's subscriptions.
     pub out: Subjects,
-    /// Subscriptions that the other side is told of.
+    /// Applies to subscriptions sent to the peer.
     pub told: Subjects,
-    /// Messages that are taken.
+    /// Applies to incoming messages.
     pub taken: Subjects,
 }
 
 impl Rules {
-    /// On the side that was connected to, whose user may publish and subscribe like that. The other side
-    /// does not want `unwanted`.
+    /// The rules on the accepting side, from the permissions of the leafnode's user. `unwanted` lists subjects that
+    /// the peer refuses.
     #[must_use]
     pub fn of_acceptor(
         publish: Option<&SubjectLists>,
@@ -157,8 +156,7 @@ impl Rules {
         Rules { out, told: Subjects::new(publish), taken: Subjects::new(publish) }
     }
 
-    /// On the side that has connected, with what the INFO of the other one says, and its own
-    /// `deny_exports` and `deny_imports`.
+    /// The rules on the connecting side, from the peer's INFO and the local `deny_exports` and `deny_imports`.
     #[must_use]
     pub fn of_dialer(
         export: Option<&SubjectLists>,

@@ -1,10 +1,9 @@
-//! Whom to connect to, and when.
+//! Which servers to dial, and when.
 //!
-//! A [`Target`] is a place in the configuration, or one that another server told of. It is dialed as long
-//! as no connection leads to the server behind it. A name can stand for several servers, so further
-//! connections to a server go to the address at which it was found ([`Reach`]). When it is lost, that
-//! address becomes a target: two servers that lose each other, and nobody else, are told of each other by
-//! nobody. The reference tries once, and the cluster stays incomplete.
+//! A [`Target`] is a configured or discovered address. It is dialed until a connection to its server exists. A host
+//! name can resolve to several servers, so further connections go to the address at which the server was found
+//! ([`Reach`]). When the server is lost, that address becomes a target, because no gossip reconnects two servers
+//! that have lost only each other. The reference tries once and leaves the mesh incomplete.
 
 use super::gossip::OVERRIDE;
 use super::{ConnectionId, Dial, Effect, Endpoint, Order, Phase, Reason, Routes};
@@ -13,17 +12,17 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Time between two attempts, unless it grows.
+/// The pause between two attempts, before backoff.
 const BETWEEN_ATTEMPTS: Duration = Duration::from_secs(1);
-/// The longest that it grows to.
+/// The longest pause with backoff.
 const BETWEEN_ATTEMPTS_MAX: Duration = Duration::from_secs(30);
 /// A lost connection is made again after a random part of this, so that two servers that lost it do not
 /// dial at once.
 const AFTER_LOSS: Duration = Duration::from_millis(100);
 
-/// So long is a server looked for that was lost and stands in no configuration.
+/// How long a lost server that is not configured is redialed.
 const LOOKED_FOR: Duration = Duration::from_secs(600);
-/// Time between two attempts meanwhile, at most.
+/// The longest pause between those attempts.
 const BETWEEN_LOOKS: Duration = Duration::from_secs(8);
 
 /// What is dialed.
@@ -35,17 +34,17 @@ pub enum Goal {
     Server(String, Option<String>),
 }
 
-/// A place where a server of the cluster should be.
+/// An address at which a server of the cluster is expected.
 #[derive(Debug)]
 pub(super) struct Target {
     pub(super) endpoint: Endpoint,
-    /// It stands in the configuration.
+    /// Configured, as opposed to discovered.
     pub(super) explicit: bool,
-    /// What the server that told of it said about telling others: echoed to the new one.
+    /// The gossip mode with which the target was announced. Echoed to the target.
     pub(super) gossip_mode: u8,
     /// The server that answers there, as long as there is a connection to it.
     pub(super) remote: Option<String>,
-    /// The server was there: it is looked for until then.
+    /// Set once the server was lost: the time until which it is redialed.
     looked_for: Option<Time>,
     attempt: Attempt,
 }
@@ -62,7 +61,7 @@ pub(super) struct Reach {
     accounts: BTreeMap<String, Attempt>,
 }
 
-/// Where it stands with connecting.
+/// The state of dialing one goal.
 #[derive(Debug, Default)]
 struct Attempt {
     /// One is being dialed, or was not confirmed by the peer yet.
@@ -80,7 +79,7 @@ impl Routes {
         self.next_target += 1;
     }
 
-    /// Connects where something is missing and nothing is under way.
+    /// Dials every missing connection that is due and not being dialed already.
     pub(super) fn pursue(&mut self, now: Time) {
         if self.stopped {
             return;
@@ -154,7 +153,7 @@ impl Routes {
         }
     }
 
-    /// The user and the way of telling others of a connection that is dialed.
+    /// The endpoint and gossip mode for a dial.
     pub(super) fn terms(&self, dial: &Dial) -> Option<(&Endpoint, u8)> {
         match &dial.goal {
             Goal::Target(number) => {
@@ -186,13 +185,13 @@ impl Routes {
         }
     }
 
-    /// Nobody answered.
+    /// Records that a dial could not connect.
     pub fn dial_failed(&mut self, dial: &Dial, now: Time) {
         self.attempt_failed(dial, now);
         self.pursue(now);
     }
 
-    /// An attempt came to nothing.
+    /// Records a failed attempt and schedules the next.
     pub(super) fn attempt_failed(&mut self, dial: &Dial, now: Time) {
         let (backoff, retries) = (self.settings.connect_backoff, self.settings.connect_retries);
         let Some((attempt, ..)) = self.attempt_at(&dial.goal) else { return };
@@ -210,7 +209,7 @@ impl Routes {
             }
         };
         if gives_up {
-            // Others will tell of it again when it is back.
+            // Gossip will announce it again when it is back.
             self.targets.remove(&number);
         }
     }
@@ -221,7 +220,7 @@ impl Routes {
         for (number, target) in &mut self.targets {
             if target.remote.take_if(|remote| remote == server_id).is_some() {
                 target.looked_for = Some(now + LOOKED_FOR);
-                // When it is back, that is news for everybody.
+                // All servers must be notified when it is back.
                 target.gossip_mode = OVERRIDE;
                 lost.push(Goal::Target(*number));
             }
@@ -239,14 +238,14 @@ impl Routes {
         lost.iter().for_each(|goal| self.postpone(goal, now));
     }
 
-    /// The attempt is over, and led somewhere: the next one may follow.
+    /// Records a successful attempt, which allows the next one.
     pub(super) fn attempt_succeeded(&mut self, dial: &Dial, now: Time) {
         if let Some((attempt, ..)) = self.attempt_at(&dial.goal) {
             *attempt = Attempt { not_before: now, ..Attempt::default() };
         }
     }
 
-    /// A connection to that server was lost: who can reach it does so in a moment.
+    /// Delays redialing after a lost connection.
     pub(super) fn postpone(&mut self, goal: &Goal, now: Time) {
         let jitter = self.random.between((Duration::ZERO, AFTER_LOSS));
         let Some((attempt, _, explicit)) = self.attempt_at(goal) else { return };
@@ -254,8 +253,8 @@ impl Routes {
         attempt.not_before = attempt.not_before.max(now + pause);
     }
 
-    /// What was dialed turned out to be this server. A name may stand for others too, or come to: it is
-    /// tried again, less and less often. An address is not.
+    /// Handles a dial that reached this server itself. A host name may also resolve to others, so it is retried
+    /// with backoff; an IP address is dropped.
     pub(super) fn reached_itself(&mut self, dial: &Dial, now: Time) {
         let Goal::Target(number) = dial.goal else { return };
         let Some(target) = self.targets.get_mut(&number) else { return };
@@ -298,7 +297,7 @@ impl Routes {
                 continue;
             }
             let Some(remote) = self.remotes.get_mut(&server_id) else { continue };
-            // It is not to be looked for either.
+            // Do not redial it either.
             remote.reach = None;
             let connections = remote.pool.values().chain(remote.accounts.values()).copied();
             for connection in connections.collect::<Vec<ConnectionId>>() {
@@ -306,7 +305,7 @@ impl Routes {
                 self.unregister(connection, now);
             }
         }
-        // Nor are connections that are on their way there.
+        // Close pending handshakes with removed targets too.
         let aimless = self.connections.iter().filter(|(_, connection)| {
             let dial = connection.dial.as_ref();
             connection.phase == Phase::AwaitsInfo && dial.is_some_and(|d| self.terms(d).is_none())

@@ -1,13 +1,13 @@
-//! Servers tell each other of servers (spec 05 §5.8), and of changes of their own.
+//! Gossip: servers announce other servers (spec 05 §5.8) and changes to their own INFO.
 
 use super::{ConnectionId, Dial, Effect, Endpoint, Order, Phase, Routes};
 use parser::link::{Info, encode};
 
 /// What the receiver of another server's INFO is to do: see spec 05 §5.8.
 const DEFAULT: u8 = 0;
-/// Tell nobody of it.
+/// Do not forward the INFO.
 const DISABLED: u8 = 1;
-/// Tell others in any case.
+/// Always forward the INFO.
 pub(super) const OVERRIDE: u8 = 2;
 
 /// The `host:port` of a server's `nats-route://host:port/`.
@@ -16,7 +16,7 @@ pub(super) fn address(info: &Info) -> &str {
 }
 
 impl Routes {
-    /// Tells the other servers of a new one.
+    /// Announces a new server to the others.
     pub(super) fn tell_others(&mut self, info: &Info, dial: Option<&Dial>) {
         let told_of = dial.filter(|dial| !dial.explicit);
         let mode = told_of.and_then(|dial| self.terms(dial)).map(|(_, mode)| mode);
@@ -49,8 +49,8 @@ impl Routes {
         }
     }
 
-    /// Tells a server of all others, if it may not have heard of them: who tells of a server does so once,
-    /// on one connection, which may have been lost with it. The reference leaves it at that.
+    /// Announces all other servers to one that may have missed gossip. A server is announced once, on one
+    /// connection, so the announcement can be lost with it. The reference does not repeat it.
     pub(super) fn tell_again(&mut self, server_id: &str, on: ConnectionId) {
         let Some(remote) = self.remotes.get_mut(server_id) else { return };
         if !std::mem::take(&mut remote.missed_news) {
@@ -69,7 +69,7 @@ impl Routes {
         }
     }
 
-    /// An INFO on a connection that is in use.
+    /// Handles an INFO on a registered route.
     pub(super) fn news(&mut self, id: ConnectionId, info: Info) {
         let Some(Phase::Registered(registered)) = self.connections.get(&id).map(|c| &c.phase)
         else {
@@ -86,7 +86,7 @@ impl Routes {
         } else if info.ldm {
             if let Some(remote) = self.remotes.get_mut(&server_id) {
                 let peer = remote.info.clone();
-                // It is taken back once, not again when the server leaves.
+                // Withdraw its client URLs once, not again when the server leaves.
                 remote.info.connect_urls.clear();
                 remote.info.ws_connect_urls.clear();
                 self.effects.push(Effect::Leaving(Box::new(peer)));
@@ -112,7 +112,7 @@ impl Routes {
         self.order(id, Order::Send(super::spaced_info_line(&info)));
     }
 
-    /// Another server tells of one that is to be connected to.
+    /// Adds a server announced by gossip as a target.
     fn told_of(&mut self, info: &Info) {
         if info.server_id == self.settings.info.server_id {
             return;
@@ -120,7 +120,7 @@ impl Routes {
         let known = self.remotes.get(&info.server_id);
         let known = match info.route_account.as_str() {
             "" => known.is_some_and(|remote| !remote.pool.is_empty()),
-            // Who has a way to reach the server makes the connections for accounts too.
+            // The side that can dial the server also creates the routes for pinned accounts.
             account => {
                 !self.pools()
                     || known.is_some_and(|remote| {

@@ -57,7 +57,7 @@ impl Routes {
         let account = dial.account().cloned();
         self.add_connection(id, address, Some(dial), now);
         self.order(id, Order::Send(line));
-        // The place in a pool is known when the peer has said who it is.
+        // The pool index is known only after the peer has identified itself.
         if !self.settings.compression.compresses() && (account.is_some() || !self.pools()) {
             let mode = self.settings.compression.name();
             let info = self.own_info(mode, account.as_ref(), 0, gossip_mode);
@@ -65,7 +65,7 @@ impl Routes {
         }
     }
 
-    /// What this server says of itself on one connection.
+    /// This server's INFO for one connection.
     pub(super) fn own_info(
         &mut self,
         compression: &str,
@@ -84,7 +84,7 @@ impl Routes {
         }
     }
 
-    /// A text that looks like a challenge: routes send one, and nobody signs it.
+    /// A random nonce. Routes send one, but peers never sign it.
     fn nonce(&mut self) -> String {
         const LETTERS: &[u8; 64] =
             b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -129,7 +129,7 @@ impl Routes {
                 return self.fail(id, text, Reason::ClusterNameConflict);
             }
             self.take_name(&connect.cluster, &connect.name, now);
-            // A name that somebody has chosen counts as if it were chosen here.
+            // An adopted name that the peer has configured counts as configured here too.
             self.settings.info.cluster_dynamic = connect.cluster_dynamic;
         }
         if let Some(connection) = self.connections.get_mut(&id)
@@ -209,8 +209,8 @@ impl Routes {
         self.register(id, info, now);
     }
 
-    /// Agrees on compression. `None` if that was done before; otherwise whether the handshake goes on at
-    /// once, or with another INFO.
+    /// Negotiates compression. Returns `None` if that is already done, else whether the handshake continues now
+    /// rather than with another INFO.
     fn negotiate(&mut self, id: ConnectionId, info: &Info, now: Time) -> Option<bool> {
         let connection = self.connections.get_mut(&id)?;
         if connection.compression.is_some() {
@@ -233,7 +233,7 @@ impl Routes {
         let account = dialed.as_ref().and_then(|dial| dial.account().cloned());
         let line = spaced_info_line(&self.own_info(mode.name(), account.as_ref(), 0, 0));
         if dialed.is_some() {
-            // The last words in the clear; the peer's next ones are not.
+            // Our last uncompressed line. The peer's next bytes are already compressed.
             self.order(id, Order::Send(line));
             self.order(id, Order::Compress(mode));
         } else {

@@ -1,7 +1,7 @@
 //! The servers of a cluster, and the connections between them (spec 05 §5).
 //!
-//! [`Routes`] knows every route of this server: it shakes hands, tells servers of each other, decides which
-//! of two connections is one too many, and says whom to connect to. The driver owns sockets and threads:
+//! [`Routes`] tracks every route of this server: it runs handshakes, gossips about other servers, resolves
+//! duplicate connections, and decides which servers to dial. The driver owns sockets and threads:
 //!
 //! - it calls [`Routes::accepted`] or [`Routes::dialed`] for each new connection, behind a TLS handshake
 //!   where there is one, then [`Routes::connect`], [`Routes::info`] and [`Routes::pong`] with what it
@@ -11,15 +11,14 @@
 //!   with [`Routes::take_orders`] and follows in their order. So the engine can stand behind a lock while
 //!   connections belong to several threads.
 //!
-//! Between two servers there is a pool of connections, each at the same place on both sides, and one more
-//! for each account that has a connection of its own. Places are filled by whoever has a way to reach the
-//! other server, one after the other, each when the one before is known to work. There is no list of
-//! things to do: [`Routes`] compares what there is with what there should be.
+//! Two servers share a pool of connections, each at the same pool index on both sides, plus one for each pinned
+//! account. Any side that can reach the other fills the free slots one at a time, each after the previous one is
+//! confirmed. There is no work queue: [`Routes`] compares the existing connections with the required ones.
 //!
-//! Of two servers that connect to each other at the same time, both would refuse the other's connection.
-//! The one that was dialed by the server with the lower id stays; a Go server refuses ours in any case, so
-//! its own stays. A connection that the peer has given up is replaced when it comes again, where the
-//! reference refuses the new one until it notices that the old one is dead.
+//! When two servers dial each other at once, each would refuse the other's connection. The one dialed by the server
+//! with the lower id stays; a Go server always refuses ours, so its own stays. If a peer redials a connection that
+//! it has given up, the new one replaces the old, whereas the reference refuses it until it notices that the old
+//! one is dead.
 
 mod dialing;
 mod gossip;
@@ -39,20 +38,21 @@ use parser::link::Info;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// What the configuration says of routes, and what this server tells others of itself.
+/// The route configuration and this server's INFO.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Settings {
     /// The INFO of this server, without what differs between connections.
     pub info: Info,
-    /// Connections to each other server; none if not positive: one that does it all, as old servers have.
+    /// The number of pooled connections to each server. If not positive, one connection carries everything, as with
+    /// old servers.
     pub pool_size: i64,
     /// Accounts that have a connection of their own.
     pub pinned_accounts: Vec<String>,
     /// Servers to connect to.
     pub routes: Vec<Endpoint>,
-    /// The user for servers that are told of by others and want one.
+    /// The credentials for discovered servers that require authentication.
     pub user: Option<(String, String)>,
-    /// How often to try again to reach a server that others told of.
+    /// How often to retry a discovered server.
     pub connect_retries: u32,
     /// Wait longer after each attempt.
     pub connect_backoff: bool,
@@ -69,7 +69,7 @@ impl Settings {
         Permissions { import: self.info.import.clone(), export: self.info.export.clone() }
     }
 
-    /// Whether the interest of an account is told on a connection with that place.
+    /// Whether the interest of `account` is sent on the connection at `place`.
     #[must_use]
     pub fn tells(&self, account: &str, place: &Place) -> bool {
         match place {
@@ -88,13 +88,13 @@ impl Settings {
 pub enum Place {
     /// All: the peer has one connection.
     Everything,
-    /// Those that [`pool_index`] gives this number for.
+    /// The accounts that [`pool_index`] maps to this index.
     Pool(u32),
-    /// This one.
+    /// One pinned account.
     Account(String),
 }
 
-/// Which connection of a pool of that size an account's interest is told on.
+/// The index of the pooled connection that carries an account's interest.
 #[must_use]
 pub fn pool_index(account: &str, pool_size: i64) -> u32 {
     let Some(size) = u32::try_from(pool_size).ok().filter(|size| *size > 1) else { return 0 };
@@ -105,14 +105,14 @@ pub fn pool_index(account: &str, pool_size: i64) -> u32 {
     hash % size
 }
 
-/// What a connection is to be used for, from now on.
+/// The result of a route's handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registration {
     /// The peer's id.
     pub server_id: String,
     /// Its name.
     pub server_name: String,
-    /// The accounts whose interest is told on it.
+    /// The accounts whose interest the route carries.
     pub place: Place,
     /// Both sides take headers.
     pub headers: bool,
@@ -122,38 +122,37 @@ pub struct Registration {
     pub takes_origins_at_the_end: bool,
     /// See [`Info::proto`].
     pub protocol: i64,
-    /// What was agreed on.
+    /// The negotiated compression mode.
     pub compression: Mode,
     /// See [`Order::Follow`].
     pub dedicated: Vec<String>,
 }
 
-/// What the owner of a connection is to do, in this order.
+/// An instruction to the owner of a connection. Orders must be followed in sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Order {
     /// Send these bytes.
     Send(Vec<u8>),
     /// Send a PING.
     Ping,
-    /// What was sent so far goes out as it is; everything behind it, and everything that is received
-    /// behind the INFO that caused this, is compressed.
+    /// Compress all further output, and decompress all input after the INFO that caused this order.
     Compress(Mode),
-    /// Tell the peer all interest, and every change of it.
+    /// Send the peer all interest, and every later change.
     Register(Box<Registration>),
-    /// Tell the peer all interest once more.
+    /// Send the peer all interest again.
     TellAgain,
-    /// Tell the interest of the accounts for which [`Settings::tells`] holds now, except these: they have a
-    /// connection of their own to the peer.
+    /// Send the interest of the accounts that [`Settings::tells`] now selects, except these, which have dedicated
+    /// routes to the peer.
     Follow(Vec<String>),
     /// The permissions of the settings have changed.
     ApplyPermissions,
     /// Go on with the level of this mode.
     ChangeLevel(Mode),
-    /// An account gets a connection of its own: forget what the peer has told of it on this one.
+    /// The account moves to a dedicated route: drop the peer's interest in it on this connection.
     ForgetAccount(String),
     /// Write a line to the log.
     Log(Level, String),
-    /// Tell the peer what it did wrong, with `-ERR`, and the log too.
+    /// Send `-ERR` with this text, and log it.
     Fail(String),
     /// Close the connection.
     Close(Reason),
@@ -169,7 +168,7 @@ impl Dial {
     }
 }
 
-/// What a server of the cluster has told of itself.
+/// The INFO of another server in the cluster.
 pub type Peer = Info;
 
 /// What the driver is to do.
@@ -183,11 +182,11 @@ pub enum Effect {
     Joined(Box<Peer>),
     /// The last connection to it has ended.
     Left(Box<Peer>),
-    /// It is about to go: clients are not to be told of it any more.
+    /// The server is in lame duck mode: stop advertising it to clients.
     Leaving(Box<Peer>),
-    /// This server takes over the name of its cluster from others.
+    /// The name of this server's cluster has changed.
     Named(String),
-    /// A server of the cluster tells of a gateway.
+    /// A server in the cluster announces a gateway.
     Gateway(Box<Info>),
 }
 
@@ -195,9 +194,9 @@ pub enum Effect {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
     goal: Goal,
-    /// Whether the server stands in the configuration.
+    /// Whether the server is configured, as opposed to discovered.
     pub explicit: bool,
-    /// Which attempt in a row it is.
+    /// The number of this attempt since the last success, from 1.
     pub attempt: u32,
     /// There was a connection to the server before.
     pub again: bool,
@@ -210,7 +209,7 @@ struct Connection {
     /// The other end of the socket.
     address: String,
     phase: Phase,
-    /// What the dialer has said in its CONNECT.
+    /// Whether the dialer's CONNECT announced header support.
     takes_headers: bool,
     compression: Option<Mode>,
     opened: Time,
@@ -233,7 +232,7 @@ enum Phase {
 struct Registered {
     server_id: String,
     place: Place,
-    /// The peer has answered since: it has the connection at the same place.
+    /// The peer has sent a PONG since registration, so it has the connection in the same slot.
     confirmed: bool,
 }
 
@@ -241,7 +240,7 @@ struct Registered {
 #[derive(Debug)]
 struct Remote {
     info: Info,
-    /// Places of its pool.
+    /// The size of its pool.
     pool_size: u32,
     /// It has one connection for everything.
     all_in_one: bool,
@@ -249,11 +248,11 @@ struct Remote {
     accounts: BTreeMap<String, ConnectionId>,
     /// How this server can connect to it, if it can.
     reach: Option<Reach>,
-    /// It may have missed what it was told of others: a connection to it was lost.
+    /// A connection to it was lost, so it may have missed gossip.
     missed_news: bool,
 }
 
-/// See the module.
+/// The routes of one server: handshakes, pools, gossip and dialing.
 #[derive(Debug)]
 pub struct Routes {
     settings: Settings,
@@ -297,7 +296,7 @@ impl Routes {
         &self.settings
     }
 
-    /// What the server behind a connection has told of itself.
+    /// The INFO of a connected server.
     #[must_use]
     pub fn peer(&self, server_id: &str) -> Option<&Peer> {
         self.remotes.get(server_id).map(|remote| &remote.info)
@@ -315,13 +314,13 @@ impl Routes {
         std::mem::take(&mut connection.orders)
     }
 
-    /// Looks whom to connect to now.
+    /// Starts the connection attempts that are due.
     pub fn tick(&mut self, now: Time) {
         self.pursue(now);
         self.check_invariants();
     }
 
-    /// Connects to nobody any more.
+    /// Stops dialing.
     pub fn stop(&mut self) {
         self.stopped = true;
     }
@@ -333,7 +332,7 @@ impl Routes {
         }
     }
 
-    /// Tells the others that this server is about to go.
+    /// Announces lame duck mode to the other servers.
     pub fn lame_duck(&mut self) {
         let info = Info { ldm: true, ..self.settings.info.clone() };
         let line = spaced_info_line(&info);
@@ -353,7 +352,7 @@ impl Routes {
         self.remotes.values().map(|remote| remote.pool.len() + remote.accounts.len()).sum()
     }
 
-    /// Whether this server connects to the one behind a connection, and whether the configuration says so.
+    /// Whether this server dials the connection's peer, and whether that peer is configured.
     #[must_use]
     pub fn is_solicited(&self, id: ConnectionId) -> (bool, bool) {
         let remote = match self.connections.get(&id).map(|connection| &connection.phase) {
@@ -424,7 +423,7 @@ impl Routes {
     }
 }
 
-/// An INFO as routes say it of themselves.
+/// Encodes the INFO line that a server sends about itself.
 fn spaced_info_line(info: &Info) -> Vec<u8> {
     let mut line = Vec::new();
     parser::encode::info_line(&mut line, &info.encode());

@@ -1,4 +1,4 @@
-//! Which connection has which place, and which of two is one too many (spec 05 §5.6 and §5.7).
+//! Assigns connections to pool slots and resolves duplicates (spec 05 §5.6 and §5.7).
 
 use super::dialing::Goal;
 use super::{
@@ -10,14 +10,14 @@ use crate::raft::Time;
 use parser::link::Info;
 use std::collections::BTreeMap;
 
-/// What is to become of a connection that has said who is at its other end.
+/// What to do with a connection whose peer has identified itself.
 enum Verdict {
     Take(Place),
-    /// The same, instead of another connection.
+    /// It takes the slot from another connection.
     Replace(Place, ConnectionId),
-    /// There is no need for it.
+    /// The pool is full.
     Surplus,
-    /// Another one has the place; that one is to prove that it works.
+    /// Another connection has the slot, and is pinged to check that it is alive.
     Duplicate(ConnectionId),
     Refuse(String),
 }
@@ -67,7 +67,7 @@ impl Routes {
         self.take_place(id, info, place);
     }
 
-    /// A connection that is not needed. The server at its other end is known now.
+    /// Closes a redundant connection, but records which server the dial reached.
     fn dismiss(&mut self, id: ConnectionId, server_id: &str, address: &str, now: Time) {
         let dial = self.connections.get_mut(&id).and_then(|connection| connection.dial.take());
         if let Some(dial) = dial {
@@ -132,8 +132,8 @@ impl Routes {
         }
     }
 
-    /// Which of two connections for one place stays. `free` says that the peer has announced the place when
-    /// it was free on its side.
+    /// Chooses between two connections for one slot. `free` means that the slot was free on the peer's side when it
+    /// announced it.
     fn choose(
         &self,
         place: Place,
@@ -243,7 +243,7 @@ impl Routes {
         };
         self.order(id, Order::Register(Box::new(registration)));
         if let Place::Account(account) = &place {
-            // Interest that stood on two connections would get every message twice.
+            // Interest on two connections would deliver every message twice.
             self.order_pool(&info.server_id, &Order::ForgetAccount(account.clone()));
             self.follow_dedicated(&info.server_id);
         }
@@ -279,7 +279,7 @@ impl Routes {
         if let Some(connection) = self.connections.remove(&id)
             && let Some(dial) = connection.dial
         {
-            // It came to nothing, unless the peer had confirmed it.
+            // The dial counts as failed unless the peer had confirmed the connection.
             self.attempt_failed(&dial, now);
         }
         self.pursue(now);
@@ -315,7 +315,7 @@ impl Routes {
                 }
                 self.postpone(&Goal::Server(server_id, account), now);
             }
-            // What the peer has confirmed was no failure.
+            // A confirmed connection does not count as a failed dial.
             if let Some(connection) = self.connections.get_mut(&id)
                 && matches!(&connection.phase, Phase::Registered(registered) if registered.confirmed)
             {

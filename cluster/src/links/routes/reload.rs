@@ -12,7 +12,7 @@ use parser::link::Info;
 const ASYNC_INFO_SINCE: i64 = 1;
 
 impl Routes {
-    /// Other settings hold from now on.
+    /// Applies new settings.
     pub fn reconfigure(&mut self, mut settings: Settings, now: Time) {
         let routes = std::mem::replace(&mut settings.routes, self.settings.routes.clone());
         if settings.info.cluster_dynamic {

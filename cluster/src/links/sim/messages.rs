@@ -81,7 +81,7 @@ impl Accounts {
     }
 }
 
-/// What a connection tells and was told.
+/// The interest that a connection has sent and received.
 #[derive(Default)]
 pub(super) struct EndInterest {
     teller: RouteTeller,
@@ -372,7 +372,7 @@ impl World {
     /// Whether every subscription gets what is published anywhere.
     ///
     /// # Errors
-    /// The text of what is wrong.
+    /// A description of the first problem.
     pub fn check_messages(&mut self) -> Result<(), String> {
         for at in 0..self.plan.servers {
             for account in ACCOUNTS {

@@ -1,13 +1,12 @@
-//! Whole clusters of the engines of this module from one seed: servers that start, stop and come back
-//! under new ids, connections that are cut or go silent, names that stand for several servers.
+//! Simulates whole clusters from one seed: servers that stop and restart under new ids, connections that are cut or
+//! go silent, and host names that resolve to several servers.
 //!
-//! The bytes that go over a simulated connection are those of real ones; where both ends have agreed on
-//! compression they are scrambled, so that a switch at the wrong place is noticed. After the faults end,
-//! [`World::settle`] waits, and [`World::check_mesh`] demands that every two servers have the connections
-//! they should have, at the same places on both sides, and that nobody dials any more.
+//! Simulated connections carry the real protocol bytes. Compression is modelled by scrambling, which exposes a
+//! switch at the wrong byte. After the faults end, [`World::settle`] waits, and [`World::check_mesh`] checks that
+//! every pair of servers has all its connections, in the same slots on both sides, and that dialing has stopped.
 //!
-//! Meanwhile clients come, go and publish (`messages`). No subscription may ever get a message twice, nor
-//! may two members of a queue group; in the end everybody gets everything once.
+//! Meanwhile clients subscribe, unsubscribe and publish (`messages`). No subscription or queue group may ever get a
+//! message twice; once settled, each gets every message exactly once.
 
 mod messages;
 mod wire;
@@ -24,18 +23,18 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::time::Duration;
 use wire::{Inbound, Wire};
 
-/// Time that a byte takes, at least and at most.
+/// The minimum and maximum network latency.
 const LATENCY: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(20));
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What a run consists of.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Decides everything.
+    /// The seed, which determines the whole run.
     pub seed: u64,
     /// How many servers there are.
     pub servers: usize,
-    /// How many things go wrong.
+    /// The number of faults to inject.
     pub faults: usize,
     /// Prints every step.
     pub log: bool,
@@ -48,7 +47,7 @@ struct Server {
     tick: Option<Time>,
     ends: BTreeMap<ConnectionId, End>,
     accounts: Accounts,
-    /// Subscriptions are to be told of.
+    /// An interest update is scheduled.
     tells: bool,
 }
 
@@ -69,7 +68,7 @@ enum Event {
     Tell(usize),
     Tick(usize),
     Beat(usize, ConnectionId),
-    /// Bytes for an end of a wire, or its end.
+    /// Bytes arrive at one side of a wire; `None` closes it.
     Arrive {
         wire: u64,
         side: usize,
@@ -144,7 +143,7 @@ impl World {
 
     fn settings(&mut self, at: usize) -> Settings {
         let id = format!("{}-{}", name(at), self.servers[at].starts);
-        // By the seed: everybody knows the first, everybody knows everybody, one name for all, a chain.
+        // The seed picks the topology: one seed server, full mesh, one name for all, or a chain.
         let others = 0..self.plan.servers;
         let routes: Vec<String> = match self.plan.seed % 4 {
             0 => vec![name(0)],
@@ -433,14 +432,14 @@ impl World {
                 {
                     self.dialed(server, dial, &to);
                 }
-                // The time is another one by now, or the server has stopped.
+                // The tick was rescheduled, or the server has stopped.
                 Some(Event::Tick(_) | Event::Dialed { .. }) => {}
             }
         }
         self.now = until;
     }
 
-    /// Something goes wrong.
+    /// Injects a random fault.
     fn fault(&mut self) {
         let at = self.random.below(self.plan.servers as u64) as usize;
         match self.random.below(4) {
@@ -469,7 +468,7 @@ impl World {
         }
     }
 
-    /// Lets things go wrong for a while, and then gives the servers time.
+    /// Injects faults for a while, then lets the cluster settle.
     pub fn run(&mut self) {
         for _ in 0..self.plan.faults {
             for _ in 0..self.random.below(12) {
@@ -490,10 +489,10 @@ impl World {
         self.run_until(self.now + Duration::from_secs(60));
     }
 
-    /// What is wrong with the connections, if anything.
+    /// Checks that the mesh is complete and stable.
     ///
     /// # Errors
-    /// The text of it.
+    /// A description of the first problem.
     pub fn check_mesh(&self) -> Result<(), String> {
         if self.now - self.last_dial < Duration::from_secs(20) {
             return Err("somebody still dials".to_owned());
