@@ -27,10 +27,10 @@ impl Requester {
     /// From the value of the header `Nats-Request-Info`.
     ///
     /// # Errors
-    /// When it is no object, or has other types than it should.
+    /// The value is not a JSON object, or a field has the wrong type.
     pub fn decode(json: &[u8]) -> Result<Requester, Malformed> {
         let mut fields = Fields::of(json)?;
-        // They are nobody else's business.
+        // Drop credentials, so that they are not replicated.
         for secret in ["jwt", "issuer_key"] {
             fields.raw(secret);
         }
@@ -47,7 +47,7 @@ impl Requester {
         if self.service.is_empty() { &self.account } else { &self.service }
     }
 
-    /// All of it.
+    /// Encodes all fields, including unknown ones.
     pub(crate) fn encode_whole(&self) -> Vec<u8> {
         self.encode(Detail::Proposal)
     }
@@ -79,19 +79,19 @@ pub(super) enum Detail {
 pub struct Proposed<T> {
     /// As far as this server understands it.
     pub config: T,
-    /// As it was proposed: a newer server finds all of it again.
+    /// The JSON as proposed, kept so that fields of newer servers survive.
     json: Arc<[u8]>,
     /// Why the asset cannot run here.
     unsupported: Option<Box<str>>,
 }
 
-/// What streams and consumers are configured with.
+/// A stream or consumer configuration.
 pub trait Config: serde::Serialize + serde::de::DeserializeOwned {
     /// Its fields.
     const SHAPE: &'static Shape;
     /// Free keys and values.
     fn metadata(&self) -> &Metadata;
-    /// What is not taken as it was proposed.
+    /// Normalizes a decoded configuration.
     fn settle(&mut self) {}
 }
 
@@ -149,18 +149,18 @@ impl<T: Config> Proposed<T> {
     }
 }
 
-/// A stream and where it is.
+/// A stream's configuration and the servers assigned to it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StreamAssignment {
-    /// Who asked for it.
+    /// The client that requested it.
     pub client: Requester,
-    /// When.
+    /// The creation time.
     pub created: DateTime,
     /// Its configuration.
     pub stream: Proposed<StreamConfig>,
-    /// Where it is.
+    /// Its RAFT group and peers.
     pub group: Group,
-    /// The subject on which its leader is asked for what a replica lacks.
+    /// The subject on which replicas send catch-up requests to the leader.
     pub sync: String,
     /// The subject of the request.
     pub subject: String,
@@ -171,12 +171,12 @@ pub struct StreamAssignment {
     pub(crate) unknown: Unknown,
 }
 
-/// A consumer and where it is.
+/// A consumer's configuration and the servers assigned to it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConsumerAssignment {
-    /// Who asked for it.
+    /// The client that requested it.
     pub client: Requester,
-    /// When.
+    /// The creation time.
     pub created: DateTime,
     /// Its name.
     pub name: String,
@@ -184,7 +184,7 @@ pub struct ConsumerAssignment {
     pub stream: String,
     /// Its configuration.
     pub consumer: Proposed<ConsumerConfig>,
-    /// Where it is.
+    /// Its RAFT group and peers.
     pub group: Group,
     /// The subject of the request.
     pub subject: String,
@@ -204,7 +204,7 @@ fn part<'a>(fields: &mut Fields<'a>, name: &str) -> Result<&'a [u8], Malformed> 
 }
 
 impl StreamAssignment {
-    /// A stream that is to be on these servers. `sync` is the subject for replicas that lack something.
+    /// A new assignment. `sync` is the subject for catch-up requests.
     pub fn new(
         client: Requester,
         created: DateTime,
@@ -243,7 +243,7 @@ impl StreamAssignment {
     /// From the JSON of a proposal or of a snapshot.
     ///
     /// # Errors
-    /// When it is no such JSON; a configuration of a newer server is none.
+    /// The JSON is malformed. A configuration from a newer server is not an error.
     pub fn decode(json: &[u8]) -> Result<StreamAssignment, Malformed> {
         StreamAssignment::of(Fields::of(json)?)
     }
@@ -281,7 +281,7 @@ impl StreamAssignment {
         object
     }
 
-    /// As it is proposed.
+    /// Encodes the assignment for a proposal.
     pub fn encode(&self) -> Vec<u8> {
         self.write(Detail::Proposal).rest(&self.unknown).end()
     }
@@ -356,7 +356,7 @@ impl ConsumerAssignment {
         object.rest(&self.unknown).end()
     }
 
-    /// As it is proposed.
+    /// Encodes the assignment for a proposal.
     pub fn encode(&self) -> Vec<u8> {
         self.write(Detail::Proposal)
     }

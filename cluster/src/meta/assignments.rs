@@ -1,8 +1,7 @@
 //! The replicated state of the meta group: every stream and consumer there is (spec 08b §5).
 //!
-//! Each change is told to the layer above as a [`Change`], which makes the assets of this server like it.
-//! While the log is read again after a start nothing is told, since most of it is out of date; [`recovered`]
-//! tells what came of all of it.
+//! Each change is returned as a [`Change`], which the layer above applies to this server's assets. During log
+//! replay after a start none are returned, since most are obsolete; [`recovered`] returns the net result.
 //!
 //! [`recovered`]: Assignments::recovered
 
@@ -27,7 +26,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Why the stream cannot run on a server of this version (spec 08b §19).
+    /// Why the stream cannot run on this server version, if it cannot (spec 08b §19).
     pub fn offline_reason(&self) -> Option<String> {
         if let Some(reason) = self.assignment.stream.unsupported() {
             return Some(reason.to_owned());
@@ -58,17 +57,16 @@ impl Stream {
 
 type Streams = BTreeMap<String, Stream>;
 
-/// What is different now.
+/// A change to the assignments.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// There is a stream, or it is assigned anew.
+    /// A stream was assigned or updated: the new assignment and the previous one.
     Stream(Arc<StreamAssignment>, Option<Arc<StreamAssignment>>),
-    /// A stream is no more. Its consumers were told of before.
-    /// The text is where who asked for that waits for an answer; empty for nobody.
+    /// A stream was removed; the removals of its consumers come first. The string is the reply subject, or empty.
     NoStream(Arc<StreamAssignment>, String),
-    /// There is a consumer, or it is assigned anew.
+    /// A consumer was assigned or updated: the new assignment and the previous one.
     Consumer(Arc<ConsumerAssignment>, Option<Arc<ConsumerAssignment>>),
-    /// A consumer is no more.
+    /// A consumer was removed. The string is the reply subject, or empty.
     NoConsumer(Arc<ConsumerAssignment>, String),
 }
 
@@ -76,17 +74,17 @@ pub enum Change {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Assignments {
     accounts: BTreeMap<String, Arc<Streams>>,
-    /// Set while the log is read again: what was removed in it and is not there any more.
+    /// Set during log replay: the streams that were removed and not recreated.
     recovering: Option<BTreeMap<(String, String), Arc<StreamAssignment>>>,
 }
 
 impl Assignments {
-    /// Begins to read the log again, after a start.
+    /// Starts log replay.
     pub fn recover(&mut self) {
         self.recovering = Some(BTreeMap::new());
     }
 
-    /// Whether the log is being read again.
+    /// Whether log replay is in progress.
     pub fn is_recovering(&self) -> bool {
         self.recovering.is_some()
     }
@@ -234,7 +232,7 @@ impl Assignments {
     }
 
     fn set_consumer(&mut self, new: Arc<ConsumerAssignment>, changes: &mut Vec<Change>) {
-        // Without its stream it is nothing.
+        // A consumer without its stream is ignored.
         let Some(streams) = self.accounts.get_mut(new.account()) else { return };
         let Some(stream) = Arc::make_mut(streams).get_mut(&new.stream) else { return };
         let before = stream.consumers.insert(new.name.clone(), new.clone());
@@ -249,7 +247,7 @@ impl Assignments {
     ) {
         let Some(streams) = self.accounts.get_mut(removal.account()) else { return };
         let Some(stream) = Arc::make_mut(streams).get_mut(&removal.stream) else { return };
-        // Another one may have got its name.
+        // A newer consumer may have the same name.
         let is_it = |consumer: &Arc<ConsumerAssignment>| consumer.group.name == removal.group.name;
         if stream.consumers.get(&removal.name).is_some_and(is_it)
             && let Some(gone) = stream.consumers.remove(&removal.name)
@@ -258,7 +256,7 @@ impl Assignments {
         }
     }
 
-    /// All of it, as a snapshot.
+    /// Encodes all assignments as a snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
         snapshot::encode(self.all().map(|stream| {
             (&*stream.assignment, stream.consumers.values().map(|consumer| &**consumer).collect())
@@ -268,8 +266,7 @@ impl Assignments {
     /// Takes over a leader's snapshot, or the own one after a start.
     ///
     /// # Errors
-    /// When it can not be read. Nothing has changed then: a snapshot that is damaged says nothing about
-    /// what there is.
+    /// The snapshot cannot be decoded. The assignments are then unchanged.
     pub fn restore(&mut self, snapshot: &[u8]) -> Result<Vec<Change>, Malformed> {
         let mut wanted = BTreeMap::new();
         for (stream, consumers) in snapshot::decode(snapshot)? {
@@ -334,8 +331,7 @@ impl Catalogue for Assignments {
     }
 }
 
-/// Nobody answers a request that came before the start, and a group that has been there needs no help to
-/// begin.
+/// Clears the fields that only matter at creation, such as the reply subject and the preferred leader.
 fn settle_stream(stream: &mut StreamAssignment) {
     stream.reply.clear();
     stream.restore_state = None;
@@ -350,7 +346,7 @@ fn settle_consumer(consumer: &mut ConsumerAssignment) {
     consumer.group.scale_up &= consumer.group.desired.is_some();
 }
 
-/// Whether what a server has on its disk is what was removed, and not a later one of the same name.
+/// Whether `removal` applies to a stored stream, rather than to an earlier one of the same name.
 pub fn is_removed_by(created: DateTime, removal: &StreamAssignment) -> bool {
     created.to_timestamp() <= removal.created.to_timestamp()
 }

@@ -1,10 +1,8 @@
-//! How a group comes from the servers that it has to those that it should have, one step at a time
-//! (spec 10a §3 to §5).
+//! Moves a group from its current peers to the desired ones, one step at a time (spec 10a §3 to §5).
 //!
-//! The group's leader looks at its group and finds the [`next`] step: a change of the group's own members, or
-//! a [`Reconcile`] request to the meta group's leader, which answers with a new assignment
-//! ([`reconcile`]). Every step names the one before it, and the leader's term: of two leaders that each take
-//! themselves for the current one, one is refused.
+//! The group's leader computes the [`next`] step: a RAFT membership change, or a [`Reconcile`] request to the meta
+//! leader, which answers with a new assignment ([`reconcile`]). Every request carries the id of the current desired
+//! state and the leader's term, so a stale leader is refused.
 
 use super::Malformed;
 use super::group::{Desired, Group, Origin, peer_of, peer_text};
@@ -62,7 +60,7 @@ impl Reconcile {
     /// From the payload on `$SYS.JSC.STREAM.ASSIGNMENT.RECONCILE` or `…CONSUMER…`.
     ///
     /// # Errors
-    /// When it is no such JSON, or has fields that are not known: who wrote them counts on them.
+    /// The JSON is malformed, or has unknown fields, which the sender may rely on.
     pub fn decode(json: &[u8]) -> Result<(Asset, Reconcile), Malformed> {
         let mut fields = Fields::of(json)?;
         let asset = Asset {
@@ -126,14 +124,14 @@ pub fn reconcile(
     }
     let mut next = group.clone();
     let Some(desired) = &mut next.desired else {
-        // A request that knows of a desired state is about one that is reached or given up.
+        // A request with an id refers to a desired state that was already reached or cancelled.
         return request.id.is_empty().then(|| begin(group, replicas, request.term, new_id()));
     };
     if request.term < desired.term || desired.id.is_empty() || request.id != desired.id {
         return None;
     }
     if desired.term < request.term {
-        // Only what a leader asks for after it has seen its own term here counts.
+        // Record the new term first. Only requests made after the leader has seen it count.
         desired.id = new_id();
         desired.term = request.term;
         return Some(next);
@@ -168,8 +166,7 @@ pub fn reconcile(
     Some(next)
 }
 
-/// Records what a group without a desired state is on its way to: a list that is longer than it should be is
-/// how version 2.14 moves an asset.
+/// Creates the desired state for a group that has none. More peers than replicas is how version 2.14 expresses a move.
 fn begin(group: &Group, replicas: usize, term: u64, id: String) -> Group {
     let mut next = group.clone();
     let is_move = group.peers.len() > replicas;
@@ -196,9 +193,9 @@ fn begin(group: &Group, replicas: usize, term: u64, id: String) -> Group {
 /// A member of the group, as its leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Who it is.
+    /// Its id.
     pub peer: PeerId,
-    /// Whether its server is there.
+    /// Whether its server is online.
     pub online: bool,
     /// Entries of the log that it lacks.
     pub lag: u64,
@@ -238,7 +235,7 @@ pub enum Kind<'a> {
     Consumer(&'a [PeerId]),
 }
 
-/// What comes next.
+/// The next step of a migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// The group is as it should be.
@@ -251,7 +248,7 @@ pub enum Step {
     Add(PeerId),
     /// Propose that this member leaves.
     Remove(PeerId),
-    /// Hand over, to that member if there is one.
+    /// Transfer leadership, to this member if given.
     StepDown(Option<PeerId>),
     /// Ask the meta leader.
     Ask(Reconcile),
@@ -268,7 +265,7 @@ impl View<'_> {
         self.members.iter().map(|member| member.peer).collect()
     }
 
-    /// Whether the group is not what it should be.
+    /// Whether the group differs from its target.
     pub fn is_migrating(&self) -> bool {
         self.group.desired.is_some()
             || self.group.peers.len() > self.replicas
@@ -280,13 +277,13 @@ impl View<'_> {
         self.member(peer).is_some_and(|member| member.online && member.is_current)
     }
 
-    /// Whether most of these have everything.
+    /// Whether a majority of `peers` is online and caught up.
     fn majority_is_current(&self, peers: &[PeerId]) -> bool {
         let current = peers.iter().filter(|peer| self.is_current(**peer)).count();
         current > peers.len() / 2
     }
 
-    /// Someone of these to lead the group.
+    /// Picks a caught-up successor from `among`.
     fn successor(&self, among: &[PeerId]) -> Option<PeerId> {
         among.iter().copied().find(|peer| *peer != self.own && self.is_current(*peer))
     }
@@ -296,8 +293,7 @@ impl View<'_> {
     }
 }
 
-/// The next step of a group's leader. The first that applies is the only one: each needs the one before it to
-/// have happened.
+/// The next step for a group's leader. The steps are checked in order, because each depends on the previous ones.
 pub fn next(view: &View<'_>) -> Step {
     if !view.is_migrating() {
         return Step::Done;
@@ -416,13 +412,13 @@ fn add_one(view: &View<'_>, desired: &Desired) -> Option<Step> {
     Some(Step::Wait("quorum", "waiting for quorum to add peer".to_owned()))
 }
 
-/// Goes on without a member that is not wanted, as soon as the others can do without it.
+/// Removes an unwanted member once the others can do without it.
 fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Step {
     if let Kind::Stream(consumers) = &view.kind {
         let holds =
             |(_, peers): &&(&str, &[PeerId])| peers.iter().any(|peer| unwanted.contains(peer));
         if consumers.iter().any(|consumer| holds(&consumer)) {
-            // The meta leader moves them when it is reminded.
+            // The request prompts the meta leader to move those consumers.
             return Step::Ask(view.ask(desired));
         }
         let stays = view.group.peers.iter().copied();

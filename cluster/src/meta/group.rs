@@ -16,37 +16,37 @@ pub struct Group {
     pub storage: StorageType,
     /// The cluster they are in.
     pub cluster: String,
-    /// Who leads first.
+    /// The preferred first leader.
     pub preferred: Option<PeerId>,
-    /// Peers have joined a group that has data: they wait for it before they take part in elections.
+    /// Peers were added to a group with data. They wait for the data before they campaign.
     pub scale_up: bool,
-    /// Servers that are not to be chosen again as long as there are too few.
+    /// Servers not to choose again while the group has too few peers.
     pub excluded: Vec<PeerId>,
-    /// What the group is to become; nothing when it is what it should be.
+    /// The target of a change in progress, if any.
     pub desired: Option<Box<Desired>>,
     pub(crate) unknown: Unknown,
 }
 
-/// What a group is to become.
+/// The desired state of a group.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Desired {
-    /// Made anew with every step, so that requests which know an older one are noticed.
+    /// Regenerated at every step, to detect stale requests.
     pub id: String,
-    /// The term of the group's leader that brings it about; 0 until one does.
+    /// The term of the group leader that drives the change; 0 until one does.
     pub term: u64,
     /// The servers it is to have, or, while `scale_down` is set, those to choose from.
     pub peers: Vec<PeerId>,
     /// The cluster it is to be in.
     pub cluster: String,
-    /// Who leads first.
+    /// The preferred first leader.
     pub preferred: Option<PeerId>,
     /// The servers that stay have not been chosen yet.
     pub scale_down: bool,
-    /// The asset goes elsewhere: nothing else may change meanwhile.
+    /// The change is a move, which blocks other changes.
     pub is_move: bool,
     /// Servers that an operator has removed. The others may go on without them.
     pub removed: Vec<PeerId>,
-    /// What it was before the first of several changes.
+    /// The state before the first of several consecutive changes.
     pub origin: Option<Origin>,
     pub(crate) unknown: Unknown,
 }

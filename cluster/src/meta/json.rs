@@ -1,4 +1,4 @@
-//! JSON objects that other servers write: what is not known of them stays as it is.
+//! JSON objects written by other servers. Unknown fields are preserved.
 
 use super::Malformed;
 use jetstream::gojson;
@@ -42,7 +42,7 @@ impl<'a> Fields<'a> {
         found.filter(|value| *value != b"null")
     }
 
-    /// The value of a field, or its type's first one if it is not there.
+    /// The value of a field, or the type's default if it is missing.
     pub fn take<T: DeserializeOwned + Default>(&mut self, name: &str) -> Result<T, Malformed> {
         let Some(value) = self.raw(name) else { return Ok(T::default()) };
         serde_json::from_slice(value).map_err(|error| Malformed(format!("{name}: {error}")))
@@ -88,7 +88,7 @@ impl Object {
         self.raw(name, &json_of(value))
     }
 
-    /// Adds a field unless its value is its type's first one.
+    /// Adds a field unless it has the default value.
     pub fn unless_default<T: Serialize + Default + PartialEq>(
         &mut self,
         name: &str,
@@ -97,7 +97,7 @@ impl Object {
         if *value == T::default() { self } else { self.field(name, value) }
     }
 
-    /// Adds what was not known when it was read.
+    /// Adds the preserved unknown fields.
     pub fn rest(&mut self, unknown: &Unknown) -> &mut Object {
         for (name, value) in &unknown.0 {
             self.raw(name, value);

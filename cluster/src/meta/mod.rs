@@ -1,11 +1,10 @@
-//! The meta layer: which streams and consumers there are in a cluster, how they are configured and which
-//! servers hold them (spec 08b, spec 10a).
+//! The meta layer: which streams and consumers a cluster has, their configuration, and which servers hold them
+//! (spec 08b, spec 10a).
 //!
-//! All of it is agreed on in one RAFT group, whose log has the operations of [`op`]. [`Assignments`] is what
-//! they add up to, [`nodes`] what is known of the servers, [`placement`] chooses among them, [`planner`]
-//! decides what an assignment becomes, and
-//! [`convergence`] brings groups from the servers they have to those they should have. Nothing here has a
-//! socket, a thread or a clock.
+//! One RAFT group replicates this state as a log of [`op`] operations. [`Assignments`] is the resulting state,
+//! [`nodes`] tracks the servers, [`placement`] chooses among them, [`planner`] computes new assignments, and
+//! [`convergence`] moves groups from their current peers to the desired ones. Nothing here has a socket, a thread
+//! or a clock.
 
 pub mod assignment;
 pub mod assignments;
@@ -23,7 +22,7 @@ mod tests;
 
 pub use assignments::{Assignments, Change};
 
-/// What another server wrote cannot be understood.
+/// Data from another server cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Malformed(pub String);
 

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A server that has said nothing for so long is taken for one that is gone.
+/// A server that is silent for this long counts as offline.
 const SILENT: Duration = Duration::from_secs(150);
 
 /// The id that a server of that name has in every group (spec 08a §1).
@@ -42,9 +42,9 @@ pub struct Usage {
     pub memory: u64,
     /// Bytes in files.
     pub storage: u64,
-    /// Bytes that streams in memory may take.
+    /// Bytes reserved by memory streams.
     pub reserved_memory: u64,
-    /// Bytes that streams in files may take.
+    /// Bytes reserved by file streams.
     pub reserved_storage: u64,
     /// RAFT groups that it is in.
     pub ha_assets: usize,
@@ -61,13 +61,13 @@ pub struct Node {
     pub version: String,
     /// The cluster it is in.
     pub cluster: String,
-    /// Its tags, in small letters.
+    /// Its tags, in lower case.
     pub tags: Vec<String>,
     /// Whether JetStream runs there.
     pub jetstream: bool,
-    /// What it can hold and what it does, once it has told.
+    /// Its capacity and usage, once it has reported them.
     pub room: Option<(Capacity, Usage)>,
-    /// Whether it is there.
+    /// Whether it is online.
     pub online: bool,
     /// When it was heard of last.
     pub seen: Time,
@@ -85,7 +85,7 @@ impl Node {
     /// A server as its statistics describe it (`$SYS.SERVER.<id>.STATSZ`).
     ///
     /// # Errors
-    /// When the message is no such JSON.
+    /// The JSON is malformed.
     pub fn from_statsz(statistics: &[u8], now: Time) -> Result<Node, Malformed> {
         let Heartbeat { server, statsz } =
             serde_json::from_slice(statistics).map_err(|error| Malformed(error.to_string()))?;
@@ -108,7 +108,7 @@ impl Node {
         })
     }
 
-    /// Bytes that another stream could take there, when its streams may take `assigned` bytes.
+    /// The bytes available for another stream, given that `assigned` bytes are reserved by assignments.
     pub fn available(&self, storage: StorageType, assigned: u64) -> u64 {
         let Some((capacity, usage)) = self.room else { return 0 };
         let (max, used, reserved) = match storage {
@@ -180,7 +180,7 @@ impl Nodes {
         self.nodes.iter().map(|(peer, node)| (*peer, node))
     }
 
-    /// How a server is shown.
+    /// The display name of a server.
     pub fn name(&self, peer: PeerId) -> String {
         match self.get(peer) {
             Some(node) => node.name.clone(),
@@ -188,13 +188,12 @@ impl Nodes {
         }
     }
 
-    /// Whether a server is there.
+    /// Whether a server is online.
     pub fn is_online(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.online)
     }
 
-    /// Adds or replaces a server: this one, or one to which there is a route and which has not told of
-    /// itself yet.
+    /// Adds or replaces a server: this one, or a routed one that has not sent statistics yet.
     pub fn insert(&mut self, node: Node) {
         self.nodes.insert(peer_id(&node.name), node);
     }
@@ -219,8 +218,8 @@ impl Nodes {
         self.nodes.entry(peer_id(name)).or_insert_with(node);
     }
 
-    /// Takes in the statistics of a server. `false` if they are those of a second server with its name, which has
-    /// started later or has given JetStream up.
+    /// Records a server's statistics. Returns `false` and ignores them if they come from a second server with the
+    /// same name that has no JetStream or is in another cluster.
     pub fn update(&mut self, mut node: Node) -> bool {
         let peer = peer_id(&node.name);
         if let Some(known) = self.nodes.get(&peer) {
@@ -238,10 +237,10 @@ impl Nodes {
         true
     }
 
-    /// A server has announced that it goes (`SHUTDOWN`, `LAMEDUCK`).
+    /// Handles a `SHUTDOWN` or `LAMEDUCK` event.
     ///
     /// # Errors
-    /// When the message is no such JSON.
+    /// The JSON is malformed.
     pub fn gone_by(&mut self, event: &[u8]) -> Result<(), Malformed> {
         let server: Server =
             serde_json::from_slice(event).map_err(|error| Malformed(error.to_string()))?;
@@ -251,7 +250,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// A server goes, or has gone. It is offline until it has started again.
+    /// Marks a server as offline until it restarts.
     pub fn gone(&mut self, server_name: &str) {
         if let Some(node) = self.nodes.get_mut(&peer_id(server_name)) {
             (node.online, node.has_left) = (false, true);

@@ -7,18 +7,18 @@ use std::io::Read;
 /// The longest assignment that is unpacked, in bytes.
 const MAX_UNPACKED: u64 = 64 << 20;
 
-/// What is agreed on.
+/// An operation in the meta group's log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
-    /// There is this stream.
+    /// Creates a stream.
     AssignStream(StreamAssignment),
-    /// A stream that is there is to be like this.
+    /// Updates an existing stream.
     UpdateStream(StreamAssignment),
-    /// The stream is no more.
+    /// Removes a stream.
     RemoveStream(StreamAssignment),
-    /// There is this consumer, or it is to be like this.
+    /// Creates or updates a consumer.
     AssignConsumer(ConsumerAssignment),
-    /// The consumer is no more.
+    /// Removes a consumer.
     RemoveConsumer(ConsumerAssignment),
 }
 
@@ -30,10 +30,10 @@ const ASSIGN_CONSUMER_COMPRESSED: u8 = 9;
 const UPDATE_STREAM: u8 = 11;
 
 impl Op {
-    /// An entry of the log.
+    /// Decodes a log entry.
     ///
     /// # Errors
-    /// When a later version wrote it, or nobody. What comes behind it must not be applied then.
+    /// The entry is corrupt or from a later version. The caller must not apply the entries after it.
     pub fn decode(entry: &[u8]) -> Result<Op, Malformed> {
         let Some((code, body)) = entry.split_first() else {
             return Err(Malformed("jetstream cluster bad replicated entry".to_owned()));
@@ -54,7 +54,7 @@ impl Op {
         })
     }
 
-    /// As it is proposed.
+    /// Encodes the operation as a log entry.
     pub fn encode(&self) -> Vec<u8> {
         let (code, json) = match self {
             Op::AssignStream(stream) => (ASSIGN_STREAM, stream.encode()),
@@ -63,7 +63,7 @@ impl Op {
             Op::AssignConsumer(consumer) => (ASSIGN_CONSUMER, consumer.encode()),
             Op::RemoveConsumer(consumer) => (REMOVE_CONSUMER, consumer.encode()),
         };
-        // The reference ends its JSON with a line.
+        // The reference ends its JSON with a newline.
         [&[code], &*json, b"\n"].concat()
     }
 }

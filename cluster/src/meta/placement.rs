@@ -7,7 +7,7 @@ use jetstream::random::Random;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The tag of a server that takes nothing.
+/// The tag that excludes a server from placement.
 const EXCLUDED: &str = "!jetstream";
 
 /// What a stream needs of its servers.
@@ -15,7 +15,7 @@ const EXCLUDED: &str = "!jetstream";
 pub struct Wanted<'a> {
     /// How many servers there are to be.
     pub replicas: usize,
-    /// The clusters that will do, the best one first. All servers are in one of them.
+    /// The acceptable clusters, in order of preference. All peers are chosen from the same one.
     pub clusters: &'a [String],
     /// Where its messages are.
     pub storage: StorageType,
@@ -32,7 +32,7 @@ pub struct Wanted<'a> {
 /// What this server's configuration says of placement.
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
-    /// No two servers of a stream may have the same tag that begins so; empty for no such rule.
+    /// No two peers of a stream may share a tag with this prefix. Empty disables the rule.
     pub unique_tag: String,
     /// RAFT groups that a server may be in; 0 for any number.
     pub max_ha_assets: usize,
@@ -69,7 +69,7 @@ impl Load {
     }
 }
 
-/// Why there is no place.
+/// Why placement failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NoPlace {
     offline: bool,
@@ -83,7 +83,7 @@ pub struct NoPlace {
 }
 
 impl NoPlace {
-    /// The reasons of two attempts.
+    /// Merges the reasons of two attempts.
     #[must_use]
     pub fn and(mut self, other: NoPlace) -> NoPlace {
         self.offline |= other.offline;
@@ -136,15 +136,15 @@ impl std::error::Error for NoPlace {}
 /// The servers that were chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// First those that were there.
+    /// The peers, existing ones first.
     pub peers: Vec<PeerId>,
     /// The cluster they are in.
     pub cluster: String,
-    /// Who leads first.
+    /// The preferred first leader.
     pub preferred: Option<PeerId>,
 }
 
-/// What is asked when servers are chosen.
+/// The inputs of placement.
 pub struct Choice<'a> {
     /// The members of the meta group.
     pub members: &'a [PeerId],
@@ -160,7 +160,7 @@ impl Choice<'_> {
     /// The servers for a stream.
     ///
     /// # Errors
-    /// When none of the clusters has enough of them, with everything that spoke against any server.
+    /// No cluster has enough suitable servers. The error lists every reason for which a server was rejected.
     pub fn place(&self, wanted: &Wanted<'_>, random: &mut Random) -> Result<Place, NoPlace> {
         let mut reasons = NoPlace::default();
         for cluster in wanted.clusters {
@@ -244,8 +244,7 @@ impl Choice<'_> {
         self.rules.max_ha_assets > 0 && self.load(peer).groups >= self.rules.max_ha_assets
     }
 
-    /// The beginning of tags that no two servers of the stream may share. Who asks for such a tag itself
-    /// wants it on all of them.
+    /// The prefix of tags that the stream's peers must not share. `None` if the placement itself requires such a tag.
     fn unique_prefix(&self, wanted: &Wanted<'_>) -> Option<&str> {
         let prefix = self.rules.unique_tag.as_str();
         let asked = wanted.tags.iter().any(|tag| tag.to_lowercase().starts_with(prefix));
@@ -301,7 +300,7 @@ impl Choice<'_> {
         true
     }
 
-    /// Who of these leads first: one that is there, if any is.
+    /// Picks the first leader at random, preferring online peers.
     pub fn preferred(&self, peers: &[PeerId], random: &mut Random) -> Option<PeerId> {
         let online = peers.iter().copied().filter(|peer| self.nodes.is_online(*peer));
         let online: Vec<PeerId> = online.collect();
@@ -315,7 +314,7 @@ fn tag_with<'n>(node: &'n Node, prefix: &str) -> Option<&'n str> {
     node.tags.iter().find(|tag| tag.starts_with(prefix)).map(String::as_str)
 }
 
-/// Fisher and Yates.
+/// The Fisher-Yates shuffle.
 pub(crate) fn shuffle<T>(items: &mut [T], random: &mut Random) {
     for last in (1..items.len()).rev() {
         let other = usize::try_from(random.below(last as u64 + 1)).unwrap_or(0);

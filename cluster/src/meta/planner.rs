@@ -14,7 +14,7 @@ use jetstream::api_error::{ApiError, ErrorKind};
 use jetstream::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConfig};
 use jetstream::random::Random;
 
-/// See the module.
+/// Computes new assignments for the meta leader.
 pub struct Planner<'a> {
     /// The servers to choose from.
     pub choice: Choice<'a>,
@@ -184,7 +184,7 @@ impl Planner<'_> {
         })
     }
 
-    /// `group` on its way to `peers`. What an unfinished change has recorded stays.
+    /// Returns `group` with `peers` as its desired state, keeping what an unfinished change has recorded.
     fn retarget(&mut self, kind: char, group: &Group, peers: Vec<PeerId>, cluster: &str) -> Group {
         let mut next = group.clone();
         let before = next.desired.take();
@@ -291,7 +291,7 @@ impl Planner<'_> {
             .map_err(no_peers)
     }
 
-    /// The stream on its way back to the state before its change. `None` if it has no such state.
+    /// The assignment that reverts the stream's change in progress. `None` if there is nothing to revert to.
     pub fn cancel(&mut self, old: &StreamAssignment) -> Option<StreamAssignment> {
         let origin = match &old.group.desired {
             Some(desired) => desired.origin.clone()?,
