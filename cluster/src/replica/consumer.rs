@@ -17,7 +17,7 @@ const RESET: u8 = 18;
 /// Reads an entry of the log.
 ///
 /// # Errors
-/// When a later version wrote it, or nobody. What comes behind it must not be applied then.
+/// The entry is corrupt or from a later version. The caller must not apply the entries after it.
 pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
     let bad = || Malformed("jetstream cluster bad replicated consumer entry".to_owned());
     let operation = entry.first().copied().ok_or_else(bad)?;

@@ -1,4 +1,4 @@
-//! A message as an entry has it (spec 08b §6.1).
+//! The encoding of a message in a log entry (spec 08b §6.1).
 //!
 //! ```text
 //! u64 place · i64 time in ns · u16 length, subject · u16 length, reply · u16 length, header
@@ -14,9 +14,9 @@ use jetstream::stream::{Agreed, Verdict};
 use jetstream::time::Timestamp;
 use jetstream::varint::{put_uvarint, take_uvarint};
 
-/// The operation of a message.
+/// The operation code of a message.
 pub const MESSAGE: u8 = 4;
-/// The same, compressed.
+/// The operation code of a compressed message.
 pub const MESSAGE_COMPRESSED: u8 = 14;
 
 /// Messages of more bytes are compressed if that makes them shorter.
@@ -66,10 +66,10 @@ pub fn encode(message: &Agreed, out: &mut Vec<u8>) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// Reads a message behind its operation.
+/// Decodes the message that follows an operation code.
 ///
 /// # Errors
-/// When it is broken off, or cannot be unpacked.
+/// The message is truncated or cannot be decompressed.
 pub fn decode(operation: u8, body: Bytes) -> Result<Agreed, Malformed> {
     let bad = || Malformed("jetstream cluster bad replicated stream msg".to_owned());
     if operation == MESSAGE_COMPRESSED {

@@ -24,9 +24,9 @@ pub enum StreamOp {
     Batched(BatchPlace, Agreed),
     /// Messages are removed at a client's request.
     Purge(Purge),
-    /// One is.
+    /// One message is removed.
     Delete(Delete),
-    /// Sequences have no messages.
+    /// A range of sequences is skipped.
     Gap {
         /// The first of them.
         first: u64,
@@ -35,10 +35,10 @@ pub enum StreamOp {
     },
 }
 
-/// Who is told that messages were removed.
+/// The client request behind a purge or delete.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Asked {
-    /// Who asked.
+    /// The requesting client.
     pub client: Requester,
     /// The stream.
     pub stream: String,
@@ -51,11 +51,11 @@ pub struct Asked {
 /// See [`StreamOp::Purge`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Purge {
-    /// Who is told.
+    /// The request to answer.
     pub asked: Asked,
     /// The stream's last sequence when it was asked for.
     pub last: u64,
-    /// What is to go.
+    /// The purge options; `None` purges everything.
     pub request: Option<PurgeRequest>,
 }
 
@@ -63,13 +63,13 @@ pub struct Purge {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PurgeRequest {
-    /// Only messages below.
+    /// Purge only messages below this sequence.
     #[serde(rename = "seq", skip_serializing_if = "is_zero")]
     pub sequence: u64,
     /// Only these subjects.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub filter: String,
-    /// So many stay.
+    /// The number of messages to keep.
     #[serde(skip_serializing_if = "is_zero")]
     pub keep: u64,
 }
@@ -77,11 +77,11 @@ pub struct PurgeRequest {
 /// See [`StreamOp::Delete`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Delete {
-    /// Who is told.
+    /// The request to answer.
     pub asked: Asked,
     /// The message.
     pub sequence: u64,
-    /// It is not overwritten.
+    /// Do not overwrite the message's data.
     pub no_erase: bool,
 }
 
@@ -165,10 +165,10 @@ impl StreamOp {
         }
     }
 
-    /// An entry of the log.
+    /// Decodes a log entry.
     ///
     /// # Errors
-    /// When a later version wrote it, or nobody. What comes behind it must not be applied then.
+    /// The entry is corrupt or from a later version. The caller must not apply the entries after it.
     pub fn decode(entry: &Bytes) -> Result<StreamOp, Malformed> {
         let Some(operation) = entry.first().copied() else {
             return Err(Malformed("jetstream cluster bad replicated entry".to_owned()));
@@ -206,7 +206,7 @@ impl StreamOp {
         })
     }
 
-    /// As it is proposed.
+    /// Encodes the operation as a log entry.
     ///
     /// # Errors
     /// When a part of a message is too long.
