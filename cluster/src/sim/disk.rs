@@ -46,7 +46,7 @@ pub(crate) struct Disk {
     last_write: WriteId,
     /// Up to where the log was durable some time ago.
     mark: Position,
-    /// Does the same on the real log, which then says what a restart finds.
+    /// Mirrors the writes to the real log, which then decides what a restart recovers.
     real: Option<RealLog>,
 }
 
@@ -139,7 +139,7 @@ impl Disk {
         }
     }
 
-    /// Whether a vote would.
+    /// Whether a vote would survive a power loss.
     pub(crate) fn has_saved_vote(&self, hard_state: HardState) -> bool {
         let saved = self.durable.hard_state.unwrap_or_default();
         saved == hard_state || saved.term > hard_state.term
@@ -163,8 +163,7 @@ impl Disk {
         self.last_write = WriteId(0);
     }
 
-    /// Damages a stopped member's files. `false`: there was nothing that could be damaged so that
-    /// anyone would notice.
+    /// Damages a stopped member's files. Returns `false` if no detectable damage was possible.
     pub(crate) fn harm(&mut self, harm: Harm, now: Time, random: &mut Random) -> bool {
         if let Some(real) = &mut self.real {
             return real.harm(harm, now, random);

@@ -1,7 +1,7 @@
-//! What clients were told, checked against what the group has.
+//! Checks the answers that clients received against the group's final state.
 //!
-//! An operation that was answered before another one was asked for comes before it; nothing that
-//! was confirmed is lost or moves; members apply the same entries; a term has one leader.
+//! An operation answered before another was requested is ordered before it; no confirmed operation is lost or
+//! reordered; all members apply the same entries; a term has at most one leader.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +59,7 @@ impl History {
         Err(format!("{first} and {leader} both lead in {term:?}"))
     }
 
-    /// Checks everything that clients were told against the list that the group has in the end.
+    /// Checks all answers against the group's final list.
     pub(super) fn check(&mut self, list: &List) -> Result<(), String> {
         for answer in &self.answers {
             if let Outcome::At(place) = answer.outcome
@@ -68,7 +68,7 @@ impl History {
                 return Err(format!("{} was confirmed at {place} and is not there", answer.id));
             }
         }
-        // Whoever asks after an answer finds a list at least as long as that answer has shown.
+        // A request made after an answer must see a list at least as long as that answer showed.
         let length = |answer: &Answer| match answer.outcome {
             Outcome::At(place) => (place, place + 1),
             Outcome::Rejected(length) => (length, length),

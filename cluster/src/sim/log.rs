@@ -1,4 +1,4 @@
-//! The real log of one member, on a simulated disk: what `Disk` pretends is done for good here.
+//! The real log of one member, on a simulated disk. It performs the operations that `Disk` only models.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -105,8 +105,8 @@ impl RealLog {
         self.log.as_mut().expect("it is open").write(write);
     }
 
-    /// Begins to write and sync what waits. `at_once`: a crash before [`RealLog::finish`] finds it
-    /// on the disk, though nobody was told.
+    /// Starts a job for the queued writes. With `at_once`, the job runs now, so a crash before [`RealLog::finish`]
+    /// leaves the writes on disk but unreported.
     pub(crate) fn begin(&mut self, now: Time, at_once: bool) {
         self.job = self.log.as_mut().expect("it is open").begin(moment(now));
         self.has_run = at_once;
@@ -129,8 +129,8 @@ impl RealLog {
         if power { self.disk.power_loss() } else { self.disk.sync_all() }
     }
 
-    /// Damages the files of a stopped member. Its log has settled before: what was confirmed within
-    /// the last second has no mark yet, and nobody could tell that it is missing.
+    /// Damages the files of a stopped member. Settles the log first, because entries confirmed in the last second
+    /// have no mark yet and their loss would be undetectable.
     pub(crate) fn harm(&mut self, harm: Harm, now: Time, random: &mut Random) -> bool {
         self.open(PeerState::default(), true, now);
         if let Some(log) = &mut self.log

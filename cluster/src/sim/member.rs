@@ -1,4 +1,4 @@
-//! What the simulator needs of a member, whoever wrote it.
+//! The simulator's interface to a member: our engine or the model of the reference.
 
 use bytes::Bytes;
 

@@ -1,6 +1,5 @@
-//! A whole group from one seed: members, their disks, the network, clients and everything that goes
-//! wrong (CLUSTER.md §8). One thread, no clock, no hash map: a seed is a run, and runs again the
-//! same way.
+//! Simulates a whole RAFT group from one seed: members, disks, network, clients and faults (CLUSTER.md §8). It uses
+//! one thread, no clock and no hash map, so every seed is reproducible.
 
 mod coverage;
 pub(crate) mod disk;
@@ -25,7 +24,7 @@ use crate::raft::Safeguard;
 /// What to run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Decides everything.
+    /// The seed, which determines the whole run.
     pub seed: u64,
     /// Events until faults end.
     pub steps: u64,
@@ -50,10 +49,10 @@ pub struct Report {
     pub coverage: Coverage,
 }
 
-/// What went wrong.
+/// A failed run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// Runs it again.
+    /// The seed that reproduces it.
     pub seed: u64,
     /// What was found.
     pub reason: String,

@@ -1,4 +1,4 @@
-//! What becomes of a message on its way: lost, late, doubled, or stopped by a partition.
+//! The simulated network: loses, delays and duplicates messages, and models partitions.
 
 use std::time::Duration;
 

@@ -27,7 +27,7 @@ use crate::raft::{
 };
 use jetstream::random::Random;
 
-/// Servers there are. Those that are no members may become some.
+/// The number of servers. Non-members may join later.
 const SERVERS: usize = 6;
 const CLIENTS: u64 = 4;
 /// How long a healed group may take until everything works, in the time of `parameters`.
@@ -53,7 +53,7 @@ pub(super) struct World {
     managed: bool,
     /// The members as of the latest commit that anyone knows of.
     members: (Index, PeerState),
-    /// Who is to be a member.
+    /// The servers that should be members.
     wanted: BTreeSet<usize>,
     next_operation: u64,
     length_seen: u64,
@@ -64,14 +64,14 @@ struct Server {
     disk: Disk,
     /// The group has run here before.
     was_member: bool,
-    /// It is stopped, and its files were damaged or not mended yet.
+    /// It is stopped, with files that are damaged or not yet repaired.
     harmed: bool,
     starts: u64,
     running: Option<Running>,
     paused_until: Time,
     /// So many of the next syncs take very long.
     stuck_syncs: u32,
-    /// The last entries that came. Some may come again, even after a restart.
+    /// The entries received last. Some may be delivered again, even after a restart.
     heard: VecDeque<Incoming>,
 }
 
@@ -91,7 +91,7 @@ struct Running {
 
 enum Happening {
     Message(usize, Incoming),
-    /// These are for one start of a server.
+    /// This and the next three events apply only to one run of a server, identified by its start count.
     Synced(usize, u64, WriteId),
     Read(usize, u64, LogRead),
     Wake(usize, u64),
@@ -225,7 +225,7 @@ impl World {
             && least.is_some_and(|least| applied.max().flatten() <= Some(least + 20))
     }
 
-    /// Who the meta layer knows to have, or to have had, a part in the group.
+    /// The current and former members that the meta layer knows of.
     fn assigned(&self) -> Vec<PeerId> {
         let here = |(at, server): &(usize, &Server)| server.was_member || self.wanted.contains(at);
         let all = self.servers.iter().enumerate().filter(here).map(|(_, server)| server.id);
@@ -677,7 +677,7 @@ impl World {
         Ok(())
     }
 
-    /// A client asks whoever says that it leads.
+    /// A client sends operations to any server that claims to lead.
     fn ask(&mut self, client: u64) -> Result<(), String> {
         // A leader that is cut off would soon have too much that is not committed.
         let longest = if self.has_successions { 50_000 } else { 8000 };
@@ -694,7 +694,7 @@ impl World {
         }
         let mut operations = Vec::new();
         for _ in 0..=self.random.below(3) {
-            // Some ask again for what they do not know the outcome of.
+            // Some clients retry an operation whose outcome they do not know.
             let again = self.next_operation > 0 && self.random.below(10) == 0;
             let id = if again {
                 self.next_operation - 1

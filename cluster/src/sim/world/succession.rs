@@ -1,6 +1,5 @@
-//! Histories that chance alone hardly makes. In all of them a leader is cut off with entries that
-//! nobody else has, another one is elected, and what happens next depends on the former one. Every
-//! fourth seed has these and no other faults.
+//! Scenarios that random faults rarely produce. In each, a leader is cut off with entries that no other member has,
+//! and a successor is elected. Every fourth seed runs these and no other faults.
 
 use std::time::Duration;
 
@@ -28,7 +27,7 @@ pub(super) struct Succession {
 }
 
 impl World {
-    /// Begins one of the histories. The last one has ended.
+    /// Starts a random scenario, replacing the previous one.
     pub(super) fn begin_succession(&mut self) {
         self.succession = None;
         let Some(former) = self.leader() else { return };
@@ -62,7 +61,7 @@ impl World {
         self.after(soon, Happening::Damage(Story::WithLateEntries(behind)));
     }
 
-    /// Goes on when another leader is elected, before anybody hears from it.
+    /// Continues the scenario when a successor is elected, before any member hears from it.
     pub(super) fn note_leader(&mut self, at: usize) {
         let Some(succession) = &mut self.succession else { return };
         if succession.successor.is_some() || succession.former == at {

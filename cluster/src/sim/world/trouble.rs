@@ -1,5 +1,4 @@
-//! What goes wrong in a run, and when: faults come one after the other, and damage comes at a time
-//! when it matters.
+//! Fault injection: faults occur one after another, and disk damage is timed to do the most harm.
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use crate::sim::coverage::Seen;
 use crate::sim::disk::Harm;
 use crate::sim::faults::{Fault, Faults};
 
-/// How damage meets other faults so that it matters.
+/// How disk damage is combined with other faults.
 #[derive(Clone, Copy)]
 pub(super) enum Story {
     Alone,
@@ -111,7 +110,7 @@ impl World {
             .max_by_key(|at| self.servers[*at].running.as_ref().map(|it| it.raft.hard_state().term))
     }
 
-    /// Prepares a time at which damage would matter: something is confirmed that not everybody has.
+    /// Schedules damage for a time when not all members have every confirmed entry.
     fn plan_damage(&mut self, other: usize) {
         let soon = Duration::from_millis(20 + self.random.below(150));
         let (story, delay) = match (self.random.below(3), self.leader()) {
