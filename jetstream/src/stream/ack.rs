@@ -27,7 +27,7 @@ pub(super) enum Tail<'a> {
 #[derive(Clone, Debug)]
 pub(super) struct AckWriter {
     stream: String,
-    /// All up to the sequence.
+    /// The acknowledgement's JSON up to the sequence number.
     prefix: Vec<u8>,
 }
 
@@ -82,7 +82,7 @@ impl AckWriter {
         out.into()
     }
 
-    /// The answer to a message that is not taken.
+    /// The error response to a refused message.
     pub(super) fn error(&self, error: &ApiError) -> Bytes {
         let ack = ErrorAck { error, stream: &self.stream, seq: 0 };
         gojson::to_vec(&ack).unwrap_or_default().into()
@@ -102,8 +102,7 @@ fn put_batch(out: &mut Vec<u8>, id: &[u8], count: u64) {
     out.push(b'}');
 }
 
-/// Tells a fast publisher that its messages up to `sequence` are stored, and when to expect the
-/// next word.
+/// A flow control ack: the fast batch is stored up to `sequence`, and the next ack follows after `messages` more.
 pub(super) fn flow_ack(sequence: u64, messages: u16) -> Bytes {
     format!("{{\"type\":\"ack\",\"seq\":{sequence},\"msgs\":{messages}}}").into()
 }
@@ -113,7 +112,7 @@ pub(super) fn flow_gap(expected: u64, received: u64) -> Bytes {
     format!("{{\"type\":\"gap\",\"last_seq\":{expected},\"seq\":{received}}}").into()
 }
 
-/// Tells a fast publisher that its message `sequence` is not taken.
+/// Reports to a fast publisher that its message `sequence` was refused.
 pub(super) fn flow_error(sequence: u64, error: &ApiError) -> Bytes {
     #[derive(Serialize)]
     struct FlowError<'a> {

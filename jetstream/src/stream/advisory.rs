@@ -44,7 +44,7 @@ struct BatchAbandoned<'a> {
 }
 
 impl Stream {
-    /// Tells who listens what was done with the stream.
+    /// Publishes the advisory for `action`, if this server leads the stream.
     pub fn advise(&mut self, action: Action, now: Timestamp) {
         if !self.leads() {
             return;
@@ -67,7 +67,7 @@ impl Stream {
         self.outbox.push(StreamEffect::Advisory { subject, json });
     }
 
-    /// Tells who listens that a batch was given up.
+    /// Publishes the advisory for an abandoned batch.
     pub(super) fn advise_batch_abandoned(&mut self, id: &[u8], reason: Abandoned, now: Timestamp) {
         let batch = String::from_utf8_lossy(id);
         let mut advisory = BatchAbandoned {

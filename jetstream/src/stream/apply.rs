@@ -1,5 +1,5 @@
-//! Storing what passed the checks, and all that follows from it (spec 07a §A7.3 from rule 22 on,
-//! §A7.5, §A7.6).
+//! Storing a checked message, then rollup, republish and acknowledgement (spec 07a §A7.3 from rule 22 on, §A7.5,
+//! §A7.6).
 
 use super::ack::Tail;
 use super::batch::FastReply;
@@ -31,7 +31,7 @@ pub enum Place {
     },
 }
 
-/// What is known of a message's batch when it is stored.
+/// The batch that a message belongs to.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Member<'a> {
     /// It is in none.
@@ -70,7 +70,7 @@ impl Stream {
         let fields = PublishHeaders::parse(&proposal.header);
         let what_follows = Consequences::of(&fields);
         let storage = self.config.storage;
-        // Batches were asked about before, as a whole.
+        // Resource limits were already checked for batches.
         let is_single = matches!(member, Member::No);
         let is_in_atomic = matches!(member, Member::Atomic { .. });
         if is_single && self.context.resources.server_exhausted(storage) {
@@ -119,7 +119,7 @@ impl Stream {
                 if error.is_passing()
                     && place == Place::Next
                     && !is_in_atomic
-                    // What fails after the message was taken in is another matter.
+                    // A failure after the store accepted the message is handled below.
                     && self.store.fast_state().last_seq == self.last_sequence =>
             {
                 return self.lacks_room(&proposal.reply, size, error);
@@ -160,8 +160,8 @@ impl Stream {
         true
     }
 
-    /// The time to live, and the header that tells of it. It is no shorter than that of delete
-    /// markers, or a marker could be gone before a message it must outlive.
+    /// The message's TTL and the header that states it. The TTL is raised to that of delete markers, so that a
+    /// marker cannot expire before a message it must outlive.
     pub(super) fn time_to_live(
         &self,
         fields: &PublishHeaders<'_>,
@@ -182,7 +182,7 @@ impl Stream {
         }
     }
 
-    /// Gives out a sequence for a message no consumer wants.
+    /// Assigns a sequence to a message that no consumer wants, without storing it.
     fn skip(
         &mut self,
         proposal: &Proposal,
@@ -219,7 +219,8 @@ impl Stream {
         }
     }
 
-    /// Removes what the message replaces. Only streams that allow rollups do, whoever it is from.
+    /// Removes the messages that a rollup replaces. Does nothing unless the stream allows rollups, even for trusted
+    /// origins.
     pub(super) fn roll_up(
         &mut self,
         subject: &[u8],
@@ -276,12 +277,12 @@ impl Stream {
         !self.config.no_ack && !reply.is_empty()
     }
 
-    /// Sends after what was sent before, and after what is stored is durable.
+    /// Sends a message in order, once everything stored so far is durable.
     pub(super) fn send_held(&mut self, message: Outbound) {
         self.outbox.hold(self.last_sequence, message, OnFailure::TellError);
     }
 
-    /// Tells the publisher that its message is not taken.
+    /// Sends the publisher an error response.
     pub(super) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> Published {
         if self.answers(reply) {
             let answer = Outbound::plain(reply.clone(), self.ack.error(&error));
@@ -290,7 +291,7 @@ impl Stream {
         Published::Refused(error)
     }
 
-    /// The store lacks something for a moment, mostly room on the disk, and has not taken the message.
+    /// Refuses a message after a transient store error, usually a full disk.
     fn lacks_room(&mut self, reply: &Bytes, size: u64, error: StoreError) -> Published {
         if self.lacking.is_none() {
             self.tell_failure(&error);
@@ -299,7 +300,7 @@ impl Stream {
         self.refuse(reply, ErrorKind::StreamStoreFailed.with(error))
     }
 
-    /// The store did not take a message: for its limits, or because it fails.
+    /// Handles a store error: a limit refuses the message, a failure stops the stream.
     fn store_refused(&mut self, reply: &Bytes, member: Member<'_>, error: StoreError) -> Published {
         match error {
             StoreError::MaxMessages
@@ -319,8 +320,7 @@ impl Stream {
         }
     }
 
-    /// Tells the publisher of a message that it is not stored, unless the message is one of a batch that
-    /// is answered as a whole.
+    /// Reports a store failure to the publisher, unless the message is in an atomic batch, which gets one response.
     fn not_stored(&mut self, reply: &Bytes, member: Member<'_>, error: StoreError) -> Published {
         if !matches!(member, Member::Atomic { .. }) {
             self.refuse(reply, ErrorKind::StreamStoreFailed.with(&error));
@@ -328,7 +328,7 @@ impl Stream {
         Published::Failed(error)
     }
 
-    /// After a failed write it is unknown what is stored: the stream takes nothing any more.
+    /// Stops accepting messages, because the store's state is unknown after a failed write.
     pub(super) fn store_failed(&mut self, error: StoreError) -> Published {
         if self.write_error.is_none() {
             self.tell_failure(&error);
@@ -351,8 +351,8 @@ impl Stream {
         self.outbox.push(StreamEffect::Warn(text));
     }
 
-    /// Turns what the store has to say into effects of the stream. What it wants to have
-    /// published is put aside for [`settle`](Stream::settle).
+    /// Turns the store's effects into the stream's. Messages that the store wants published are queued for
+    /// [`settle`](Stream::settle).
     pub(super) fn drain_store(&mut self) {
         while let Some(effect) = self.store.poll_effect() {
             match effect {
@@ -383,7 +383,7 @@ impl Stream {
         self.outbox.add_usage(-signed(bytes));
     }
 
-    /// The batch a stored header speaks of.
+    /// The atomic batch that a stored header names.
     pub(super) fn atomic_member<'a>(fields: &PublishHeaders<'a>) -> Member<'a> {
         match given(fields.batch_id) {
             None => Member::No,

@@ -52,7 +52,7 @@ impl From<ErrorKind> for Refusal {
 }
 
 impl Stream {
-    /// What becomes of a subject that comes in.
+    /// Applies the stream's subject transform.
     pub(super) fn transformed(&mut self, subject: Bytes) -> Bytes {
         let Some(transform) = &self.transform else { return subject };
         let random = &mut self.random;
@@ -63,11 +63,10 @@ impl Stream {
         }
     }
 
-    /// Checks a message of its own, one that is in no batch, against all rules that need nothing
-    /// but the stream. Changes nothing.
+    /// Checks a message outside any batch against all rules that depend only on the stream. Changes nothing.
     ///
     /// # Errors
-    /// The first rule it breaks, or the message it repeats.
+    /// The first rule it breaks, or the sequence of the message it duplicates.
     pub fn check(&mut self, message: Inbound, now: Timestamp) -> Result<Proposal, Refusal> {
         let trusted = message.from.is_trusted();
         let mut proposal = Proposal {
@@ -169,8 +168,7 @@ impl Stream {
         Ok(())
     }
 
-    /// That the last message of a subject, which may have wildcards, has this sequence; 0 stands
-    /// for no message.
+    /// Checks that the last message on `subject`, which may have wildcards, has this sequence; 0 means no message.
     pub(super) fn check_last_of_subject(
         &mut self,
         expected: u64,
@@ -190,7 +188,7 @@ impl Stream {
         }
     }
 
-    /// That the message before this one has the id the publisher takes it to have.
+    /// Checks `Nats-Expected-Last-Msg-Id`.
     pub(super) fn check_last_message_id(
         &self,
         fields: &PublishHeaders<'_>,
@@ -254,7 +252,7 @@ impl Stream {
     }
 }
 
-/// A header without what an import added to tell where the message comes from.
+/// Removes the `Nats-Request-Info` header that a service import adds.
 pub(super) fn without_request_info(header: Bytes) -> Bytes {
     if headers::value(&header, headers::REQUEST_INFO).is_none() {
         return header;

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// What the account and the server have room for. Answers may be a moment old.
+/// The resource limits of the account and the server. Answers may be slightly stale.
 pub trait Resources: Send + Sync {
     /// Whether the server holds more in this kind of storage than it is configured for.
     fn server_exhausted(&self, storage: StorageType) -> bool;
 
-    /// Whether the account may hold so many more bytes in a stream of so many replicas; the error
-    /// is the publisher's answer.
+    /// Checks that the account may store `bytes` more in a stream with `replicas` replicas. The error is sent to
+    /// the publisher.
     fn account_allows(
         &self,
         storage: StorageType,
@@ -25,7 +25,7 @@ pub trait Resources: Send + Sync {
     ) -> Result<(), ApiError>;
 }
 
-/// Room for everything.
+/// No resource limits.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Unlimited;
 
@@ -51,7 +51,7 @@ pub trait StagingArea: Send {
     /// crashed can be completed (see [`Stream::recover_batch`](super::Stream::recover_batch)).
     ///
     /// # Errors
-    /// What keeps a store from being made.
+    /// The store cannot be created.
     fn open(&mut self, hash: &str) -> StoreResult<Box<dyn Store>>;
 }
 
@@ -127,7 +127,7 @@ pub(super) fn subtract(count: &AtomicUsize) {
     count.fetch_sub(1, Ordering::Relaxed);
 }
 
-/// What a stream is told of its surroundings when it is made.
+/// The server and account settings that a stream is created with.
 pub struct StreamContext {
     /// The account's name.
     pub account: String,

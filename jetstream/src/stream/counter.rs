@@ -8,8 +8,8 @@ use crate::headers;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// What a counter got from each subject of each of its origins.
-/// A `null` in place of an origin's subjects stays one until the origin is heard of.
+/// The value that each subject of each origin contributes to a counter. A `null` origin is preserved until a
+/// message from it arrives.
 pub(super) type CounterSources = BTreeMap<String, Option<BTreeMap<String, String>>>;
 
 #[derive(Deserialize, Default)]
@@ -37,7 +37,7 @@ fn parse_or_zero(text: &str) -> Decimal {
 pub(super) fn increment(value: Option<&[u8]>) -> Result<Option<Decimal>, ApiError> {
     match value {
         None | Some([]) => Ok(None),
-        // A header that long is not taken whatever it says.
+        // Such a header would be refused anyway, so do not parse it.
         Some(text) if text.len() > MAX_HEADER_LEN => Err(ErrorKind::MessageIncrInvalid.into()),
         Some(text) => match Decimal::parse(text) {
             Some(increment) => Ok(Some(increment)),
@@ -73,8 +73,8 @@ impl Counter {
         Ok(Counter { total, sources })
     }
 
-    /// Adds `increment`, or what a sourced message has more than the last one of its source, and
-    /// gives the header and payload to store.
+    /// Adds `increment`, or for a sourced message the difference from its source's previous value. Returns the
+    /// header and payload to store.
     ///
     /// # Errors
     /// `10172` when a sourced message is no counter.

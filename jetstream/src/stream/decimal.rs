@@ -1,8 +1,7 @@
 //! Decimal numbers of any size, for counters (spec 07a §A7.7).
 //!
-//! Counters are read, added to and written as text. In groups of decimal digits each of these takes
-//! time in proportion to the length; between binary and decimal it would grow with the square, and a
-//! client could hold everybody up with one long number.
+//! Counters are parsed, added to and written as text. With groups of decimal digits each step is linear in the
+//! length. Converting to binary would be quadratic, so one long number could stall the server.
 
 use crate::steps;
 use smallvec::SmallVec;
@@ -64,7 +63,7 @@ impl Decimal {
         }
     }
 
-    /// What this number has more than another.
+    /// The difference `self - other`.
     pub(super) fn minus(&self, other: &Decimal) -> Decimal {
         let is_negative = !other.is_negative && !other.groups.is_empty();
         self.plus(&Decimal { is_negative, groups: other.groups.clone() })

@@ -1,4 +1,4 @@
-//! The ids of the messages stored lately, by which repeated ones are found (spec 07a §A7.4).
+//! Message deduplication: the ids of recently stored messages (spec 07a §A7.4).
 
 use crate::clock::ClockStep;
 use crate::time::Timestamp;
@@ -76,7 +76,7 @@ impl Dedupe {
         now.saturating_since(stored) >= self.window
     }
 
-    /// The wall clock was set: the window stays as long as it is.
+    /// Shifts the timestamps after a step of the wall clock, so that the window keeps its length.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.entries.values_mut().map(|entry| &mut entry.stored));
         step.shift(self.order.iter_mut().map(|(stored, _)| stored));

@@ -42,7 +42,7 @@ pub struct GetRequest {
     /// The next message of this subject.
     #[serde(rename = "next_by_subj", deserialize_with = "or_default")]
     pub next_for: String,
-    /// Messages wanted; 0 for one without being told how many are left.
+    /// The number of messages wanted; 0 for a single message without a pending count.
     #[serde(deserialize_with = "or_default")]
     pub batch: i64,
     /// Bytes after which the answer ends; 0 for the server's bound.
@@ -132,7 +132,7 @@ impl GetRequest {
     }
 }
 
-/// An answer in the making. [`Stream::next_direct`] gives its messages until there are no more.
+/// A direct get response in progress. Call [`Stream::next_direct`] until it returns `None`.
 #[derive(Debug)]
 pub struct DirectGet {
     reply: Bytes,
@@ -196,8 +196,7 @@ impl DirectGet {
 }
 
 impl Stream {
-    /// Takes in a request sent to `$JS.API.DIRECT.GET.<stream>`. `None` when there is nobody to
-    /// answer.
+    /// Handles a request to `$JS.API.DIRECT.GET.<stream>`. `None` if it has no reply subject.
     pub fn direct_get(&mut self, reply: Bytes, header: &[u8], body: &[u8]) -> Option<DirectGet> {
         if reply.is_empty() {
             return None;
@@ -215,8 +214,7 @@ impl Stream {
         })
     }
 
-    /// Takes in a request sent to `$JS.API.DIRECT.GET.<stream>.<subject>`, for the last message
-    /// of that subject.
+    /// Handles a request to `$JS.API.DIRECT.GET.<stream>.<subject>`, for the last message of that subject.
     pub fn direct_get_last(
         &mut self,
         subject: &[u8],
@@ -412,7 +410,7 @@ impl Stream {
         answer
     }
 
-    /// The message as an answer; `follows` tells what is pending and the sequence before it.
+    /// Builds the response for a message. `follows` is the pending count and the previous sequence.
     fn answer(
         &self,
         get: &DirectGet,

@@ -1,8 +1,8 @@
-//! Going on when what lacked is there again: room on the disk, mostly, or a descriptor (spec 06 §12.1).
+//! Recovery from transient store errors: a full disk or a lack of file descriptors (spec 06 §12.1).
 //!
-//! A message that the store did not take is refused, and others may be taken. What could not be written
-//! after the store had taken it is still in memory: it is written then, and the stream takes messages as
-//! before. The reference takes none until it is started again.
+//! A message that the store rejects is refused; others may still fit. Messages that the store accepted but could
+//! not write stay in memory and are written once the error clears, and the stream then resumes. The reference
+//! accepts no messages until it is restarted.
 
 use super::Stream;
 use crate::error::{StoreError, StoreResult};
@@ -11,18 +11,18 @@ use crate::store::Lookup;
 use crate::time::Timestamp;
 use std::time::Duration;
 
-/// How often that is looked for.
+/// The retry interval.
 const TRY_AGAIN: Duration = Duration::from_secs(1);
 
 impl Stream {
-    /// When to see whether what lacked is there again, if something did.
+    /// When to retry after a transient error, if there was one.
     pub(super) fn full_disk_deadline(&self) -> Option<Timestamp> {
         let is_passing = self.write_error.as_ref().is_some_and(StoreError::is_passing);
         let lacks = is_passing || self.lacking.is_some();
         lacks.then(|| self.try_again_at.unwrap_or(Timestamp::ZERO))
     }
 
-    /// Takes messages again if the store does.
+    /// Resumes accepting messages if the store has recovered.
     pub(super) fn go_on(&mut self, now: Timestamp) {
         self.try_again_at = Some(now.saturating_add(TRY_AGAIN));
         if self.write_error.is_some() {
@@ -48,7 +48,7 @@ impl Stream {
         }
     }
 
-    /// A message can be stored although storing it failed: what came after that did.
+    /// Accounts for messages that the store kept although storing returned an error from a later step.
     fn take_note_of_last(&mut self) -> StoreResult<()> {
         self.drain_store();
         let last = self.store.fast_state().last_seq;

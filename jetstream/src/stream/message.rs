@@ -1,4 +1,4 @@
-//! What goes into a stream and what comes out of it.
+//! The inputs and effects of a stream.
 
 use crate::api_error::ApiError;
 use crate::error::StoreError;
@@ -6,7 +6,7 @@ use crate::filter::SubjectFilter;
 use crate::types::StreamSequence;
 use bytes::Bytes;
 
-/// Who hands a message to a stream.
+/// Where a message comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Origin {
     /// A client, through one of the stream's subjects.
@@ -21,8 +21,7 @@ pub enum Origin {
 }
 
 impl Origin {
-    /// Whether the message was accepted by a stream before. Then it is not asked again for
-    /// permissions its publisher had there.
+    /// Whether a stream has already accepted the message, so that the checks for client publishes are skipped.
     pub(super) fn is_trusted(self) -> bool {
         self != Origin::Client
     }
@@ -39,7 +38,7 @@ pub struct Inbound {
     pub header: Bytes,
     /// The payload.
     pub payload: Bytes,
-    /// Who hands it in.
+    /// Where it comes from.
     pub from: Origin,
 }
 
@@ -68,24 +67,24 @@ impl Outbound {
     }
 }
 
-/// What became of a message.
+/// The outcome of a publish.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Published {
     /// It is stored.
     Stored(StreamSequence),
-    /// Its sequence was given out, but no consumer wants it.
+    /// It was assigned a sequence but not stored, because no consumer wants it.
     NoInterest(StreamSequence),
     /// A message of the same id is stored already, at this sequence if it is known.
     Duplicate(StreamSequence),
-    /// It waits for the rest of its batch.
+    /// The outcome is not known yet: it waits for its batch, a lookup or replication.
     Staged,
-    /// It was for the upkeep of a batch, and is done with.
+    /// It was consumed without being stored, such as a batch ping.
     Handled,
-    /// It is not taken, and the publisher is told.
+    /// It was refused with this error.
     Refused(ApiError),
-    /// It is not taken because its place in the stream is another than the one expected.
+    /// It was not stored, because its sequence is not the next one.
     OutOfSequence,
-    /// The store failed. Nobody is told, as it is unknown what is stored.
+    /// The store failed, so it is unknown whether the message is stored.
     Failed(StoreError),
 }
 
@@ -130,7 +129,7 @@ pub enum StreamEffect {
         /// Its subject, or the filter of a purge that removed just this message.
         subject: Bytes,
     },
-    /// Messages went away at once: consumers count anew.
+    /// Many messages were removed at once: consumers must recount their pending messages.
     RemovedMany {
         /// How many.
         messages: u64,
@@ -184,6 +183,6 @@ pub enum StreamEffect {
     MirrorCaughtUp,
     /// The store cannot go on: the disk is full, access is refused, or data is damaged.
     StoreFailed(StoreError),
-    /// Something an operator should read in the log, at most once in a while for the same text.
+    /// A warning for the log, to be rate-limited by text.
     Warn(String),
 }

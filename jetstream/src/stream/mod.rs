@@ -1,23 +1,21 @@
-//! The stream engine (spec 07a): takes messages in, decides on them, stores them, answers.
+//! The stream engine (spec 07a): checks, stores and acknowledges published messages.
 //!
-//! A [`Stream`] owns its store and everything that decides what goes into it. It opens nothing and
-//! asks nobody. Its driver
-//! 1. makes it over a store, with [`Stream::new`], then calls [`Stream::start`], and if
-//!    [`Stream::unfinished_batch`] names a batch, [`Stream::recover_batch`];
-//! 2. hands in messages with [`Stream::publish`], what its mirror and sources send with
-//!    [`Stream::received`], and what clients ask of it with the methods named after that;
+//! A [`Stream`] owns its store and all state that decides what is stored. It does no I/O of its own. Its driver
+//! 1. creates it over a store with [`Stream::new`], then calls [`Stream::start`], and [`Stream::recover_batch`] if
+//!    [`Stream::unfinished_batch`] returns a batch;
+//! 2. passes published messages to [`Stream::publish`], deliveries for its mirror and sources to
+//!    [`Stream::received`], and API requests to the corresponding methods;
 //! 3. calls [`Stream::tick`] once [`Stream::next_deadline`] has passed;
-//! 4. syncs the store now and then, and hands the result to [`Stream::committed`]: what speaks of
-//!    messages that are not durable yet is held back until then. A driver that does not wait for
-//!    the disk calls it with [`Stream::last_sequence`] instead;
-//! 5. takes [`Stream::poll_effect`] until it is empty after each of these, and calls [`Stream::next_part`] as
-//!    long as [`Stream::has_more`].
+//! 4. syncs the store periodically and passes the result to [`Stream::committed`], which releases the
+//!    acknowledgements and other output held for those messages. A driver that does not wait for the disk passes
+//!    [`Stream::last_sequence`] instead;
+//! 5. drains [`Stream::poll_effect`] after each of these, and calls [`Stream::next_part`] while [`Stream::has_more`].
 //!
-//! Publishing is made of checking ([`Stream::check`]) and applying ([`Stream::apply`]), so that a
-//! replicated stream can have what was checked agreed on before it is applied.
+//! Publishing is split into [`Stream::check`] and [`Stream::apply`], so that a replicated stream can commit a
+//! checked message through RAFT before applying it.
 //!
-//! Consumers are no part of a stream: it says what was stored and removed, and is told of
-//! interest ([`Stream::set_interest`]) and acknowledgements ([`Stream::acknowledged`]).
+//! A stream does not own its consumers: it reports stored and removed messages, and the driver reports interest
+//! ([`Stream::set_interest`]) and acknowledgements ([`Stream::acknowledged`]).
 
 mod ack;
 mod advisory;
@@ -86,7 +84,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use sublist::transform::SubjectTransform;
 
-/// A stream of one server. See the module for how to drive it.
+/// A stream on one server. The module doc gives the order of calls.
 pub struct Stream {
     config: StreamConfig,
     created: Timestamp,
@@ -95,7 +93,7 @@ pub struct Stream {
     outbox: Outbox,
     random: Random,
     ack: AckWriter,
-    /// The last sequence given out. Invariant: the store's, between calls.
+    /// The last sequence assigned. Invariant: equals the store's between calls.
     last_sequence: StreamSequence,
     /// The id of the message with the last sequence; empty if it has none.
     last_message_id: Vec<u8>,
@@ -106,9 +104,9 @@ pub struct Stream {
     atomic: AtomicBatches,
     fast: FastBatches,
     sourcing: Sourcing,
-    /// What messages of a large stream replace, until somebody has removed it.
+    /// Deferred purges of a large stream, mostly rollups, for the driver to run.
     rollups: VecDeque<PurgeRequest>,
-    /// Bytes of messages that were removed since the stream is here.
+    /// Bytes of messages removed since the stream was opened.
     removed_bytes: u64,
     /// Messages that expired, which the store left for the stream to remove.
     expired: VecDeque<StreamSequence>,
@@ -116,15 +114,15 @@ pub struct Stream {
     internal: VecDeque<Inbound>,
     /// A message that waits for [`Stream::next_part`].
     suspended: Option<Inbound>,
-    /// What is looked for, or known, while a message is checked.
+    /// The lookup of a wildcard subject's last sequence, for the message being checked.
     last_of: Option<LastOf>,
-    /// Set by the first failed write: nothing is stored from then on, unless it was for a full disk,
-    /// which may have room again.
+    /// Set by the first failed write. Nothing is stored afterwards, unless the error was transient (a full disk)
+    /// and clears.
     write_error: Option<StoreError>,
-    /// What the store lacked when it did not take the last message, and the size of that message.
-    /// Smaller ones may be taken all the same.
+    /// The transient error with which the store last refused a message, and that message's size. Smaller ones may
+    /// still fit.
     lacking: Option<(StoreError, u64)>,
-    /// When to see whether that has passed; at once if this is not set.
+    /// When to check whether a transient error has cleared; at once if unset.
     try_again_at: Option<Timestamp>,
     /// Set if the stream has replicas on other servers.
     replica: Option<Box<Replica>>,
@@ -141,8 +139,7 @@ impl std::fmt::Debug for Stream {
 }
 
 impl Stream {
-    /// A stream over a store, which is new or recovered. The configuration must be one that
-    /// [`config::validate`] gave.
+    /// Creates a stream over a new or recovered store. The configuration must come from [`config::validate`].
     pub fn new(
         config: StreamConfig,
         created: Timestamp,
@@ -189,7 +186,7 @@ impl Stream {
         self.settle(now);
     }
 
-    /// Rebuilds what is known of message ids from the messages of the window (spec 07a §A7.4).
+    /// Rebuilds the deduplication state from the messages in the duplicate window (spec 07a §A7.4).
     fn recover_ids(&mut self, now: Timestamp) {
         self.dedupe = Dedupe::new(self.config.duplicate_window);
         if let Ok(last) = self.store.load(self.last_sequence) {
@@ -206,7 +203,7 @@ impl Stream {
             let found = self.store.load_next(&crate::filter::SubjectFilter::All, next);
             let message = match found {
                 Ok(crate::store::Lookup::Found(message)) => message,
-                // The id of a lost message comes back with it.
+                // The id of a lost message is added when the message is restored.
                 Err(StoreError::CorruptMessage { .. }) => {
                     next = next.next();
                     continue;
@@ -223,7 +220,7 @@ impl Stream {
         self.dedupe.expire(now);
     }
 
-    /// Takes in a message published on one of the stream's subjects.
+    /// Handles a message published on one of the stream's subjects, waiting for the disk if necessary.
     pub fn publish(&mut self, message: Inbound, now: Timestamp) -> Published {
         let mut published = self.start_publish(message, now);
         while self.awaited().is_some() || self.has_more() {
@@ -232,9 +229,8 @@ impl Stream {
         published
     }
 
-    /// The same for a driver that does not wait for the disk, nor for anything else that takes long: if
-    /// [`awaited`](Stream::awaited) has a job then, nothing else may be asked of the stream until that was
-    /// run and [`next_part`](Stream::next_part) called.
+    /// Like `publish`, but never waits for the disk or other slow work. If [`awaited`](Stream::awaited) then
+    /// returns a job, the driver must run it and call [`next_part`](Stream::next_part) before any other method.
     pub fn start_publish(&mut self, mut message: Inbound, now: Timestamp) -> Published {
         if let Some(header) = headers::without_status(&message.header) {
             message.header = header.into();
@@ -267,12 +263,12 @@ impl Stream {
         }
     }
 
-    /// What a batch waits for before it is stored.
+    /// The disk job that must run before an atomic batch can be stored.
     pub fn awaited(&self) -> Option<Arc<DiskJob>> {
         self.atomic.awaited()
     }
 
-    /// Takes in a message that is in no batch.
+    /// Handles a message that is not part of a batch.
     fn publish_single(&mut self, message: Inbound, now: Timestamp) -> Published {
         let (subject, reply) = (message.subject.clone(), message.reply.clone());
         match self.check(message, now) {
@@ -294,8 +290,8 @@ impl Stream {
         }
     }
 
-    /// Answers a message that was dropped because more came in than the stream's queue holds
-    /// (spec 07a §A7.10). Streams that acknowledge nothing answer too.
+    /// Sends status 429 for a message dropped because the stream's queue was full (spec 07a §A7.10), even with
+    /// `no_ack`.
     pub fn dropped(&mut self, reply: &Bytes) {
         if reply.is_empty() {
             return;
@@ -309,7 +305,7 @@ impl Stream {
         self.outbox.push(StreamEffect::Send(message));
     }
 
-    /// Everything up to `durable` survives a power loss: what was held back for that may leave.
+    /// Records that all messages up to `durable` survive a power loss, and releases the output held for them.
     pub fn committed(&mut self, durable: StreamSequence) {
         self.outbox.committed(durable);
         self.atomic.durable(durable);
@@ -325,7 +321,7 @@ impl Stream {
         self.outbox.is_holding()
     }
 
-    /// The oldest effect not yet taken that may leave.
+    /// Takes the next effect that is not held back.
     pub fn poll_effect(&mut self) -> Option<StreamEffect> {
         self.outbox.poll()
     }
@@ -349,7 +345,7 @@ impl Stream {
         .min()
     }
 
-    /// Does what has fallen due.
+    /// Runs the timers that are due.
     pub fn tick(&mut self, now: Timestamp) {
         if self.is_upkeep_due(now) {
             let done = self.store.tick(now);
@@ -358,19 +354,19 @@ impl Stream {
         self.tick_own(now);
     }
 
-    /// Whether something has fallen due in the store.
+    /// Whether the store's upkeep is due.
     pub(crate) fn is_upkeep_due(&self, now: Timestamp) -> bool {
         self.store.next_deadline().is_some_and(|deadline| deadline <= now)
     }
 
-    /// The store did what had fallen due.
+    /// Records the result of the store's upkeep.
     pub(crate) fn end_upkeep(&mut self, done: StoreResult<()>) {
         if let Err(error) = done {
             self.store_failed(error);
         }
     }
 
-    /// Does what has fallen due, but for what the store has to do.
+    /// Runs the timers that are due, except the store's.
     pub(crate) fn tick_own(&mut self, now: Timestamp) {
         let due = |deadline: Option<Timestamp>| deadline.is_some_and(|deadline| deadline <= now);
         if due(self.full_disk_deadline()) {
@@ -387,7 +383,7 @@ impl Stream {
         self.settle(now);
     }
 
-    /// The wall clock was set: what runs moves along.
+    /// Shifts all deadlines after a step of the wall clock.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         self.store.clock_stepped(step);
         self.dedupe.clock_stepped(step);
@@ -407,12 +403,12 @@ impl Stream {
         self.created
     }
 
-    /// Which stream of its name this is: the hash of when it was created.
+    /// A hash of the creation time, which distinguishes this stream from earlier ones of the same name.
     pub fn identity(&self) -> String {
         sourcing::names::short_hash(&self.created.to_string())
     }
 
-    /// The last sequence given out.
+    /// The last sequence assigned.
     pub fn last_sequence(&self) -> StreamSequence {
         self.last_sequence
     }
@@ -427,25 +423,25 @@ impl Stream {
         &mut *self.store
     }
 
-    /// Lends the store for long work. What changes the stream has to wait until
+    /// Lends the store out for slow work. The stream must not be changed until
     /// [`take_back_store`](Stream::take_back_store).
     pub(crate) fn lend_store(&mut self) -> Arc<LentStore> {
         lent::lend(&mut self.store)
     }
 
-    /// The work is done.
+    /// Takes the store back after the slow work.
     pub(crate) fn take_back_store(&mut self, lent: &LentStore, now: Timestamp) {
         lent::take_back(&mut self.store, lent);
         self.drain_store();
-        // A purge up to a sequence not yet given out makes the numbering go on there.
+        // A purge beyond the last sequence advances it.
         self.last_sequence = self.last_sequence.max(self.store.fast_state().last_seq);
         self.settle(now);
     }
 
-    /// Makes everything stored so far durable, and lets go what waited for that.
+    /// Syncs the store and releases the held output.
     ///
     /// # Errors
-    /// Those of the store, after which nothing is stored any more.
+    /// Store errors, after which the stream stores nothing more.
     pub fn sync(&mut self) -> StoreResult<StreamSequence> {
         match self.store.sync() {
             Ok(durable) => {
@@ -459,8 +455,7 @@ impl Stream {
         }
     }
 
-    /// Hands everything stored so far to the operating system, which is enough for what waits where
-    /// nobody asked for more.
+    /// Flushes the store to the operating system without syncing, and releases the held output.
     pub fn flush(&mut self) {
         match self.store.flush() {
             Ok(()) => self.committed(self.last_sequence),
@@ -470,8 +465,8 @@ impl Stream {
         }
     }
 
-    /// Starts what [`Stream::sync`] does in one call: with a job, that is to be run by whatever
-    /// thread, and then [`Stream::end_sync`] called. Without one it is over already.
+    /// The asynchronous form of [`Stream::sync`]. If it returns a job, run that on any thread, then call
+    /// [`Stream::end_sync`]. Otherwise the sync is already complete.
     pub fn start_sync(&mut self) -> Option<Arc<DiskJob>> {
         match self.store.start_sync() {
             Ok(Some(job)) => return Some(job),
@@ -486,8 +481,7 @@ impl Stream {
         None
     }
 
-    /// Ends a sync whose job was run: lets go what waited for it. Whether there is something to
-    /// sync anew.
+    /// Completes a sync whose job has run, and releases the held output. Returns whether more is waiting to be synced.
     pub fn end_sync(&mut self) -> bool {
         match self.store.end_sync() {
             Ok(durable) => self.committed(durable),
@@ -498,12 +492,12 @@ impl Stream {
         self.store.has_unsynced()
     }
 
-    /// The last sequence that [`committed`](Stream::committed) was told of.
+    /// The highest sequence passed to [`committed`](Stream::committed).
     pub fn committed_sequence(&self) -> StreamSequence {
         self.outbox.durable()
     }
 
-    /// Bytes of messages that were removed since the stream is here. Backups keep some of them.
+    /// Bytes of messages removed since the stream was opened. Running backups may still hold some of them.
     pub fn removed_bytes(&self) -> u64 {
         self.removed_bytes
     }
@@ -526,7 +520,7 @@ impl Stream {
         self.write_error().or(self.lacking.as_ref().map(|(error, _)| error))
     }
 
-    /// What is to be done on the disk beside all other work: stages of batches are removed.
+    /// Takes the background jobs that delete the staging stores of batches.
     pub(crate) fn take_removals(&mut self) -> Vec<Arc<DiskJob>> {
         self.atomic.take_removals()
     }
@@ -541,8 +535,7 @@ impl Stream {
         (self.atomic.len(), self.fast.len())
     }
 
-    /// Ends work and closes the store. Open batches are dropped. What is left to wait for the disk, if
-    /// anything, is the job's.
+    /// Stops the stream and closes the store. Open batches are dropped. Returns a job for any remaining disk work.
     ///
     /// # Errors
     /// Those of the store.
@@ -560,9 +553,8 @@ impl Stream {
         stopped
     }
 
-    /// Ends work and removes all that is stored. Who listens is told, and so are the origins of
-    /// mirror and sources, which need not keep their consumers. What is left to be done on the disk,
-    /// if anything, is the job's.
+    /// Stops the stream and deletes its data. Publishes the advisory and asks the origins of the mirror and sources
+    /// to delete their consumers. Returns a job for any remaining disk work.
     ///
     /// # Errors
     /// Those of the store.

@@ -1,22 +1,21 @@
-//! What a stream has to say, held back until what it speaks of is durable.
+//! A stream's effects. Output about stored messages is held until they are durable.
 //!
-//! Acknowledgements, republished messages and flow control leave in the order in which they came
-//! about, and none before the messages stored until then are safe (spec 07a §A7.9).
-//! Other effects do not wait.
+//! Acknowledgements, republished messages and flow control leave in order, and only after all messages stored
+//! before them are durable (spec 07a §A7.9). Other effects do not wait.
 
 use super::message::{Outbound, StreamEffect};
 use crate::types::StreamSequence;
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// What becomes of a held message should nothing become durable any more.
+/// What to do with a held message if the store fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum OnFailure {
-    /// It speaks of what is stored: it never leaves.
+    /// Drop it: it refers to a message that may not be stored.
     Drop,
-    /// It tells a publisher that something is stored: the publisher is told the error instead.
+    /// Replace this acknowledgement with the error.
     TellError,
-    /// It speaks of nothing that was to be stored, and only waited for its turn.
+    /// Send it anyway: it was held only to keep the order.
     Send,
 }
 
@@ -29,17 +28,17 @@ struct Held {
     on_failure: OnFailure,
 }
 
-/// The effects not yet taken. Held are at most the answers to what was published since the last
-/// sync began, which is the driver's to bound.
+/// The effects not yet taken. Holds at most the responses to messages published since the last sync began; the
+/// driver bounds that.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     ready: VecDeque<StreamEffect>,
     /// In the order of the sequences they wait for.
     held: VecDeque<Held>,
     durable: StreamSequence,
-    /// Change in bytes not yet told.
+    /// The change in stored bytes that has not been reported yet.
     usage: i64,
-    /// Nothing becomes durable any more: what publishers are told instead of an acknowledgement.
+    /// After a store failure: the error response that replaces acknowledgements.
     failed: Option<Bytes>,
 }
 
@@ -63,7 +62,7 @@ impl Outbox {
         }
     }
 
-    /// Nothing becomes durable any more; publishers that wait are told so by `error`.
+    /// Handles a store failure: waiting publishers get `error`.
     pub(super) fn fail(&mut self, error: Bytes) {
         let kept = self.held.partition_point(|held| held.after <= self.durable);
         for held in self.held.split_off(kept) {
@@ -81,7 +80,7 @@ impl Outbox {
         self.ready.push_back(StreamEffect::Send(message));
     }
 
-    /// What is stored becomes durable again.
+    /// Clears the failure.
     pub(super) fn go_on(&mut self) {
         self.failed = None;
     }

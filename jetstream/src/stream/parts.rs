@@ -1,10 +1,9 @@
-//! Work that is more than a turn of the driver may take (spec 07a §A7): it is done in parts, each by a
-//! call of [`Stream::next_part`]. Such are committing a batch, and what many messages that expire at once
-//! ask for.
+//! Work too long for one turn of the driver (spec 07a §A7), done in parts by [`Stream::next_part`]: committing a
+//! batch, and handling many messages that expire at once.
 //!
-//! A publisher may also expect something of the last message of a subject with wildcards. In a large stream
-//! that takes a while to find. The message waits for it then ([`Stream::wanted_last`]), and the driver has
-//! it looked for by whatever thread ([`Stream::found_last`]).
+//! A publisher may also expect a last sequence for a wildcard subject, which is slow to find in a large stream. The
+//! message then waits ([`Stream::wanted_last`]) while the driver looks it up on any thread
+//! ([`Stream::found_last`]).
 //!
 //! Invariant: as long as [`Stream::has_more`], nothing else may be asked of the stream.
 
@@ -37,8 +36,7 @@ impl Stream {
             || !self.internal.is_empty()
     }
 
-    /// Does the next part of what is left. Returns what became of a published message if that is known
-    /// now.
+    /// Does the next part of the remaining work. Returns the outcome of a publish if that is now known.
     pub fn next_part(&mut self, now: Timestamp) -> Option<Published> {
         let published = match self.suspended.take() {
             Some(message) => {
@@ -52,14 +50,14 @@ impl Stream {
         published
     }
 
-    /// What the next part needs to know before [`next_part`](Stream::next_part) is called: the last message of
-    /// these subjects. Without it that takes long.
+    /// The filter whose last message the driver should look up before it calls [`next_part`](Stream::next_part),
+    /// which is slow otherwise.
     pub(crate) fn wanted_last(&self) -> Option<SubjectFilter> {
         let wanted = self.last_of.as_ref().filter(|last| last.sequence.is_none())?;
         Some(SubjectFilter::new(&wanted.subject))
     }
 
-    /// The sequence of that message; 0 if there is none.
+    /// Supplies the result of that lookup; 0 if there is no such message.
     pub(crate) fn found_last(&mut self, sequence: StreamSequence) {
         if let Some(wanted) = &mut self.last_of {
             wanted.sequence = Some(sequence.get());
@@ -72,7 +70,7 @@ impl Stream {
         known.sequence
     }
 
-    /// Whether a message has to wait until the last message is found that its publisher speaks of.
+    /// Whether the message must wait for a lookup of its expected subject's last sequence. If so, registers the lookup.
     pub(super) fn must_look_for_last(&mut self, fields: &PublishHeaders<'_>) -> bool {
         let Some(subject) = given(fields.expected_subject) else { return false };
         let is_asked = given(fields.expected_last_subject_sequence).is_some();
@@ -92,9 +90,9 @@ impl Stream {
         Published::Staged
     }
 
-    /// Carries out what the store asked for, a bounded part of it. Called at the end of every entry point
-    /// that can make messages expire or schedules fire; what is stored here does not cause more of it, as
-    /// both happen only when their time has come.
+    /// Handles a bounded number of the store's requests: expiries, markers and scheduled messages. Called at the
+    /// end of every entry point that can cause them. Storing here causes no further ones, as they are triggered
+    /// only by time.
     pub(super) fn settle(&mut self, now: Timestamp) {
         self.drain_store();
         // Nothing may come between the messages of a batch.

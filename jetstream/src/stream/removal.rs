@@ -1,4 +1,4 @@
-//! Taking messages out of a stream: deleting one, purging many (spec 07a §A5).
+//! Removing messages from a stream: delete and purge (spec 07a §A5).
 
 use super::Stream;
 use super::message::StreamEffect;
@@ -9,14 +9,14 @@ use crate::store::{PurgeRequest, RandomSource, Store};
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 
-/// Messages of a stream from which on removing some of them may take long.
+/// The message count from which a stream is large: purges and wildcard lookups may be slow.
 pub const LARGE: u64 = 1_000;
 
-/// What a purge of a store came to.
+/// The result of purging a store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PurgedStore {
     messages: StoreResult<u64>,
-    /// The first message that is left of those asked for.
+    /// The first remaining message that matches the filter.
     matching_first: StreamSequence,
 }
 
@@ -40,8 +40,7 @@ impl PurgedStore {
 }
 
 impl Stream {
-    /// Deletes one message for a client. `erase` names the source of what overwrites its bytes;
-    /// without it the message is only removed.
+    /// Deletes one message for a client. With `erase`, its bytes are overwritten with random data.
     ///
     /// # Errors
     /// `10109` when sealed, `10057` when deleting is denied or fails, `10043` when there is no
@@ -74,7 +73,7 @@ impl Stream {
         Ok(())
     }
 
-    /// A message was removed from the store for a client, or not.
+    /// Completes a client's delete with the store's result.
     ///
     /// # Errors
     /// `10057` when that failed, `10043` when there was no such message.
@@ -132,7 +131,7 @@ impl Stream {
         Ok(())
     }
 
-    /// The store was purged for a client; returns how many messages that removed.
+    /// Completes a client's purge with the store's result. Returns the number of messages removed.
     ///
     /// # Errors
     /// `10051` when it failed.
@@ -185,7 +184,7 @@ impl Stream {
         let messages = messages?;
         self.drain_store();
         let state = self.store.fast_state();
-        // A purge up to a sequence not yet given out makes the numbering go on there.
+        // A purge beyond the last sequence advances it.
         self.last_sequence = self.last_sequence.max(state.last_seq);
         self.outbox.push(StreamEffect::Purged {
             filter: request.filter,
@@ -196,8 +195,8 @@ impl Stream {
         Ok(messages)
     }
 
-    /// Removes what a message replaces, or puts it off where that may take long: then the message is not
-    /// committed before it is done.
+    /// Purges the messages that a rollup replaces. In a large stream the purge is deferred, and the new message is
+    /// not committed until it is done.
     pub(super) fn replace(&mut self, request: PurgeRequest) -> StoreResult<()> {
         if self.store.fast_state().messages < LARGE {
             return self.purge_store(request).map(|_| ());
@@ -208,23 +207,23 @@ impl Stream {
             is_only = totals.iter().all(|(_, messages)| *messages <= request.keep);
         }
         if !is_only {
-            // What is stored until then stays: only what was there before the message is replaced.
+            // Messages stored in the meantime must stay, so bound the purge by sequence.
             self.rollups.push_back(PurgeRequest { below: self.last_sequence, keep: 0, ..request });
         }
         Ok(())
     }
 
-    /// Whether something that messages replace is still to be removed.
+    /// Whether a deferred purge is waiting.
     pub fn has_rollup(&self) -> bool {
         !self.rollups.is_empty()
     }
 
-    /// What is to be removed next; [`rolled_up`](Stream::rolled_up) is to be told of it.
+    /// Takes the next deferred purge. The caller runs it and calls [`rolled_up`](Stream::rolled_up).
     pub fn take_rollup(&mut self) -> Option<PurgeRequest> {
         self.rollups.pop_front()
     }
 
-    /// What a message replaces was removed from the store.
+    /// Completes a deferred purge.
     pub fn rolled_up(&mut self, request: PurgeRequest, purged: PurgedStore, now: Timestamp) {
         if let Err(error) = self.store_purged(request, purged) {
             self.store_failed(error);

@@ -31,8 +31,7 @@ impl Republish {
 }
 
 impl Stream {
-    /// Where a message of this subject is published again, and the last sequence the subject has
-    /// until then.
+    /// The republish subject for a message, and the previous last sequence of its original subject.
     pub(super) fn republish_destination(
         &mut self,
         subject: &[u8],

@@ -1,7 +1,7 @@
-//! Which messages of interest and work queue streams may go (spec 07a §A6).
+//! Retention for interest and work-queue streams: which messages may be removed (spec 07a §A6).
 //!
-//! Consumers are not known here: the driver tells the stream what they filter by, and shows them
-//! as [`ConsumerView`]s where a decision depends on what they still need.
+//! The stream does not own its consumers: the driver supplies their filters, and passes [`ConsumerView`]s when a
+//! decision depends on what they still need.
 
 use super::Stream;
 use crate::config::RetentionPolicy;
@@ -26,7 +26,7 @@ pub trait ConsumerView {
     fn delivered(&self) -> StreamSequence;
 }
 
-/// The subjects any consumer of the stream takes.
+/// The filters of all consumers of the stream.
 #[derive(Debug, Default)]
 pub(super) struct Interest {
     filters: SimpleSublist,
@@ -86,15 +86,15 @@ impl Stream {
         self.store.set_consumers(consumers);
     }
 
-    /// Tells the stream whether any of its consumers has this filter, and how many there are. To be called
-    /// for each filter whenever a consumer is added, changed or deleted.
+    /// Records whether any consumer has this filter, and the total number of consumers. Call for each filter
+    /// whenever a consumer is added, changed or deleted.
     pub fn note_interest(&mut self, filter: &[u8], wanted: bool, consumers: u64) {
         self.interest.note(filter, wanted);
         self.store.set_consumers(consumers);
     }
 
-    /// A consumer acknowledged this message. It is removed unless another one still needs it, which
-    /// `is_needed` tells by its subject; returns whether it was removed.
+    /// Handles a consumer's acknowledgement: removes the message unless `is_needed`, given its subject, says that
+    /// another consumer needs it. Returns whether it was removed.
     ///
     /// # Errors
     /// Those of the store.
@@ -144,12 +144,11 @@ impl Stream {
         removed
     }
 
-    /// Removes everything that no consumer needs: after a restart, and when the stream becomes one
-    /// by interest. Returns how many messages went. A work queue keeps what no consumer takes: one may
-    /// come for it yet.
+    /// Removes all messages that no consumer needs, after a restart or a change to interest retention. Returns how
+    /// many were removed. A work queue keeps messages that match no consumer, since one may be added later.
     ///
-    /// Each message up to the last one delivered is asked for: there are few, as most went when they
-    /// were acknowledged, and one below every floor may still be needed after its last delivery.
+    /// Checks every message up to the last delivered one. Few remain, as most were removed when acknowledged, and
+    /// one below every ack floor may still be needed after its last delivery.
     ///
     /// # Errors
     /// Those of the store.
@@ -166,8 +165,8 @@ impl Stream {
         Ok(removed + self.remove_unwanted(now)?)
     }
 
-    /// Removes what only a consumer took that is gone: the server may have ended after it was removed
-    /// and before its messages were.
+    /// Removes messages that match no consumer's filter: the server may have stopped between deleting a consumer
+    /// and removing its messages.
     fn remove_unwanted(&mut self, now: Timestamp) -> StoreResult<u64> {
         if self.config.retention != RetentionPolicy::Interest {
             return Ok(0);

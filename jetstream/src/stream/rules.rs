@@ -1,5 +1,4 @@
-//! Rules on the header of a published message that hold for messages of their own and those of
-//! batches alike (spec 07a §A7.3, §A8).
+//! Header checks common to single messages and batches (spec 07a §A7.3, §A8).
 
 use super::counter;
 use super::decimal::Decimal;
@@ -71,7 +70,7 @@ pub(super) fn check_increment(
     Ok(increment)
 }
 
-/// That the publisher means this stream.
+/// Checks `Nats-Expected-Stream`.
 pub(super) fn check_expected_stream(
     fields: &PublishHeaders<'_>,
     config: &StreamConfig,
@@ -82,8 +81,8 @@ pub(super) fn check_expected_stream(
     }
 }
 
-/// That only messages of sources say which source they are from: the stream relies on it to find out how far
-/// it has come.
+/// Checks that only sourced messages carry `Nats-Stream-Source`, from which the stream recovers its position in
+/// each source.
 pub(super) fn check_stream_source(
     fields: &PublishHeaders<'_>,
     trusted: bool,
@@ -125,8 +124,8 @@ pub(super) enum Scheduling {
     Schedule { add_rollup: bool },
 }
 
-/// The rules on schedules, for a message to `subject`. `ends` tells of a subject whether its last
-/// message is something other than a schedule, which a message must not end.
+/// Checks the schedule headers of a message to `subject`. `is_other` says whether a subject's last message is not a
+/// schedule, and so must not be purged as one.
 pub(super) fn check_schedule(
     fields: &PublishHeaders<'_>,
     header: &[u8],
@@ -200,7 +199,7 @@ fn check_pattern(
     }
 }
 
-/// Clients may say that a schedule ends, and nothing else of the fields that schedules write.
+/// Clients may set the scheduler headers only to purge a schedule.
 fn check_schedule_end(
     fields: &PublishHeaders<'_>,
     subject: &[u8],

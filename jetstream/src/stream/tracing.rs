@@ -1,5 +1,5 @@
-//! Publishing a message that is traced (spec 04 §10.7): it is stored, or only looked at, and what
-//! came of it is told in the words of traces, which are not those of the answers.
+//! Publishing a traced message (spec 04 §10.7). It is stored or only checked, and the outcome is reported with the
+//! trace's error texts, which differ from the API's.
 
 use super::Stream;
 use super::batch::FastReply;
@@ -15,7 +15,7 @@ use crate::quote::quote;
 use crate::time::Timestamp;
 use bytes::Bytes;
 
-/// What a message that is too large is told to be.
+/// The trace's error text for an oversized message.
 const TOO_LARGE: &str = "maximum payload exceeded";
 
 /// What became of a traced message.
@@ -30,8 +30,8 @@ pub struct Traced {
 }
 
 impl Stream {
-    /// Takes in a message like [`publish`](Stream::publish), or, if it is `only` traced, tells what
-    /// would become of it: nothing is stored then, and only an error is answered.
+    /// Like [`publish`](Stream::publish), and returns the outcome for the trace. With `only`, nothing is stored and
+    /// only errors are sent to the publisher.
     pub fn publish_traced(&mut self, mut message: Inbound, only: bool, now: Timestamp) -> Traced {
         if let Some(header) = headers::without_status(&message.header) {
             message.header = header.into();
@@ -78,7 +78,7 @@ impl Stream {
         }
     }
 
-    /// The rules that come after those about the message alone. Whether no consumer wants it.
+    /// Runs the checks that normally happen while storing. Returns whether no consumer wants the message.
     fn try_out(&self, proposal: &Proposal) -> Result<bool, ApiError> {
         if self.context.resources.server_exhausted(self.config.storage) {
             return Err(ErrorKind::InsufficientResources.into());
@@ -87,8 +87,7 @@ impl Stream {
             && !self.interest.has_interest(&proposal.subject))
     }
 
-    /// What a trace says of a rule that a message broke. What is expected of the last message is
-    /// told with what was found, so it is read again.
+    /// The trace's text for a failed check. Mismatches show both the expected and the actual value.
     fn broken_rule(&mut self, error: &ApiError, header: &[u8], subject: Bytes) -> String {
         let fields = PublishHeaders::parse(header);
         let found = || error.description.rsplit(' ').next().unwrap_or_default();
@@ -118,7 +117,7 @@ impl Stream {
     }
 }
 
-/// An error as it is told without numbers where the reference has none.
+/// The trace's text for an error, without the error code where the reference omits it.
 fn text(error: &ApiError) -> String {
     match error.kind() {
         Some(

@@ -16,13 +16,12 @@ pub(super) fn transform_of(config: &StreamConfig) -> Option<SubjectTransform> {
 }
 
 impl Stream {
-    /// Takes over a configuration that [`check_update`](super::config::check_update) made of the
-    /// old one, enforces it, and tells who listens. Subscriptions for the stream's subjects, the
-    /// reservation with the account, and consumers are the driver's to adapt; it also calls
-    /// [`remove_unneeded`](Stream::remove_unneeded) when the stream becomes one by interest.
+    /// Applies a configuration returned by [`check_update`](super::config::check_update), enforces it, and
+    /// publishes the advisory. The driver must update the subscriptions, the account's reservation and the
+    /// consumers, and call [`remove_unneeded`](Stream::remove_unneeded) if retention changes to interest.
     ///
     /// # Errors
-    /// Those of the store, which enforces the new limits. The configuration is in force then too.
+    /// Store errors from enforcing the new limits. The configuration takes effect regardless.
     pub fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()> {
         let updated = self.store.update_config(config.clone(), now);
         self.adopt_config(config, now);

@@ -31,13 +31,13 @@ const END_OF_BATCH: &[u8] = b"eob";
 /// Ends a batch with its message.
 const COMMIT: &[u8] = b"1";
 
-/// Bytes of a batch that are checked or stored in one part, with what a message takes besides its own.
+/// The bytes of a batch that are checked or stored in one part, including `OVERHEAD` per message.
 const PART_BYTES: usize = 128 << 10;
 const OVERHEAD: usize = 1 << 10;
 /// Checking or storing a message takes as long as so many comparisons of subjects.
 const STEPS_OF_A_MESSAGE: usize = 20;
 
-/// What a message counts in its part.
+/// A message's share of `PART_BYTES`.
 fn cost(proposal: &Proposal) -> usize {
     proposal.header.len() + proposal.payload.len() + OVERHEAD
 }
@@ -79,7 +79,7 @@ struct Commit {
 }
 
 enum Phase {
-    /// What was staged becomes durable, by the job if there is one.
+    /// The staging store is being synced, by the job if there is one.
     Syncing(Option<Arc<DiskJob>>),
     /// Its messages are checked one after the other, up to the last that counts.
     Checking { staged: Box<Staged>, proposals: Vec<Proposal>, last: u64 },
@@ -87,10 +87,10 @@ enum Phase {
     Storing { proposals: std::vec::IntoIter<Proposal>, published: Published },
 }
 
-/// What a step of committing a batch came to.
+/// The outcome of one commit step.
 enum Step {
     Next,
-    /// Something is to be looked for first.
+    /// The last message of a wildcard subject must be looked up first.
     Wait,
     Done(Published),
 }
@@ -102,9 +102,9 @@ pub(in crate::stream) struct AtomicBatches {
     committing: Option<Box<Commit>>,
     /// No batch times out before this.
     deadline: Option<Timestamp>,
-    /// Stores of committed batches, to be deleted when the stream has their messages for good.
+    /// Staging stores of committed batches, to delete once the stream has synced their messages.
     committed: Vec<(StreamSequence, Box<dyn Store>)>,
-    /// What is left to be done on the disk to delete stores.
+    /// Disk jobs that delete staging stores.
     removals: Vec<Arc<DiskJob>>,
     count: Arc<BatchCount>,
 }
@@ -134,13 +134,13 @@ impl AtomicBatches {
         self.committing.is_some() && self.awaited().is_none()
     }
 
-    /// Whether the stream has some messages of a batch, and gets the others.
+    /// Whether a batch is partly stored.
     pub(in crate::stream) fn is_storing(&self) -> bool {
         let phase = self.committing.as_ref().map(|commit| &commit.phase);
         matches!(phase, Some(Phase::Storing { .. }))
     }
 
-    /// What is to be done on the disk, by whatever thread. What nobody does is done at the next start.
+    /// Takes the jobs that delete staging stores. If one is never run, the next start cleans up.
     pub(in crate::stream) fn take_removals(&mut self) -> Vec<Arc<DiskJob>> {
         std::mem::take(&mut self.removals)
     }
@@ -247,10 +247,10 @@ impl Stream {
                 Published::Staged
             }
             Ok(end) => {
-                // Should the server stop halfway, the stage must be there to go on with.
+                // The staging store must be durable, so that a commit can resume after a crash.
                 let batch = self.atomic.open.get_mut(&id);
                 let sync = batch.map_or(Ok(None), |batch| batch.store.start_sync());
-                // One that failed is found when the batch is committed.
+                // A failed sync is detected when the batch is committed.
                 let phase = Phase::Syncing(sync.unwrap_or_default());
                 self.atomic.committing = Some(Box::new(Commit { message, id, end, phase }));
                 if self.atomic.awaited().is_some() {
@@ -262,7 +262,7 @@ impl Stream {
         }
     }
 
-    /// What stands in the way of any message of a batch.
+    /// The checks common to all messages of atomic and fast batches.
     pub(super) fn check_batch_message(&mut self, message: &Inbound) -> Result<(), ApiError> {
         let storage = self.config.storage;
         if self.config.sealed {
@@ -288,7 +288,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Gives a batch up and tells who listens for that.
+    /// Drops a batch and publishes the advisory.
     fn abandon(&mut self, id: &[u8], reason: Abandoned, now: Timestamp) {
         self.atomic.remove(id);
         self.advise_batch_abandoned(id, reason, now);
@@ -393,7 +393,7 @@ impl Stream {
             }
         };
         let deadline = now.saturating_add(limits.timeout);
-        // The id must not keep the block alive that its message came in.
+        // Copy the id, so that it does not keep the read buffer alive.
         let id = Bytes::copy_from_slice(id);
         self.atomic.open.insert(id, AtomicBatch { last: 0, deadline, store });
         self.atomic.deadline = Some(self.atomic.deadline.map_or(deadline, |d| d.min(deadline)));
@@ -419,8 +419,8 @@ impl Stream {
         self.atomic.deadline = self.atomic.open.values().map(|batch| batch.deadline).min();
     }
 
-    /// Goes on with the batch that is being committed, a bounded part of it: all its messages are checked
-    /// first, then all are stored, or none. Returns what became of it when it is done.
+    /// Does a bounded part of the current commit. All messages are checked before any is stored. Returns the
+    /// outcome once the commit is done.
     pub(in crate::stream) fn commit_part(&mut self, now: Timestamp) -> Option<Published> {
         let mut commit = self.atomic.committing.take()?;
         let mut left = PART_BYTES;
@@ -510,7 +510,7 @@ impl Stream {
         Step::Done(self.refuse(reply, error))
     }
 
-    /// What was staged is durable.
+    /// Starts checking a batch whose staging store is durable.
     fn start_checking(
         &mut self,
         reply: &Bytes,
@@ -533,7 +533,7 @@ impl Stream {
         Ok(Phase::Checking { staged: Box::default(), proposals: Vec::new(), last })
     }
 
-    /// Checks a message of a batch; `None` if something is to be looked for first.
+    /// Checks one message of a batch. `None` if a subject's last message must be looked up first.
     fn check_member(
         &mut self,
         id: &Bytes,
@@ -574,7 +574,7 @@ impl Stream {
         end: End,
         reply: &Bytes,
     ) -> Result<Phase, ApiError> {
-        // Room is asked for once: a batch must not end where the account's limit does.
+        // Check the account's limit once for the whole batch, so that the limit cannot cut it short.
         let (storage, replicas) = (self.config.storage, self.config.num_replicas);
         self.context.resources.account_allows(storage, replicas, staged.bytes())?;
         if let Some(last) = proposals.last_mut() {
@@ -601,14 +601,13 @@ impl Stream {
         }
     }
 
-    /// Stores the rest of a batch that was being committed when the server stopped, from its
-    /// `stage`, and returns how many messages that were. To be called at start when
-    /// [`unfinished_batch`](Stream::unfinished_batch) names a batch. When this is done without an
-    /// error all stages can be deleted: what they had is durable, or was never committed.
+    /// Stores the rest of an interrupted commit from its `stage`, and returns the number of messages stored. Call
+    /// at start if [`unfinished_batch`](Stream::unfinished_batch) returns a batch. On success all staging stores
+    /// can be deleted: their messages are durable or were never committed.
     ///
     /// # Errors
-    /// What keeps the stage from being read or its messages from being stored. The stream then
-    /// ends in a part of a batch, and the stage must stay.
+    /// The stage cannot be read or its messages cannot be stored. The stream then ends with a partial batch, and
+    /// the caller must keep the stage.
     pub fn recover_batch(
         &mut self,
         stage: &mut dyn Store,
@@ -650,7 +649,7 @@ impl Stream {
         Ok(recovered)
     }
 
-    /// Makes of a staged message what its checks made of it before the server stopped.
+    /// Redoes the changes that the checks make to a staged message: counter value and schedule rollup.
     fn complete(&mut self, proposal: &mut Proposal, now: Timestamp) {
         let header = proposal.header.clone();
         let fields = PublishHeaders::parse(&header);
@@ -666,8 +665,8 @@ impl Stream {
         }
     }
 
-    /// The batch of which the stream holds the first messages but not the last: the hash of its
-    /// id, which names its stage, and how many messages are stored.
+    /// The batch whose commit was interrupted, if any: the hash of its id, which names its stage, and the number of
+    /// messages already stored.
     pub fn unfinished_batch(&mut self) -> Option<(String, u64)> {
         if !self.config.allow_atomic || self.config.num_replicas > 1 {
             return None;
@@ -683,7 +682,7 @@ impl Stream {
     }
 }
 
-/// The header of the message that turned out to be the last.
+/// Adds the commit header to the batch's last stored message.
 fn committed_header(header: &[u8]) -> Bytes {
     let mut header = header.to_vec();
     headers::append(&mut header, headers::BATCH_COMMIT, "1");

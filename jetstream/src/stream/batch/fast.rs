@@ -1,4 +1,4 @@
-//! Fast batches: stored as they come, answered now and then (spec 07a §A10).
+//! Fast batches: messages are stored as they arrive and acknowledged at intervals (spec 07a §A10).
 
 use super::MAX_ID_LEN;
 use super::reply::{FastReply, Operation};
@@ -43,7 +43,7 @@ struct FastBatch {
     gap_ok: bool,
     /// It ended, and the final acknowledgement waits for pending messages.
     committing: bool,
-    /// On a follower: where the publisher is told to go on, should this server become the leader.
+    /// On a follower: the reply subject for resuming the batch if this server becomes leader.
     reply: Bytes,
 }
 
@@ -89,14 +89,14 @@ impl FastBatches {
         self.deadline = None;
     }
 
-    /// The leadership has ended: only what the log brings counts from now on.
+    /// Drops uncommitted progress after leadership is lost.
     pub(in crate::stream) fn forget_pending(&mut self) {
         for batch in self.open.values_mut() {
             (batch.last, batch.pending, batch.committing) = (batch.persisted, 0, false);
         }
     }
 
-    /// Forgets the batches that were silent for too long; nobody is told.
+    /// Drops timed-out batches, without an advisory.
     pub(in crate::stream) fn expire(&mut self, now: Timestamp) {
         if self.deadline.is_none_or(|deadline| deadline > now) {
             return;
@@ -120,7 +120,7 @@ impl Drop for FastBatches {
 }
 
 impl FastBatch {
-    /// When nothing is pending, all that was seen is done with.
+    /// With nothing pending, every message seen counts as persisted.
     fn catch_up(&mut self) {
         if self.pending == 0 {
             self.persisted = self.last;
@@ -153,7 +153,7 @@ impl FastBatch {
 }
 
 impl Stream {
-    /// Takes in a message of a fast batch; `fast` is `None` when its reply cannot be read.
+    /// Handles a message of a fast batch; `fast` is `None` if its reply subject is malformed.
     pub(in crate::stream) fn publish_fast(
         &mut self,
         mut message: Inbound,
@@ -185,7 +185,7 @@ impl Stream {
         self.store_fast(message, subject, &fast, now)
     }
 
-    /// Sends a word on a batch, in the order of all answers.
+    /// Sends a flow control message, in order with all other responses.
     fn send_flow(&mut self, reply: &Bytes, payload: Bytes) {
         if !reply.is_empty() {
             self.send_held(Outbound::plain(reply.clone(), payload));
@@ -242,7 +242,7 @@ impl Stream {
             committing: false,
             reply: Bytes::new(),
         };
-        // The id must not keep the block alive that its message came in.
+        // Copy the id, so that it does not keep the read buffer alive.
         self.fast.open.insert(Bytes::copy_from_slice(&fast.id), batch);
         self.fast.deadline = Some(self.fast.deadline.map_or(deadline, |d| d.min(deadline)));
         Ok(())
@@ -281,7 +281,7 @@ impl Stream {
         }
     }
 
-    /// Says how far the batch is, and that messages got lost if the publisher is further.
+    /// Answers a ping with the batch's progress, and reports a gap if the publisher is ahead.
     fn ping_fast(&mut self, message: &Inbound, fast: &FastReply) {
         let open = self.fast.open.len();
         let Some(batch) = self.fast.open.get_mut(&fast.id) else { return };
@@ -302,7 +302,7 @@ impl Stream {
         for answer in answers {
             self.send_flow(&message.reply, answer);
         }
-        // A batch whose end has to wait is still told where it is.
+        // If the final ack must wait, still report the progress.
         if ended
             && !self.commit_fast(&fast.id, &message.reply)
             && let Some(ack) = self.fast.open.get(&fast.id).map(FastBatch::ack)
@@ -311,8 +311,7 @@ impl Stream {
         }
     }
 
-    /// Follows the numbers of a batch up to this message, and its end. Whether the message is to
-    /// be stored.
+    /// Checks the batch sequence for gaps and handles a commit. Returns whether to store the message.
     fn follow_fast(&mut self, message: &Inbound, fast: &FastReply) -> bool {
         let Some(batch) = self.fast.open.get_mut(&fast.id) else { return false };
         if batch.committing {
@@ -359,7 +358,7 @@ impl Stream {
         true
     }
 
-    /// Ends a batch: at once if all of it is stored, else when it is. Whether that was at once.
+    /// Ends a batch now if all of it is stored, else later. Returns whether it ended now.
     fn commit_fast(&mut self, id: &Bytes, reply: &Bytes) -> bool {
         let Some(batch) = self.fast.open.get_mut(id) else { return true };
         batch.committing = true;
@@ -373,7 +372,7 @@ impl Stream {
     }
 
     fn final_ack(&mut self, id: &Bytes, reply: &Bytes, sequence: StreamSequence, count: u64) {
-        // Sent even by streams that acknowledge nothing: it is the last word on the batch.
+        // Sent even with `no_ack`, because it ends the batch.
         let ack = self.ack.ack(sequence, Tail::Batch { id, count });
         self.send_flow(reply, ack);
     }
@@ -416,7 +415,7 @@ impl Stream {
         published
     }
 
-    /// Tells the publisher of a message that is not taken, which may end its batch.
+    /// Reports a refused message to the publisher, which may end its batch.
     fn refuse_fast(&mut self, reply: &Bytes, fast: &FastReply, refusal: Refusal) -> Published {
         let open = self.fast.open.len();
         let (error, duplicate) = match refusal {
@@ -502,7 +501,7 @@ impl Stream {
     }
 }
 
-/// Refuses what this server cannot do, and takes the field off that asks for it.
+/// Checks the required API level and removes that header.
 fn strip_api_level(message: &mut Inbound) -> Result<(), ApiError> {
     if !headers::has_value(&message.header, headers::REQUIRED_API_LEVEL) {
         return Ok(());

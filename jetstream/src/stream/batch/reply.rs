@@ -1,4 +1,4 @@
-//! The reply subject of a fast batch's messages, which tells all about them:
+//! The reply subject of a fast batch message, which carries its batch parameters:
 //! `<prefix>.<id>.<flow>.<gap>.<sequence>.<operation>.$FI`.
 
 use crate::headers;
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 
 const SUFFIX: &[u8] = b".$FI";
-/// How replies start that an import put in place of the publisher's.
+/// The prefix of reply subjects that a service import substitutes for the publisher's.
 const SERVICE_REPLY: &[u8] = b"_R_.";
 /// The interval of acknowledgements for a publisher that does not name one.
 const DEFAULT_FLOW: u16 = 10;
@@ -41,8 +41,8 @@ pub(crate) struct FastReply {
 }
 
 impl FastReply {
-    /// What the reply subject says: `None` when it is not that of a fast batch, `Some(None)` when
-    /// it is but cannot be read. The publisher's own reply counts when an import replaced it.
+    /// Parses the reply subject: `None` if it is not that of a fast batch, `Some(None)` if it is but is malformed.
+    /// Uses the publisher's original reply if an import replaced it.
     pub(crate) fn of(reply: &Bytes, header: &[u8]) -> Option<Option<FastReply>> {
         if reply.ends_with(SUFFIX) && reply.len() > SUFFIX.len() {
             return Some(Self::parse(reply));

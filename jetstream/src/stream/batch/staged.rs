@@ -1,5 +1,5 @@
-//! The checks of messages that are judged before those in front of them are stored
-//! (spec 07a §A9, at commit).
+//! Checks for batch messages, which must account for earlier messages that are not stored yet (spec 07a §A9, at
+//! commit).
 
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::{DiscardPolicy, StreamConfig};
@@ -35,7 +35,7 @@ struct Subject {
 }
 
 impl Staged {
-    /// Whether the last message of the subject that a publisher speaks of was looked for already.
+    /// Whether the last sequence of the publisher's expected subject was already looked up.
     pub(super) fn knows_last(&self, fields: &PublishHeaders<'_>) -> bool {
         given(fields.expected_subject).is_some_and(|subject| self.expected.contains_key(subject))
     }
@@ -152,7 +152,7 @@ impl Stream {
         let Some((expected, subject)) = rules::expected_last_of_subject(fields, subject)? else {
             return Ok(());
         };
-        // What the batch itself writes cannot be expected.
+        // A message cannot expect a last sequence for a subject that the batch has already written.
         if staged.subjects.contains_key(subject) {
             return Err(ErrorKind::StreamWrongLastSequenceConstant.into());
         }
@@ -225,7 +225,7 @@ impl Stream {
     }
 }
 
-/// Unlike for messages of their own, a time to live that cannot be read counts as one.
+/// Unlike for single messages, a malformed TTL counts as a TTL here.
 fn check_ttl(fields: &PublishHeaders<'_>, config: &StreamConfig) -> Result<(), ApiError> {
     let ttl = rules::ttl(fields);
     if !config.allow_msg_ttl && ttl != Ok(MessageTtl::Unset) {

@@ -32,11 +32,11 @@ pub const MAX_METADATA_LEN: usize = 128 * 1024;
 /// Most subjects of a stream. The reference has no such limit, but takes minutes for more: it compares
 /// each with all others.
 pub const MAX_SUBJECTS: usize = 10_000;
-/// Most sources of a stream, which all have to be looked after.
+/// The most sources of a stream. Bounds the work of one turn.
 pub const MAX_SOURCES: usize = 1_000;
-/// Subject transforms that all of its sources together have.
+/// The most subject transforms across all sources.
 pub const MAX_TRANSFORMS: usize = 1_000;
-/// Most tags that say where a stream is to be.
+/// The most placement tags.
 const MAX_TAGS: usize = 1_000;
 /// Most replicas of a stream.
 pub const MAX_REPLICAS: i64 = 5;
@@ -62,7 +62,7 @@ impl StreamLookup for () {
 /// What a configuration is checked against.
 #[derive(Clone, Copy)]
 pub struct ConfigContext<'a> {
-    /// Whether what would be silently changed is an error instead.
+    /// Reject a configuration instead of silently adjusting it.
     pub pedantic: bool,
     /// The server's `limits.duplicate_window` in nanoseconds; 0 for none.
     pub max_duplicate_window: i64,
@@ -110,7 +110,7 @@ impl ConfigContext<'_> {
     }
 }
 
-/// Whether a stream or consumer can have this name, but for its length.
+/// Whether the name is valid for a stream or consumer, ignoring its length.
 pub fn is_valid_asset_name(name: &str) -> bool {
     !name.is_empty() && !name.contains([' ', '\t', '\r', '\n', '\x0c', '.', '*', '>', '\\', '/'])
 }
@@ -184,7 +184,8 @@ fn check_texts(config: &StreamConfig) -> Checked {
     Ok(())
 }
 
-/// That lists have a length that everybody can wait for. `subjects` is how many the stream has already.
+/// Checks the lengths of lists, which bound the cost of validation. `subjects` is the stream's current number of
+/// subjects.
 ///
 /// # Errors
 /// When one is too long.
@@ -286,7 +287,7 @@ fn check_discard_per_subject(config: &StreamConfig) -> Checked {
     )
 }
 
-/// What needs roll-ups allows them.
+/// Enables rollups for a feature that needs them.
 fn allow_rollup(config: &mut StreamConfig, context: &ConfigContext<'_>, refusal: &str) -> Checked {
     if !config.allow_rollup_hdrs {
         require(!context.pedantic, refusal)?;
@@ -358,7 +359,7 @@ fn check_subjects(config: &mut StreamConfig) -> Checked {
     let subjects = Subjects::new(config.subjects.iter().map(String::as_bytes));
     match (broken, subjects.first_collision().map_err(invalid)?) {
         (None, None) => Ok(()),
-        // Of two subjects, the first one has to be in order itself before it is compared.
+        // An error in a subject takes precedence over its overlap with a later one.
         (Some((index, error)), collision) if collision.is_none_or(|(first, _)| index <= first) => {
             Err(error)
         }
@@ -380,7 +381,7 @@ fn check_subject(subject: &str, config: &StreamConfig) -> Checked {
     if config.no_ack { Ok(()) } else { check_reserved(subject) }
 }
 
-/// Acknowledging what the API itself publishes would make it answer itself.
+/// A stream that acknowledged messages on API subjects would send a second response to each request.
 fn check_reserved(subject: &str) -> Checked {
     let within = |space: &str| is_subset_match(subject.as_bytes(), space.as_bytes());
     require(

@@ -60,7 +60,7 @@ fn is_unusable(consumer: &StreamConsumerSource, source: &StreamSource) -> bool {
         || !source.filter_subject.is_empty()
 }
 
-/// What transforms take.
+/// The source filters of the transforms.
 fn sources_of(transforms: &[SubjectTransformConfig]) -> Subjects {
     Subjects::new(transforms.iter().map(|transform| transform.source.as_bytes()))
 }
@@ -114,7 +114,7 @@ fn check_mirror<'a>(
         }
     }
     if let Some(external) = &mirror.external {
-        // An origin elsewhere may bear the name of a stream here: nothing is compared.
+        // An external origin may share its name with a local stream, so skip the comparisons.
         seen.external(external);
         return Ok(());
     }
@@ -182,7 +182,7 @@ fn check_sources<'a>(
 }
 
 fn check_prefixes(seen: &Seen<'_>) -> Checked {
-    // Behind a prefix, a subject has more tokens: only one with a `>` can stand for both.
+    // A prefix adds tokens, so only a subject that ends in `>` can also match its prefixed form.
     let open_ended: Vec<&str> =
         seen.origin_subjects.iter().copied().filter(|subject| subject.ends_with('>')).collect();
     let mut left = MOST_PREFIXED;

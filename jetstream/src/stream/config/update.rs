@@ -36,7 +36,7 @@ pub fn check_update(
         new.deny_purge || !old.deny_purge,
         "stream configuration update can not cancel deny purge",
     )?;
-    // Without its mirror a stream becomes one of its own.
+    // Removing the mirror is allowed, and makes it a regular stream.
     if new.mirror.is_some() && new.mirror != old.mirror {
         return Err(ErrorKind::StreamMirrorNotUpdatable.into());
     }

@@ -99,7 +99,7 @@ impl Stream {
         if applied.is_err()
             && let Some(replica) = &mut self.replica
         {
-            // The last entry comes again.
+            // The caller applies the last entry again.
             batch.messages.pop();
             replica.batch = Some(batch);
         }
@@ -174,7 +174,7 @@ impl Stream {
             })
     }
 
-    /// Cuts off what the store has behind `last`: the log gives it back.
+    /// Truncates the store after `last`. Replaying the log restores those messages.
     fn cut_to(&mut self, last: StreamSequence, now: Timestamp) -> StoreResult<()> {
         if self.last_sequence <= last {
             return Ok(());
@@ -268,7 +268,7 @@ impl Stream {
         Ok(true)
     }
 
-    /// Notes a stored message in its fast batch. Whether it is in one.
+    /// Records a stored message in its fast batch. Returns whether it belongs to one.
     fn register_agreed_fast(&mut self, agreed: &Agreed, now: Timestamp) -> bool {
         if let Some(leader) = self.leader_mut() {
             let Some(fast) = leader.take_fast() else { return false };

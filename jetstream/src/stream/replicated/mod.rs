@@ -105,7 +105,7 @@ pub enum NotApplied {
     Failed(StoreError),
 }
 
-/// What the cluster knows about the state of a replica.
+/// The state of a replica, as the cluster layer sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Standing {
     /// The store is a prefix of the stream without holes, so consumers may read it.
@@ -116,7 +116,7 @@ pub struct Standing {
     pub knows_consumers: bool,
 }
 
-/// What a replica has besides the stream.
+/// The additional state of a replicated stream.
 #[derive(Debug, Default)]
 pub(super) struct Replica {
     /// Committed messages that all replicas refused.
@@ -182,7 +182,7 @@ impl Stream {
         self.settle(now);
     }
 
-    /// The state of the replica as it was last set. An unreplicated stream is always in the best one.
+    /// The state of the replica as last set. For an unreplicated stream, all flags are true.
     pub fn standing(&self) -> Standing {
         let alone = Standing { is_consistent: true, is_current: true, knows_consumers: true };
         self.replica.as_ref().map_or(alone, |replica| replica.standing)

@@ -60,7 +60,7 @@ impl Queued {
     }
 }
 
-/// What only the leader has.
+/// The state that only the leader keeps.
 #[derive(Debug, Default)]
 pub(super) struct Leader {
     /// Changes that the driver has not taken yet.
@@ -208,7 +208,7 @@ impl Stream {
         }
     }
 
-    /// Takes in a message at the leader, or queues it. A follower drops it.
+    /// Handles a message at the leader, or queues it. A follower drops it.
     pub(in crate::stream) fn admit(&mut self, queued: Queued, now: Timestamp) -> Published {
         let Some(leader) = self.leader() else { return Published::OutOfSequence };
         if leader.queue.is_empty() && !self.must_wait(&queued) {

@@ -18,7 +18,7 @@ const REVIEWED_AT_ONCE: usize = 250;
 /// consumer that this server has not heard of yet.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// What the consumers of a stream make of one message.
+/// The consumers' interest in one message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Demand {
     /// The filter of a consumer matches it.
@@ -48,7 +48,7 @@ impl Stream {
         })
     }
 
-    /// Reviews a bounded number of messages. Whether the next part can follow at once.
+    /// Reviews a bounded number of messages. Returns whether the next part can follow at once.
     pub fn review_part(
         &mut self,
         has_consumers: bool,

@@ -1,6 +1,5 @@
-//! What can be read from the messages of an origin's consumer: the place a delivery has in the
-//! origin, and the header by which a stored message tells where it came from
-//! (spec 07a §A11.2, §A11.3; ack replies: spec 07b §B3.2).
+//! Parses deliveries from an origin's consumer: the ack reply subject, and the header that records a stored
+//! message's source (spec 07a §A11.2, §A11.3; ack replies: spec 07b §B3.2).
 
 use crate::positions::SourcePosition;
 use crate::stream::publish_headers::number;
@@ -56,7 +55,7 @@ impl<'a> Delivery<'a> {
     }
 }
 
-/// Whether a message is none of the origin's but its consumer's: a heartbeat, or flow control.
+/// Whether a message is a heartbeat or flow control.
 pub(in crate::stream) fn is_control(header: &[u8], payload: &[u8]) -> bool {
     payload.is_empty() && header.starts_with(b"NATS/1.0 100 ")
 }

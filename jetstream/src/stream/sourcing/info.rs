@@ -1,4 +1,4 @@
-//! What is told of mirrors and sources (spec 07a §A2.1).
+//! The status of mirrors and sources in API responses (spec 07a §A2.1).
 
 use super::link::Link;
 use super::request::Kind;
@@ -8,7 +8,7 @@ use crate::stream::Stream;
 use crate::time::Timestamp;
 use serde::Serialize;
 
-/// How a mirror or source is doing, as responses have it.
+/// The status of a mirror or source.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct StreamSourceInfo {
     /// The origin's name.

@@ -19,14 +19,14 @@ use sublist::transform::SubjectTransform;
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for a consumer that is there already.
 pub(super) const RESET_TIMEOUT: Duration = Duration::from_secs(5);
-/// An origin that is silent for so long is asked anew. Its consumer should be heard of each second.
+/// After this much silence the consumer is requested again. It should send a heartbeat every second.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// Least time between two requests.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 /// How much longer it takes with each failure.
 const BACKOFF: Duration = Duration::from_secs(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(120);
-/// Requests of many streams are spread by so much, on top of as much again.
+/// Each attempt is delayed by this much, plus a random part of it, to spread the requests of many streams.
 pub(super) const JITTER: Duration = Duration::from_millis(100);
 
 /// What a link is doing.
@@ -37,7 +37,7 @@ pub(super) enum Phase {
     /// Waiting to ask.
     Waiting {
         until: Timestamp,
-        /// Where something comes in as soon as a consumer that did not answer is back.
+        /// A subscription that detects the return of a provided consumer that did not answer.
         probe: Option<SubscriptionId>,
     },
     /// Waiting for an answer.
@@ -48,15 +48,15 @@ pub(super) enum Phase {
         requested: Option<Box<ConsumerConfig>>,
         level: Level,
     },
-    /// Taking what comes.
+    /// Receiving deliveries.
     Receiving { deliveries: SubscriptionId },
 }
 
-/// How much of this server's API the origin's server must know: what a request says of that. An older one
-/// refuses, and is asked for less.
+/// The API level that a request requires of the origin's server. An older server refuses, and is asked again with a
+/// lower level.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Level {
-    /// It tells when the origin is another stream than before.
+    /// It supports stream identities, which reveal a recreated origin.
     Identity,
     /// It knows consumers for mirrors and sources.
     Sourcing,
@@ -78,13 +78,13 @@ pub(super) struct Link {
     pub(super) consumer: Bytes,
     /// The last sequence of the origin that was dealt with.
     pub(super) origin_sequence: u64,
-    /// The last sequence of a source that was taken, for what is told of it; 0 before there is one.
+    /// The last source sequence that was accepted, for stream info; 0 before the first.
     pub(super) taken: u64,
     /// Where a source starts next: the sequence to ask for.
     pub(super) next_sequence: u64,
-    /// Which stream of its name the origin is; empty as long as that is not known.
+    /// The origin's stream identity; empty while unknown.
     pub(super) identity: String,
-    /// The origin was found to be another stream than before, and nothing of it was taken yet.
+    /// The origin was recreated, and no new consumer is set up yet.
     pub(super) is_recreated: bool,
     /// The last delivery of the consumer.
     pub(super) delivered: u64,
@@ -95,7 +95,7 @@ pub(super) struct Link {
     last_request: Option<Timestamp>,
     failures: u32,
     pub(super) error: Option<ApiError>,
-    /// Whether it was told that the mirror has caught up.
+    /// Whether `MirrorCaughtUp` has been emitted.
     pub(super) has_caught_up: bool,
 }
 
@@ -148,7 +148,7 @@ impl Link {
         self.phase = Phase::Waiting { until, probe: None };
     }
 
-    /// Goes on behind a message of the origin.
+    /// Resumes after this position in the origin.
     pub(super) fn go_on_after(&mut self, position: SourcePosition) {
         self.origin_sequence = position.sequence;
         self.taken = position.sequence;
@@ -156,7 +156,7 @@ impl Link {
         self.identity = position.identity;
     }
 
-    /// The origin is another stream than before: all of it is new.
+    /// Restarts from the beginning, because the origin was recreated.
     pub(super) fn start_anew(&mut self) {
         self.go_on_after(SourcePosition::default());
         self.delivered = 0;
@@ -177,7 +177,7 @@ impl Link {
         }
     }
 
-    /// The origin's consumer is there: it need not be left in peace any longer.
+    /// Resets the backoff, because the origin's consumer is back.
     pub(super) fn is_heard_of(&mut self) {
         self.failures = 0;
     }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 /// A mirror this many messages behind may answer for its origin.
 const CAUGHT_UP: u64 = 10;
 
-/// The header of an origin's message without what its publisher asked of the origin alone.
+/// Removes the `Nats-Expected-` and `Nats-Batch-` headers, which applied only to the origin.
 pub(super) fn stripped(header: &Bytes) -> Bytes {
     let has = |prefix: &str| memchr::memmem::find(header, prefix.as_bytes()).is_some();
     if !has("Nats-Expected-") && !has("Nats-Batch-") {

@@ -30,7 +30,7 @@ pub(super) use delivery::is_control;
 use link::{Link, Phase};
 use request::Kind;
 
-/// Links that are looked after in one turn: each may ask for a consumer.
+/// The most links serviced in one turn, since each may request a consumer.
 const MOST_AT_ONCE: usize = 16;
 
 /// The links of a stream: that of its mirror, or those of its sources in the order of the
@@ -105,8 +105,8 @@ impl Stream {
         self.sourcing.links.clear();
     }
 
-    /// Asks the origins to delete the consumers that were made for this stream. Should a request
-    /// get lost, they go for lack of interest.
+    /// Asks the origins to delete the consumers created for this stream. If a request is lost, the consumer expires
+    /// through inactivity.
     pub(super) fn delete_sourcing_consumers(&mut self) {
         for (source, name) in self.own_consumers(&self.config) {
             self.send_now(Outbound::plain(request::delete_subject(&source, &name), ""));
@@ -188,7 +188,7 @@ impl Stream {
         }
     }
 
-    /// Starts over with a link, as soon as that may be.
+    /// Disconnects a link and schedules its next attempt.
     fn retry(&mut self, number: usize, now: Timestamp) {
         self.disconnect(number);
         let jitter = self.random.duration(link::JITTER);
@@ -197,7 +197,8 @@ impl Stream {
         }
     }
 
-    /// Listens for a consumer that was provided and did not answer: it may be back before it is asked again.
+    /// Subscribes to the deliver subject of a provided consumer that did not answer, to notice its return before
+    /// the next attempt.
     fn probe(&mut self, number: usize) {
         let id = self.sourcing.subscription();
         let Some(link) = self.sourcing.link_mut(number) else { return };
@@ -210,7 +211,7 @@ impl Stream {
         }
     }
 
-    /// Does what has fallen due.
+    /// Runs the link timers that are due.
     pub(super) fn tick_sourcing(&mut self, now: Timestamp) {
         let mut left = MOST_AT_ONCE;
         for number in 0..self.sourcing.links.len() {
@@ -237,8 +238,7 @@ impl Stream {
         }
     }
 
-    /// Takes in a message that came in on a subscription of this stream. What came in on one that
-    /// was dropped is passed over.
+    /// Handles a message on one of this stream's subscriptions. Messages on dropped subscriptions are ignored.
     pub fn received(&mut self, id: SubscriptionId, message: Inbound, now: Timestamp) {
         if self.is_replicated() {
             self.admit(Queued { message, link: Some(id) }, now);
@@ -248,7 +248,7 @@ impl Stream {
         self.settle(now);
     }
 
-    /// Whether a message on a subscription is one of the origin's, and no answer, heartbeat or flow control.
+    /// Whether the message is a stream message from the origin, not an API response, heartbeat or flow control.
     pub(super) fn is_delivery(&self, id: SubscriptionId, message: &Inbound) -> bool {
         let link = self.sourcing.links.iter().find(|link| link.subscription() == Some(id));
         link.is_some_and(|link| matches!(link.phase, Phase::Receiving { .. }))
@@ -289,8 +289,7 @@ impl Stream {
         }
     }
 
-    /// Answers a consumer that wants to know how far we are, and finds out from heartbeats when
-    /// deliveries got lost.
+    /// Answers flow control, and uses heartbeats to detect lost deliveries.
     fn control(&mut self, number: usize, message: &Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         if !message.reply.is_empty() {

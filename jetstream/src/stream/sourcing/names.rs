@@ -29,7 +29,7 @@ fn origin_name(name: &str, external: Option<&ExternalStream>) -> String {
     }
 }
 
-/// How streams before subject filters were told apart named a source in their messages.
+/// The source name in the headers of older servers, which did not include filters.
 pub(crate) fn old_origin_name(source: &StreamSource) -> String {
     origin_name(&source.name, source.external.as_ref())
 }
@@ -38,8 +38,8 @@ fn or_all(subject: &str) -> &str {
     if subject.is_empty() { ">" } else { subject }
 }
 
-/// The name that tells a source from the stream's others: origin, filters and destinations. It is
-/// also the header of its messages, but for sequence and subject.
+/// The name that identifies a source within its stream: origin, filters and destinations. `Nats-Stream-Source` adds
+/// sequence and subject to it.
 pub fn index_name(source: &StreamSource) -> String {
     let mut name = origin_name(&source.name, source.external.as_ref());
     if let Some(consumer) = &source.consumer {

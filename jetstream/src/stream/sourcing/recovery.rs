@@ -1,4 +1,4 @@
-//! Where sources go on after a restart (spec 07a §A11.4).
+//! Where sources resume after a restart (spec 07a §A11.4).
 
 use super::delivery::{StoredFrom, read_source_header};
 use super::names::old_origin_name;
@@ -26,8 +26,8 @@ fn stored_subjects(source: &StreamSource) -> Vec<Vec<u8>> {
 }
 
 impl Stream {
-    /// Has the links of these numbers go on after the newest message of their source. The store remembers
-    /// most; for the others, messages are looked at from the last one backwards until all are found.
+    /// Resumes the `wanted` links after the newest stored message from their source. The store remembers most
+    /// positions; the rest are found by scanning backwards from the last message.
     pub(super) fn recover_positions(&mut self, mut wanted: Vec<usize>) {
         if wanted.is_empty() {
             return;

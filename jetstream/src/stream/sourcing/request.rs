@@ -154,8 +154,7 @@ pub(super) fn create_body(origin: &str, config: &ConsumerConfig) -> Bytes {
     gojson::to_vec(&request).unwrap_or_default().into()
 }
 
-/// A suffix for a consumer whose name must not be taken on a server that does not know it is the
-/// same again.
+/// A random suffix for the consumer's name, for old servers that cannot recreate a consumer under the same name.
 pub(super) fn unique_suffix(random: &mut Random) -> String {
     (0..8).map(|_| digit(random.next() >> 7)).collect()
 }

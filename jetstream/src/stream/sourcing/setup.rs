@@ -1,4 +1,4 @@
-//! Asking an origin for a consumer, and what its answer leads to (spec 07a §A11.1, §A11.2).
+//! Requesting a consumer from an origin, and handling the response (spec 07a §A11.1, §A11.2).
 
 use super::link::{ANSWER_TIMEOUT, Level, Phase, RESET_TIMEOUT};
 use super::names;
@@ -101,7 +101,7 @@ impl Stream {
         request::set_filters(&mut config, source);
         let (mut start_sequence, mut start_time) = (0, None);
         match link.kind {
-            // What was mirrored before goes on; a start that is asked for is for new mirrors.
+            // An existing mirror resumes; a configured start applies only to a new one.
             Kind::Mirror if state.messages > 0 || !state.first_seq.is_zero() => {
                 start_sequence = state.last_seq.next().get();
             }
@@ -165,7 +165,7 @@ impl Stream {
         }
     }
 
-    /// Notes which stream the origin is. One that was made anew is taken from its start.
+    /// Records the origin's identity. A recreated origin is sourced from its start.
     fn note_identity(&mut self, number: usize, identity: &[u8]) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         let was_known = !identity.is_empty() && !link.identity.is_empty();
@@ -185,8 +185,8 @@ impl Stream {
         }
     }
 
-    /// The origin does not give us a consumer: one that is another stream than before is asked for all it
-    /// has, one whose server is older for less, others are asked again later.
+    /// Handles a refused request: restarts from the beginning if the origin was recreated, lowers the API level for
+    /// an older server, and otherwise retries later.
     fn refused(
         &mut self,
         number: usize,
@@ -212,7 +212,7 @@ impl Stream {
                 }
                 (Level::Sourcing, Some(mut requested)) => {
                     requested.sourcing = false;
-                    // Such a server does not know that the consumer is the same again.
+                    // Such a server cannot recreate a consumer under the same name.
                     requested.name.push('_');
                     requested.name.push_str(&request::unique_suffix(&mut self.random));
                     return self.send_request(number, Some(requested), Level::Any, now);
@@ -287,8 +287,8 @@ impl Stream {
         };
     }
 
-    /// Has a mirror start where its consumer does: what the origin delivered before, or no longer
-    /// has, takes up sequences without messages.
+    /// Advances a mirror to where its consumer starts, skipping the sequences that the origin has already delivered
+    /// or no longer has.
     fn start_mirror_at(&mut self, delivered: u64, now: Timestamp) -> crate::error::StoreResult<()> {
         let state = self.store.fast_state();
         let last = state.last_seq.get();
