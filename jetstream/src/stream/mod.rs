@@ -505,7 +505,7 @@ impl Stream {
     /// The binary state for replication (spec 06 §9.2).
     ///
     /// # Errors
-    /// Those of the store.
+    /// Any store error.
     pub fn encoded_state(&mut self, failed: u64) -> StoreResult<Vec<u8>> {
         self.store.encoded_state(failed)
     }
@@ -538,7 +538,7 @@ impl Stream {
     /// Stops the stream and closes the store. Open batches are dropped. Returns a job for any remaining disk work.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Any store error.
     pub fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         // A batch that has begun to be stored is stored as a whole.
         while self.atomic.is_storing() {
@@ -557,7 +557,7 @@ impl Stream {
     /// to delete their consumers. Returns a job for any remaining disk work.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Any store error.
     pub fn start_delete(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         if self.leads() {
             self.advise(Action::Delete, now);

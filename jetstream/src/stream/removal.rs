@@ -95,7 +95,7 @@ impl Stream {
     /// Removes one message; false when there was none.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Any store error.
     pub fn remove(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<bool> {
         let removed = self.store.remove(sequence);
         self.settle(now);
@@ -156,7 +156,7 @@ impl Stream {
     /// long, it is put off as in [`has_rollup`](Stream::has_rollup).
     ///
     /// # Errors
-    /// Those of the store.
+    /// Any store error.
     pub fn purge_all(&mut self, now: Timestamp) -> StoreResult<()> {
         let below = self.last_sequence.next();
         let request = PurgeRequest { filter: SubjectFilter::All, below, keep: 0 };

@@ -97,7 +97,7 @@ impl Stream {
     /// another consumer needs it. Returns whether it was removed.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Any store error.
     pub fn acknowledged(
         &mut self,
         sequence: StreamSequence,
@@ -122,7 +122,7 @@ impl Stream {
     /// All consumers have acknowledged this message: it is removed. Returns whether it was there.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Any store error.
     pub fn acknowledged_by_all(
         &mut self,
         sequence: StreamSequence,
@@ -151,7 +151,7 @@ impl Stream {
     /// one below every ack floor may still be needed after its last delivery.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Any store error.
     pub fn remove_unneeded(
         &mut self,
         consumers: &[&dyn ConsumerView],

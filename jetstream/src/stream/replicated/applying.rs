@@ -355,7 +355,7 @@ impl Stream {
     /// The state for a snapshot of the RAFT group (spec 08b §8).
     ///
     /// # Errors
-    /// Those of the store.
+    /// Any store error.
     pub fn agreed_state(&mut self) -> StoreResult<Vec<u8>> {
         let failed = self.replica.as_ref().map_or(0, |replica| replica.failed);
         self.store.encoded_state(failed)
@@ -365,7 +365,7 @@ impl Stream {
     /// the store's last one must come from the leader ([`Stream::fill`]).
     ///
     /// # Errors
-    /// Those of the store.
+    /// Any store error.
     pub fn follow_snapshot(&mut self, state: &ReplicatedState, now: Timestamp) -> StoreResult<()> {
         if let Some(replica) = &mut self.replica {
             replica.batch = None;
@@ -430,7 +430,7 @@ impl Stream {
     /// Puts back those messages of a catch-up that are lost; returns how many.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Any store error.
     pub fn restore_lost(&mut self, messages: &[Agreed]) -> StoreResult<u64> {
         let mut restored = Vec::new();
         for Agreed { after, timestamp, subject, header, payload, .. } in messages {
