@@ -1,4 +1,4 @@
-//! What clients say about messages they got (spec 07b §B4).
+//! Acknowledgements: ACK, NAK, TERM, progress and next (spec 07b §B4).
 
 use super::advisory::{AboutDelivery, Event};
 use super::subjects::AckInfo;
@@ -16,12 +16,12 @@ const PROGRESS: &[u8] = b"+WPI";
 const NAK_OPTIONS: [(&str, Kind); 1] =
     [("delay", Kind::Integer("time.Duration", i64::MIN, i64::MAX))];
 
-/// Why the server terminates messages itself.
+/// The reason given when the server itself terminates a message.
 pub(super) const DELETED_BY_LIMITS: &str = "Message deleted by stream limits";
 /// As [`DELETED_BY_LIMITS`], for one message that was removed.
 pub(super) const UNACKED_DELETED: &str = "Unacknowledged message was deleted";
 
-/// A delivery as the subject of its acknowledgement names it.
+/// The delivery that an ack subject identifies.
 #[derive(Clone, Copy)]
 pub(super) struct Named {
     pub(super) stream: StreamSequence,
@@ -40,8 +40,8 @@ impl Named {
 }
 
 impl Consumer {
-    /// A client answered a message: `subject` is the message's reply subject, `reply` where the
-    /// client wants a confirmation, empty for none. Headers are left out of `payload`.
+    /// Handles an acknowledgement of any kind. `subject` is the message's reply subject; `reply` is where the
+    /// client wants a confirmation, or empty. `payload` excludes headers.
     pub fn ack(&mut self, turn: &mut Turn<'_>, subject: &[u8], reply: &[u8], payload: &[u8]) {
         if self.closed {
             return;
@@ -87,7 +87,7 @@ impl Consumer {
     /// Takes an acknowledgement; returns whether it may be confirmed.
     pub(super) fn acknowledge(&mut self, turn: &mut Turn<'_>, named: Named, sample: bool) -> bool {
         let Named { stream, consumer, .. } = named;
-        // Consumers with flow control are told of deliveries, and may hear of them late.
+        // Flow control acknowledges the last delivery that the client has seen, which may arrive late.
         if stream >= self.progress.next_stream && !self.config().flow_control {
             let last = turn.store.fast_state().last_seq;
             if stream > last {
@@ -165,7 +165,7 @@ impl Consumer {
         }
     }
 
-    /// The client is still at work.
+    /// Handles `+WPI`: restarts the ack wait.
     fn progress_update(&mut self, stream: StreamSequence, now: Timestamp) {
         if !self.is_parked(stream)
             && let Some(pending) = self.progress.pending.get_mut(&stream)
@@ -176,7 +176,7 @@ impl Consumer {
         }
     }
 
-    /// The client wants the message again, at once or later.
+    /// Handles `-NAK`: redelivers the message, now or after a delay.
     fn nak(&mut self, named: Named, argument: &[u8], now: Timestamp) {
         let Named { stream, consumer, .. } = named;
         let is_known = consumer > self.progress.floor.consumer
@@ -213,7 +213,7 @@ impl Consumer {
         let count = self.progress.redeliveries(stream).saturating_add(1);
         let ack_wait = self.config().ack_wait;
         let Some(pending) = self.progress.pending.get_mut(&stream) else { return };
-        // Then it expires, by the usual wait, when the delay has passed.
+        // Shift the timestamp so that the ack wait expires after the delay.
         let nanos = now.nanos().saturating_sub(ack_wait).saturating_add(delay);
         // Time 0 would mark it as held.
         pending.timestamp = Timestamp::from_nanos(if nanos == 0 { 1 } else { nanos });
@@ -222,7 +222,7 @@ impl Consumer {
         self.expect_ack(stream, timestamp);
     }
 
-    /// The message is not to be delivered any more; returns whether that may be confirmed.
+    /// Handles `+TERM`: stops redelivery. Returns whether it may be confirmed.
     fn terminate(&mut self, turn: &mut Turn<'_>, named: Named, reason: String) -> bool {
         let is_confirmed = self.acknowledge(turn, named, false);
         self.advise(Event::Terminated { delivery: named.about(), reason }, turn.now);
@@ -265,7 +265,7 @@ impl Consumer {
         self.advise(Event::Terminated { delivery, reason: reason.to_owned() }, turn.now);
     }
 
-    /// An answer to flow control came, for consumers that are acknowledged by it.
+    /// Treats a flow control reply as an acknowledgement, for that ack policy.
     pub(super) fn acknowledge_by_flow_control(
         &mut self,
         turn: &mut Turn<'_>,

@@ -1,7 +1,6 @@
-//! What a consumer tells those who watch it (spec 07c §C8).
+//! Consumer advisories (spec 07c §C8).
 //!
-//! Mostly nobody listens: so an advisory is kept as it came about, and becomes JSON only when its
-//! driver has found an interested subscriber.
+//! Most advisories have no subscriber, so they are encoded as JSON only once the driver has found interest.
 
 use crate::config::ConsumerConfig;
 use crate::gojson;
@@ -40,14 +39,14 @@ pub enum Event {
     Created,
     /// It was deleted.
     Deleted,
-    /// It rests, or goes on.
+    /// It was paused or resumed.
     Pause {
-        /// Whether it rests now.
+        /// Whether it is paused now.
         paused: bool,
         /// Until when.
         until: DateTime,
     },
-    /// A client became the only one that gets messages.
+    /// A client was pinned.
     Pinned {
         /// The account.
         account: String,
@@ -56,7 +55,7 @@ pub enum Event {
         /// The id given to the client.
         id: String,
     },
-    /// A client is no longer the only one.
+    /// A client was unpinned.
     Unpinned {
         /// The account.
         account: String,
@@ -65,16 +64,16 @@ pub enum Event {
         /// `admin` or `timeout`.
         reason: &'static str,
     },
-    /// A message is not delivered any more.
+    /// A message reached `max_deliver`.
     MaxDeliver {
         /// The message.
         stream_seq: u64,
         /// How often it was delivered.
         deliveries: u64,
     },
-    /// A client wants a message again.
+    /// A client sent a NAK.
     Nak(AboutDelivery),
-    /// A message is not to be delivered any more.
+    /// A message was terminated.
     Terminated {
         /// The delivery.
         delivery: AboutDelivery,
@@ -96,7 +95,7 @@ impl Event {
         Event::Pause { paused: is_after(until, now), until }
     }
 
-    /// Where it is published, without the names at the end; and its type, without the beginning.
+    /// The middle part of the advisory's subject, and its type without the common prefix.
     fn names(&self) -> (&'static str, &'static str) {
         match self {
             Event::Created => ("ADVISORY.CONSUMER.CREATED", "advisory.v1.consumer_action"),
@@ -120,7 +119,7 @@ impl Event {
     }
 }
 
-/// Whether a moment lies in the future. No time at all never does.
+/// Whether `moment` is in the future. The zero time never is.
 pub(super) fn is_after(moment: DateTime, now: Timestamp) -> bool {
     !moment.is_zero() && moment.to_timestamp() > now
 }
@@ -131,7 +130,7 @@ impl Advisory {
         format!("$JS.EVENT.{}.{}.{}", self.event.names().0, self.stream, self.consumer)
     }
 
-    /// Its JSON. `id` is to be different for each.
+    /// Encodes the advisory as JSON. `id` must be unique.
     pub fn to_json(&self, id: &str, domain: Option<&str>) -> Vec<u8> {
         let domain = domain.filter(|domain| !domain.is_empty());
         // Texts and numbers always have a JSON form.

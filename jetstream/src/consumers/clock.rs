@@ -1,6 +1,5 @@
-//! What a consumer does when the wall clock is set: everything that runs moves along, so that requests,
-//! heartbeats and waits for acknowledgements last as long as they should. Only the end of a rest
-//! (`pause_until`) is a time of day and stays what it is.
+//! Handles steps of the wall clock: all timers are shifted, so that requests, heartbeats and ack waits keep their
+//! duration. Only `pause_until` is an absolute time and stays.
 
 use super::subject_order::NEVER_DELIVERED;
 use super::{Consumer, Mode};

@@ -1,12 +1,10 @@
-//! Acknowledgements that clients want confirmed, and that wait until the state is written.
+//! Ack confirmations that wait for the consumer's state to be written.
 //!
-//! Invariant: what is held came before the next write is started, what is being written before the
-//! one under way was.
+//! Invariant: acks in `writing` arrived before the current write started; those in `later` wait for the next write.
 
 use bytes::Bytes;
 
-/// The reply subjects that wait. There are at most as many as acknowledgements came in while one
-/// write was under way, which whoever drives the consumer bounds.
+/// The waiting reply subjects. Bounded by the acks that arrive during one write, which the driver limits.
 #[derive(Debug, Default)]
 pub(super) struct Confirmations(Option<Box<Held>>);
 
@@ -29,7 +27,7 @@ impl Confirmations {
         }
     }
 
-    /// The write has ended: what can be confirmed. After a failed one, all of it waits for the next.
+    /// Returns the reply subjects to confirm after a write. If it failed, they all wait for the next.
     pub fn end_write(&mut self, written: bool) -> Vec<Bytes> {
         let Some(held) = &mut self.0 else { return Vec::new() };
         if !written {

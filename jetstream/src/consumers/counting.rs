@@ -1,9 +1,9 @@
-//! How much a consumer has to deliver (spec 07b §B11). Where a stream holds much, counting that by subjects
-//! takes long: the driver has it done by whatever thread.
+//! Counting a consumer's pending messages (spec 07b §B11). Counting by subject is slow in a large stream, so the
+//! driver runs it on another thread.
 //!
-//! After a change that the consumer cannot follow, [`Consumer::is_uncounted`] says that messages are to be
-//! counted anew; [`Consumer::take_count`] takes the outcome. What a request is to be answered with is counted
-//! before it is carried out: [`Consumer::prepare_count`].
+//! After a change that cannot be tracked incrementally, [`Consumer::is_uncounted`] asks for a recount and
+//! [`Consumer::take_count`] takes the result. A count needed for an API response is computed before the request is
+//! applied: [`Consumer::prepare_count`].
 
 use super::start::MAX_START;
 use super::{Consumer, Turn};
@@ -22,7 +22,7 @@ pub struct Count {
     last_per_subject: bool,
 }
 
-/// How many there are.
+/// The result of a count.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Counted {
     count: Count,
@@ -36,7 +36,7 @@ impl Count {
         Counted { count: self, pending }
     }
 
-    /// Counts for several consumers, which mostly want the same where they are many.
+    /// Counts for several consumers, reusing the result for consecutive identical counts.
     pub fn all(wanted: Vec<(u64, Count)>, store: &mut dyn Store) -> Vec<(u64, Counted)> {
         let mut all: Vec<(u64, Counted)> = Vec::with_capacity(wanted.len());
         for (consumer, count) in wanted {
@@ -60,23 +60,23 @@ impl Consumer {
         Count { from, filter: self.filter.clone(), last_per_subject }
     }
 
-    /// Whether it does not know how much there is to deliver.
+    /// Whether `num_pending` must be recounted.
     pub fn is_uncounted(&self) -> bool {
         self.uncounted && !self.closed
     }
 
-    /// What is to be counted for it.
+    /// The count that the driver should run, if any.
     pub fn wanted_count(&self) -> Option<Count> {
         self.is_uncounted().then(|| self.count_from(self.progress.next_stream))
     }
 
-    /// Takes what was counted for it.
+    /// Applies the result of a count.
     pub fn take_count(&mut self, counted: Counted) {
         self.uncounted = false;
         self.set_pending(counted.pending);
     }
 
-    /// What it has to count when it gets this configuration, if its filters change.
+    /// The count needed for an update to `config`, if that changes the filters.
     pub fn count_of_update(&self, config: &ConsumerConfig) -> Option<Count> {
         let filter = SubjectFilter::any(config.filters());
         if filter == self.filter {
@@ -87,18 +87,18 @@ impl Consumer {
         Some(Count { filter, ..self.count_from(from) })
     }
 
-    /// What it has to count when it starts anew at a message.
+    /// The count needed for a reset to `sequence`.
     pub fn count_of_reset(&self, sequence: Option<StreamSequence>) -> Count {
         self.count_from(self.restart(sequence))
     }
 
-    /// The first message when it starts anew.
+    /// The first sequence to deliver after a reset.
     pub(super) fn restart(&self, sequence: Option<StreamSequence>) -> StreamSequence {
         let first = sequence.unwrap_or_else(|| self.progress.floor.stream.next());
         first.clamp(StreamSequence::new(1), MAX_START)
     }
 
-    /// Takes what the next change would count, until that is done.
+    /// Supplies the count for the next update or reset in advance; `None` clears it.
     pub fn prepare_count(&mut self, counted: Option<Counted>) {
         self.prepared = counted.map(Box::new);
     }
@@ -140,7 +140,7 @@ impl Consumer {
         }
     }
 
-    /// Deliveries that are looked at when messages are gone.
+    /// The number of pending and redelivered entries, which must be checked when messages are removed.
     pub fn deliveries_under_way(&self) -> usize {
         self.progress.pending.len() + self.progress.redelivered.len()
     }

@@ -268,7 +268,7 @@ impl Consumer {
         let failure = letters.unsettled.get(&sequence)?;
         let original = message.header();
         let mut header = headers::without_status(original).unwrap_or_else(|| original.to_vec());
-        // These were orders to the first stream: expectations, rollups, batches, schedules, TTLs.
+        // These headers were instructions to the first stream: expectations, rollups, batches, schedules, TTLs.
         headers::remove_with_prefix(&mut header, "Nats-");
         let (stream, consumer, time) = (self.stream(), self.name(), message.timestamp());
         // The time tells apart the messages of streams that had the same name.

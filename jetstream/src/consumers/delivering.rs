@@ -1,7 +1,6 @@
 //! Which message is next, and sending it (spec 07b §B3).
 //!
-//! A message is looked at first and counted only once it is known that it can go: until then
-//! nothing has changed, and nothing must be taken back.
+//! A message is counted as delivered only once it is certain to be sent, so nothing ever has to be rolled back.
 
 use super::subject_order::NEVER_DELIVERED;
 use super::waiting::Served;
@@ -65,14 +64,13 @@ struct Candidate {
 /// Why nothing can be delivered now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stall {
-    /// There is nothing, or nobody to give it to.
+    /// There is no message, or no receiver.
     Idle,
     /// Too many messages are not acknowledged.
     MaxAckPending,
-    /// The message must wait for its moment.
+    /// The rate limit or replay pace delays the message.
     Paced,
-    /// The message must be durable first: were it lost, another one would get its sequence, and
-    /// pass for delivered.
+    /// The message is not durable yet. If it were lost, another would get its sequence and count as delivered.
     NotDurable,
 }
 
@@ -382,7 +380,7 @@ impl Consumer {
         Stall::Idle
     }
 
-    /// Waits until something changes.
+    /// Stops delivering until the cause of the stall changes.
     fn stall(&mut self, turn: &mut Turn<'_>, stall: Stall) {
         if stall == Stall::NotDurable {
             self.awaits_commit = true;
@@ -413,7 +411,7 @@ fn ack_reply(prefix: &str, info: &super::subjects::AckInfo, buffer: &mut BytesMu
     // Five numbers of at most 20 digits, and dots.
     let needed = prefix.len() + 5 * 21;
     if buffer.capacity() < needed {
-        // A call that delivers a single message makes no more than that takes.
+        // The first buffer fits exactly one subject, since a call may deliver only one message.
         let is_first = buffer.capacity() == 0;
         let len = if is_first { needed } else { REPLY_BUFFER_LEN.max(needed) };
         *buffer = BytesMut::with_capacity(len);

@@ -7,8 +7,7 @@ use crate::message::StoredMessage;
 use crate::types::StreamSequence;
 use bytes::Bytes;
 
-/// An order to the driver; orders are given, and to be carried out, in the order in which they
-/// came about.
+/// An instruction to the driver. Effects must be carried out in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum ConsumerEffect {
@@ -31,27 +30,27 @@ pub enum ConsumerEffect {
     DeadLetterReplies(Option<String>),
     /// Publish an advisory, if anybody listens.
     Advisory(Box<Advisory>),
-    /// These messages are acknowledged: a stream that keeps only what is needed may remove those
-    /// that no other consumer needs. Only given for such streams.
+    /// These messages are acknowledged, so the stream may remove those that no other consumer needs. Only emitted
+    /// for interest and work-queue streams.
     Acked {
         /// The first of them.
         first: StreamSequence,
         /// The last of them.
         last: StreamSequence,
     },
-    /// The consumer's interest changed: a stream that keeps only what is needed looks again at
-    /// its messages from here on. Only given for such streams.
+    /// The consumer's filters changed, so the stream must recheck which messages are needed. Only emitted for
+    /// interest streams.
     InterestChanged {
         /// The first message to look at.
         from: StreamSequence,
     },
-    /// Have the servers agree on this. What follows waits for it.
+    /// Propose this operation to the RAFT group. Later effects wait until it is committed.
     Propose(ConsumerOp),
-    /// Nobody used the consumer for too long: delete it.
+    /// The inactive threshold has passed: delete the consumer.
     Delete,
-    /// Something an operator should read in the log.
+    /// A warning for the log.
     Warn(String),
-    /// Something an operator should read in the log as an error.
+    /// An error for the log.
     Error(String),
 }
 

@@ -1,8 +1,7 @@
-//! The window of a push consumer whose client confirms that it keeps up (spec 07b §B3.5).
+//! The flow control window of a push consumer (spec 07b §B3.5).
 //!
-//! Bytes that were sent are outstanding until the client answers a request. A request is sent
-//! when half of the window is outstanding; delivery rests when all of it is. Each answer makes
-//! the window twice as large, up to its limit.
+//! Sent bytes are outstanding until the client answers a flow control request. A request is sent when half the
+//! window is outstanding, and delivery stalls when all of it is. Each answer doubles the window, up to its limit.
 
 use bytes::Bytes;
 
@@ -34,7 +33,7 @@ impl FlowControl {
         FlowControl { window: FIRST_WINDOW, outstanding: 0, request: None }
     }
 
-    /// Whether delivery must rest.
+    /// Whether delivery must stall.
     pub(super) fn is_stalled(&self) -> bool {
         self.outstanding > self.window
     }

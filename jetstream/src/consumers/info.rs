@@ -1,4 +1,4 @@
-//! What a consumer tells about itself (spec 07b §B1.3).
+//! Consumer info for the API (spec 07b §B1.3).
 
 use super::{Consumer, Mode, Turn};
 use crate::api::responses::ClusterInfo;
@@ -46,13 +46,13 @@ pub struct ConsumerInfo {
     /// Whether anybody listens on its deliver subject.
     #[serde(skip_serializing_if = "is_false")]
     pub push_bound: bool,
-    /// Whether it rests.
+    /// Whether it is paused.
     #[serde(skip_serializing_if = "is_false")]
     pub paused: bool,
-    /// For how long, in nanoseconds.
+    /// The remaining pause, in nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pause_remaining: Option<u64>,
-    /// When this was told.
+    /// When this info was collected.
     #[serde(rename = "ts")]
     pub timestamp: Timestamp,
     /// Its first priority group.
@@ -87,7 +87,7 @@ pub struct SequenceInfo {
     /// The position.
     #[serde(flatten)]
     pub sequence: SequencePair,
-    /// When something last happened to it.
+    /// The time of the last delivery or acknowledgement.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_active: Option<Timestamp>,
 }
@@ -104,11 +104,11 @@ pub struct PriorityGroupInfo {
     pub pinned_ts: Timestamp,
 }
 
-/// The answer to a request to start anew.
+/// The response to a reset request.
 pub(super) enum ResetResponse {
     /// It starts at `sequence`.
     Done { info: Box<ConsumerInfo>, sequence: StreamSequence },
-    /// It does not.
+    /// The reset was refused.
     Refused(ApiError),
 }
 
@@ -132,8 +132,7 @@ impl Serialize for ResetResponse {
 }
 
 impl Consumer {
-    /// What the consumer tells about itself now. Requests that are over end on the way, and a
-    /// count of pending messages that cannot be is set right.
+    /// The consumer's current info. Also ends expired pull requests and corrects an impossible pending count.
     pub fn info(&mut self, turn: &mut Turn<'_>) -> ConsumerInfo {
         self.limit_num_pending(turn);
         self.check_waiting(turn.interest, turn.now, false);
@@ -141,7 +140,7 @@ impl Consumer {
         let delivered = self.progress.delivered();
         let (mut delivered, mut ack_floor) = (delivered, self.progress.floor);
         if let Ok(state) = self.store.state() {
-            // What is recorded counts: the next message may be far behind the last delivery.
+            // Use the recorded state: the next sequence may be far beyond the last delivery.
             if self.store.has_state() {
                 delivered = state.delivered;
             }
@@ -154,7 +153,7 @@ impl Consumer {
         }
         let remaining = self.pause_remaining(turn.now);
         let is_redelivered = |count: &&i64| **count > 0;
-        // Where nothing is delivered again, the count would only tell what was given up.
+        // Without redeliveries, the count would only show messages that reached `max_deliver`.
         let num_redelivered = if config.max_deliver == 1 {
             0
         } else if let Some(state) = agreed {
@@ -202,7 +201,7 @@ impl Consumer {
         self.config().priority_groups.first().map(describe).into_iter().collect()
     }
 
-    /// There cannot be more to deliver than there is.
+    /// Caps `num_pending` at the number of messages that the stream can still deliver.
     fn limit_num_pending(&mut self, turn: &Turn<'_>) {
         let state = turn.store.fast_state();
         let next = self.progress.next_stream;

@@ -1,4 +1,4 @@
-//! How long a consumer lives without use, its rests, and its end (spec 07b §B8, §B10).
+//! A consumer's inactivity timeout, pausing, stopping and deletion (spec 07b §B8, §B10).
 
 use super::advisory::{Event, is_after};
 use super::pulling::ended;
@@ -40,7 +40,7 @@ impl Consumer {
         Duration::from_nanos(self.inactive_nanos)
     }
 
-    /// Starts counting anew, if the consumer does not live for ever.
+    /// Restarts the inactivity timer, if there is a threshold.
     pub(super) fn restart_inactivity(&mut self, now: Timestamp) {
         let threshold = self.inactive_threshold();
         self.delete_deadline = (!threshold.is_zero()).then(|| now.saturating_add(threshold));
@@ -56,7 +56,7 @@ impl Consumer {
         }
     }
 
-    /// Asks to be deleted when nobody used the consumer for too long.
+    /// Requests deletion if the consumer has been inactive for too long.
     pub(super) fn check_inactivity(&mut self, turn: &mut Turn<'_>) {
         self.delete_deadline = None;
         if self.inactive_threshold().is_zero() {
@@ -86,7 +86,7 @@ impl Consumer {
         if matches!(&self.mode, Mode::Pull(pull) if !pull.waiting.is_empty()) {
             return Some(turn.now.saturating_add(threshold));
         }
-        // A client may still be at work on a message: it is expected until its wait is over.
+        // A client may still be processing a message, so count inactivity from the end of its ack wait.
         let expected = |(stream, pending): (&StreamSequence, &PendingDelivery)| {
             let wait = self.wait_for(*stream).unwrap_or_default();
             pending.timestamp.saturating_add(wait).saturating_add(threshold)
@@ -97,7 +97,7 @@ impl Consumer {
         at_work.map(expected).max().filter(|due| *due > turn.now)
     }
 
-    /// Notes when the consumer goes on, if it rests.
+    /// Sets the deadline at which a pause ends.
     pub(super) fn set_pause_deadline(&mut self, now: Timestamp) {
         let until = self.config().pause_until.filter(|until| is_after(*until, now));
         if self.pause_deadline.is_some() && until.is_none() {
@@ -106,21 +106,21 @@ impl Consumer {
         self.pause_deadline = until.map(|until| until.to_timestamp());
     }
 
-    /// How much longer the consumer rests; `None` when it does not.
+    /// The remaining pause; `None` if not paused.
     pub fn pause_remaining(&self, now: Timestamp) -> Option<Duration> {
         let until = self.config().pause_until.filter(|until| is_after(*until, now))?;
         Some(until.to_timestamp().saturating_since(now))
     }
 
-    /// Tells those who watch that the consumer rests, after it was created or asked for again.
+    /// Publishes the pause advisory after a create or update, if the consumer is paused.
     pub(super) fn advise_if_paused(&mut self, now: Timestamp) {
         if self.pause_remaining(now).is_some() {
             self.advise(Event::pause(self.config(), now), now);
         }
     }
 
-    /// Ends the requests of clients because the server stops. A consumer with replicas goes on
-    /// elsewhere: its requests are left alone.
+    /// Ends the pull requests because the server is shutting down. A replicated consumer continues elsewhere, so
+    /// its requests are left alone.
     pub fn announce_shutdown(&mut self) {
         if !self.is_replica() && self.config().num_replicas <= 1 && !self.closed {
             self.end_all_requests(|request| ended(request, "409 Server Shutdown"));
@@ -130,24 +130,22 @@ impl Consumer {
     /// Stops the consumer, writing what is not yet written.
     ///
     /// # Errors
-    /// Those of writing; the consumer is stopped all the same.
+    /// The write failed; the consumer is stopped regardless.
     pub fn stop(&mut self, now: Timestamp) -> StoreResult<()> {
         self.closed = true;
         self.store.stop(now)
     }
 
-    /// Starts what [`Consumer::stop`] does in one call: what is left to be written, if anything, is the
-    /// job's.
+    /// The asynchronous form of [`Consumer::stop`]. Returns a job for any remaining write.
     pub fn start_stop(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
         self.closed = true;
         self.store.start_stop(now)
     }
 
-    /// Deletes the consumer with all it remembers. `with_stream` says that its stream is deleted
-    /// and takes the files along.
+    /// Deletes the consumer and its state. `with_stream` means that the stream is being deleted and removes the files.
     ///
     /// # Errors
-    /// Those of removing its files; the consumer is deleted all the same.
+    /// Its files could not be removed; the consumer is deleted regardless.
     pub fn delete(&mut self, now: Timestamp, with_stream: bool) -> StoreResult<()> {
         if self.closed {
             return Ok(());

@@ -1,27 +1,27 @@
-//! The consumer engine: which message goes to whom, and what became of it (spec 07b).
+//! The consumer engine: delivery, acknowledgement and redelivery (spec 07b).
 //!
-//! A [`Consumer`] is a plain struct beside the [`Store`] of its stream. It has no clock, no thread
-//! and no connection: it is told what happens, and gives back [`ConsumerEffect`]s. Its driver
+//! A [`Consumer`] is a plain struct beside the [`Store`] of its stream. It has no clock, thread or connection: it
+//! takes events and returns [`ConsumerEffect`]s. Its driver
 //!
-//! 1. creates it with [`Consumer::new`] from a checked configuration ([`config`]) and a
-//!    [`ConsumerStore`], and tells it of every message its stream stores ([`Consumer::stored`],
-//!    for consumers whose filters match: [`FilterIndex`] finds them) and removes
-//!    ([`Consumer::removed`], [`Consumer::removed_many`], [`Consumer::purged`]);
-//! 2. hands it what clients send: [`Consumer::ack`], [`Consumer::pull`],
-//!    [`Consumer::flow_control_reply`], [`Consumer::reset`], and the changes operators ask for;
+//! 1. creates it with [`Consumer::new`] from a checked configuration ([`config`]) and a [`ConsumerStore`], and
+//!    reports every message its stream stores ([`Consumer::stored`], for consumers whose filters match:
+//!    [`FilterIndex`] finds them) and removes ([`Consumer::removed`], [`Consumer::removed_many`],
+//!    [`Consumer::purged`]);
+//! 2. passes on client requests ([`Consumer::ack`], [`Consumer::pull`], [`Consumer::flow_control_reply`],
+//!    [`Consumer::reset`]) and configuration changes;
 //! 3. calls [`Consumer::deliver`] while [`Consumer::is_ready`], giving each consumer of a stream a
 //!    budget in turn;
-//! 4. calls [`Consumer::tick`] once [`Consumer::next_deadline`] has passed, then
-//!    [`Consumer::start_write`], and [`Consumer::end_write`] once the disk has done its part;
+//! 4. calls [`Consumer::tick`] once [`Consumer::next_deadline`] has passed, then [`Consumer::start_write`], and
+//!    [`Consumer::end_write`] once the write job has run;
 //! 5. drains [`Consumer::poll_effect`] after every one of these calls.
 //!
-//! What depends on the outside comes in a [`Turn`]: the stream's store, the time, and who listens.
+//! A [`Turn`] supplies the external state: the stream's store, the time, and subscription interest.
 //!
-//! An idle consumer costs no time, and little memory: what only some consumers need is made when
-//! they need it, and queues that have become empty give their memory back.
+//! An idle consumer costs no time and little memory: optional state is allocated on demand, and empty queues free
+//! their buffers.
 //!
-//! Every change that must survive, or reach replicas, goes through [`Consumer::record_delivered`]
-//! and [`Consumer::record_acked`]. On one server these change the consumer's store at once.
+//! Every change that must be persisted or replicated goes through [`Consumer::record_delivered`] and
+//! [`Consumer::record_acked`]. Without replicas, these update the consumer's store at once.
 
 pub mod advisory;
 mod clock;
@@ -93,14 +93,14 @@ pub use replicated::ConsumerOp;
 use subjects::Names;
 pub use subjects::{AckFormat, ConsumerContext};
 
-/// Whether anybody listens where messages would be sent.
+/// Looks up subscription interest in deliver and reply subjects.
 pub trait ReplyInterest {
-    /// Whether `subject` has interest in the consumer's account. A server with links to others,
-    /// where interest may still be on its way, also says yes while a request is young (`age`).
+    /// Whether `subject` has interest in the consumer's account. A server with links to others also returns true
+    /// for a recent request (`age`), whose interest may still be propagating.
     fn has_interest(&self, subject: &[u8], age: Duration) -> bool;
 }
 
-/// Somebody always listens.
+/// Reports interest in every subject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AlwaysInterested;
 
@@ -110,11 +110,11 @@ impl ReplyInterest for AlwaysInterested {
     }
 }
 
-/// What a consumer needs from outside to act.
+/// The external state that a consumer needs during one call.
 pub struct Turn<'a> {
     /// The messages of the stream.
     pub store: &'a mut dyn Store,
-    /// Who listens.
+    /// Subscription interest in the account.
     pub interest: &'a dyn ReplyInterest,
     /// The last sequence that may be delivered: later ones are not durable yet.
     pub visible: StreamSequence,
@@ -122,7 +122,7 @@ pub struct Turn<'a> {
     pub now: Timestamp,
 }
 
-/// What a consumer is made of.
+/// The parameters for creating a consumer.
 pub struct NewConsumer {
     /// Its name.
     pub name: String,
@@ -133,19 +133,19 @@ pub struct NewConsumer {
     pub store: ConsumerStore,
     /// What the consumers of its account share.
     pub context: Arc<ConsumerContext>,
-    /// Bits that are different for each consumer.
+    /// A random seed, different for each consumer.
     pub seed: u64,
-    /// Whether somebody listens on its deliver subject.
+    /// Whether its deliver subject has interest.
     pub active: bool,
     /// Whether it existed before the server started.
     pub recovering: bool,
-    /// Whether another server delivers.
+    /// Whether it starts as a follower.
     pub asleep: bool,
 }
 
 /// A consumer of a stream.
 ///
-/// The module tells how it is driven.
+/// The module doc gives the order of calls.
 pub struct Consumer {
     names: Names,
     created: DateTime,
@@ -163,15 +163,15 @@ pub struct Consumer {
     subject_order: Option<Box<SubjectOrder>>,
     /// Pending messages on their way to the `dead_letter_subject`, if there is one.
     dead_letters: Option<Box<DeadLetters>>,
-    /// Messages to be delivered; below 0 while counting lags behind.
+    /// Messages still to be delivered. May be negative while the count is out of date.
     num_pending: i64,
-    /// Messages up to here are counted.
+    /// The last sequence included in the last full count.
     counted_through: StreamSequence,
-    /// They are to be counted anew, which takes long.
+    /// The driver must recount `num_pending`, which is too slow to do inline.
     uncounted: bool,
-    /// What the next change would count.
+    /// A count computed in advance for the next update or reset.
     prepared: Option<Box<Counted>>,
-    /// Messages below are known to be needed by nobody for this consumer's sake.
+    /// Messages below this sequence have already been released to the stream.
     checked_floor: StreamSequence,
     last_delivery: Option<Timestamp>,
     last_ack: Option<Timestamp>,
@@ -180,23 +180,23 @@ pub struct Consumer {
     pacing: Option<Box<Pacing>>,
     /// Whether there may be something to deliver.
     ready: bool,
-    /// Whether nothing the stream holds from the next message on is to be delivered. Then the next
-    /// matching message that is stored is the next one, and need not be looked for.
+    /// No stored message from the next sequence on matches. The next matching message to be stored is then the next
+    /// to deliver, without a search.
     caught_up: bool,
-    /// When pending messages are looked at next.
+    /// When to check pending messages for an expired ack wait.
     pending_deadline: Option<Timestamp>,
-    /// How long it survives without use, with jitter; zero for ever.
+    /// The inactive threshold, with jitter; zero for none.
     inactive_nanos: u64,
     /// When to look whether it is still in use.
     delete_deadline: Option<Timestamp>,
-    /// When it goes on after a rest.
+    /// When the pause ends.
     pause_deadline: Option<Timestamp>,
-    /// What comes next is not durable yet.
+    /// The next message is not durable yet.
     awaits_commit: bool,
     confirmations: Confirmations,
     effects: VecDeque<ConsumerEffect>,
     closed: bool,
-    /// Several servers have its state.
+    /// The committed state, if the consumer is replicated.
     agreement: Option<Box<Agreement>>,
 }
 
@@ -206,23 +206,23 @@ enum Mode {
     Pull(Pull),
 }
 
-/// A consumer that sends to a subject of its own.
+/// The state of a push consumer.
 struct Push {
     /// The deliver subject.
     subject: Bytes,
-    /// Whether anybody listens there.
+    /// Whether the deliver subject has interest.
     active: bool,
     /// When a heartbeat is due.
     heartbeat: Option<Timestamp>,
     flow: Option<Box<FlowControl>>,
 }
 
-/// A consumer that sends to those who ask.
+/// The state of a pull consumer.
 struct Pull {
     waiting: WaitingQueue,
     /// When it was last used.
     last_used: Timestamp,
-    /// When requests were last looked through.
+    /// When waiting requests were last checked for expiry.
     last_checked: Timestamp,
     pin: Option<Box<priority::Pin>>,
 }
@@ -231,7 +231,7 @@ impl Consumer {
     /// Makes a consumer, or brings one back after a restart.
     ///
     /// # Errors
-    /// Those of reading messages to find its start, and of writing its first state.
+    /// Store errors from finding the start sequence or writing the first state.
     pub fn new(turn: &mut Turn<'_>, new: NewConsumer) -> StoreResult<Consumer> {
         let config = new.store.config();
         let stream = turn.store.config();
@@ -309,7 +309,7 @@ impl Consumer {
         self.progress = Progress::restored(self.store.state()?);
         let last = turn.store.fast_state().last_seq;
         let delivered = self.progress.delivered().stream;
-        // A replica of the stream gets back what it lacks.
+        // A stream replica fetches missing messages from its peers, so it needs no correction.
         if recovering && turn.store.config().num_replicas <= 1 && last < delivered {
             self.warn(format!(
                 "JetStream consumer '{} > {} > {}' delivered sequence {delivered} past last stream sequence of {last}",
@@ -321,7 +321,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Starts what runs while the consumer lives.
+    /// Sets up the indexes, counts and timers.
     fn start(&mut self, turn: &mut Turn<'_>, active: bool) {
         self.index_subjects(turn);
         self.configure_dead_letters(turn);
@@ -329,7 +329,7 @@ impl Consumer {
         self.count_pending(turn);
         self.check_floor(turn);
         if !self.progress.pending.is_empty() {
-            // Sooner than usual, in case clients are gone that had messages.
+            // Check sooner than usual, in case the clients that held messages are gone.
             let jitter = Duration::from_millis(500 + self.random.below(1_000));
             let delay = self.ack_wait().map_or(Duration::ZERO, |wait| wait.min(jitter));
             self.pending_deadline = Some(turn.now.saturating_add(delay));
@@ -372,7 +372,7 @@ impl Consumer {
         &self.filter
     }
 
-    /// What it remembers, for snapshots of its stream.
+    /// The consumer's store, for snapshots of its stream.
     pub fn store(&self) -> &ConsumerStore {
         &self.store
     }
@@ -382,8 +382,8 @@ impl Consumer {
         self.ready && !self.closed && !self.is_asleep()
     }
 
-    /// Whether the last [`Consumer::deliver`] ended at a message that is not durable yet: it is to
-    /// be called again when more of the stream is, and not before.
+    /// Whether the last [`Consumer::deliver`] stopped at a message that is not durable yet. Call it again only
+    /// after the stream has synced more.
     pub fn awaits_commit(&self) -> bool {
         self.awaits_commit
     }
@@ -422,7 +422,7 @@ impl Consumer {
         .min()
     }
 
-    /// Does what has fallen due.
+    /// Runs the timers that are due.
     pub fn tick(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
         let is_due = |deadline: Option<Timestamp>| deadline.is_some_and(|at| at <= now);
@@ -461,8 +461,7 @@ impl Consumer {
         self.check_invariants();
     }
 
-    /// Starts writing the state, if that is due. The job is to be run, by whatever thread, and then
-    /// [`Consumer::end_write`] called.
+    /// Starts writing the state, if that is due. Run the job on any thread, then call [`Consumer::end_write`].
     pub fn start_write(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
         if self.closed {
             return None;
@@ -472,7 +471,7 @@ impl Consumer {
         Some(job)
     }
 
-    /// Somebody waits for what is to be written: it is due at once.
+    /// Makes the next write of the state due at once.
     pub fn hurry(&mut self) {
         self.store.hurry();
     }
@@ -482,10 +481,10 @@ impl Consumer {
         self.confirmations.is_waiting() && !self.store.is_writing() && !self.closed
     }
 
-    /// Ends a write whose job was run: acknowledgements that waited for it are confirmed.
+    /// Completes a write whose job has run, and confirms the acknowledgements that waited for it.
     ///
     /// # Errors
-    /// Those of writing; it is tried again.
+    /// The write failed; it is retried.
     pub fn end_write(&mut self) -> StoreResult<()> {
         let written = self.store.end_write();
         for subject in self.confirmations.end_write(written.is_ok()) {
@@ -508,7 +507,7 @@ impl Consumer {
         written
     }
 
-    /// Notes a delivery so that it survives: the `count`th of its message.
+    /// Persists and proposes the `count`th delivery of a message.
     fn record_delivered(
         &mut self,
         consumer: ConsumerSequence,
@@ -517,13 +516,13 @@ impl Consumer {
         timestamp: Timestamp,
         now: Timestamp,
     ) {
-        // The store refuses only what it need not know.
+        // The store only refuses updates that it does not need.
         let _ = self.store.update_delivered(consumer, stream, count, timestamp);
         self.propose(ConsumerOp::Delivered { consumer, stream, count, timestamp });
         self.last_delivery = Some(now);
     }
 
-    /// Notes an acknowledgement so that it survives.
+    /// Persists and proposes an acknowledgement.
     fn record_acked(&mut self, consumer: ConsumerSequence, stream: StreamSequence, now: Timestamp) {
         // That a message was not pending is no error here.
         let _ = self.store.update_acks(consumer, stream);
@@ -531,7 +530,7 @@ impl Consumer {
         self.last_ack = Some(now);
     }
 
-    /// Writes positions and pending messages as they are now; `occasion` says why.
+    /// Replaces the stored state with the current one. `occasion` names the cause in the warning on failure.
     fn record_state(&mut self, occasion: &str) {
         self.propose_dropped();
         if let Err(error) = self.store.update(self.progress.to_state()) {
@@ -554,7 +553,7 @@ impl Consumer {
 
     fn advise(&mut self, event: Event, now: Timestamp) {
         if self.is_asleep() {
-            // Its leader does.
+            // Only the leader publishes advisories.
             return;
         }
         let (stream, consumer) = (self.stream().to_owned(), self.name().to_owned());
@@ -568,8 +567,8 @@ impl Consumer {
         self.effect(ConsumerEffect::Send { subject, reply: Bytes::new(), header });
     }
 
-    /// Confirms an acknowledgement, if that was asked for: where a publish is durable before it is
-    /// acknowledged, so is an acknowledgement before it is confirmed.
+    /// Confirms an acknowledgement if it has a reply subject. If publishes are synced before they are acknowledged,
+    /// the confirmation likewise waits for the state to be written.
     fn confirm(&mut self, reply: &[u8]) {
         if reply.is_empty() {
             return;
@@ -588,22 +587,22 @@ impl Consumer {
         self.effect(ConsumerEffect::Send { subject, reply, header });
     }
 
-    /// The stream keeps messages by this rule from now on.
+    /// Records a change of the stream's retention policy.
     pub fn set_retention(&mut self, retention: RetentionPolicy) {
         self.retention = retention;
     }
 
-    /// Tells a stream that keeps only what is needed that messages are acknowledged.
+    /// Reports acknowledged messages to an interest or work-queue stream.
     fn release(&mut self, first: StreamSequence, last: StreamSequence) {
-        // Where several servers have the state, what they agree on says it.
+        // A replicated consumer releases messages when the acknowledgement is committed.
         if self.retention != RetentionPolicy::Limits && !last.is_zero() && self.agreement.is_none()
         {
             self.effect(ConsumerEffect::Acked { first, last });
         }
     }
 
-    /// As [`Consumer::release`], for messages in order. Those between them were not delivered here: they may
-    /// be for nobody yet.
+    /// Like [`Consumer::release`], for ascending sequences. Gaps are left out: this consumer did not deliver those
+    /// messages, and they may be waiting for a future one.
     fn release_all(&mut self, acknowledged: Vec<StreamSequence>) {
         if self.retention == RetentionPolicy::Limits {
             return;

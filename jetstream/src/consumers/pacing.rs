@@ -1,7 +1,7 @@
 //! When the next message may go out: rate limits and replay at the original pace (spec 07b §B3.4).
 //!
-//! Both hold one message back until its moment has come. The moment is found when the message is
-//! first looked at; from then on the message is paid for and only waits.
+//! Both delay one message at a time. The delay is computed, and the rate tokens are taken, when the message is
+//! first considered; after that it only waits.
 
 use crate::clock::ClockStep;
 use crate::time::Timestamp;
@@ -44,7 +44,7 @@ impl TokenBucket {
         let elapsed = now.saturating_since(self.filled).as_secs_f64();
         self.filled = self.filled.max(now);
         self.tokens = (self.tokens + elapsed * self.bytes_per_second).min(self.burst);
-        // A message larger than the burst goes out with it: the reference would wait forever.
+        // A message larger than the burst costs one full burst; the reference would wait forever.
         self.tokens -= as_f64(bytes).min(self.burst.max(1.0));
         if self.tokens >= 0.0 {
             return Duration::ZERO;
@@ -89,7 +89,7 @@ impl Pacing {
         }
     }
 
-    /// Whether it has become of no use.
+    /// Whether neither a rate limit nor a replay is active.
     pub(super) fn is_done(&self) -> bool {
         self.rate.is_none() && self.replay.is_none()
     }

@@ -9,12 +9,11 @@ use crate::time::Timestamp;
 use crate::types::{SequencePair, StreamSequence};
 use std::time::Duration;
 
-/// Waits end so much later, so that many end together.
+/// Ack deadlines are delayed by this much, so that many expire together.
 const GRANULARITY: Duration = Duration::from_millis(1);
-/// What looking at one pending message is allowed for: with many of them, they are looked at less
-/// often than each millisecond.
+/// The time allowed per pending message: with many of them, checks run less often than every millisecond.
 const COST_OF_LOOKING: Duration = Duration::from_nanos(100);
-/// A floor this far behind the stream's first message is set right.
+/// An ack floor this far behind the stream's first message is corrected.
 const FLOOR_DRIFT: u64 = 50;
 
 impl Consumer {
@@ -61,7 +60,7 @@ impl Consumer {
         }
         expired.retain(|stream| !self.gave_up_expired(*stream, now));
         if let Some(first) = expired.first() {
-            // They wait again from now on, in the order in which they waited before.
+            // Restart their ack wait, keeping their relative order.
             let waited = |progress: &super::Progress| {
                 progress
                     .pending
@@ -85,7 +84,7 @@ impl Consumer {
             self.progress.floor = self.progress.delivered();
             return;
         }
-        // Messages that wait for somebody to take them are looked at as they would expire again.
+        // Messages queued for redelivery are checked when they would expire again.
         let looked = COST_OF_LOOKING
             .saturating_mul(u32::try_from(self.progress.pending.len()).unwrap_or(u32::MAX));
         let earliest = now.saturating_add(GRANULARITY.max(looked));
@@ -114,10 +113,10 @@ impl Consumer {
         }
     }
 
-    /// Gives up a message that expired, if it was delivered as often as is allowed.
+    /// Gives up an expired message if it has reached `max_deliver`.
     ///
-    /// What counts is how often it was delivered again: so only consumers that deliver once give
-    /// up here, the others when the message is next taken from the queue (spec 07b §B5.3).
+    /// This compares the number of redeliveries, so only consumers with `max_deliver` 1 give up here; others do
+    /// when the message is next taken from the queue (spec 07b §B5.3).
     fn gave_up_expired(&mut self, stream: StreamSequence, now: Timestamp) -> bool {
         if self.dead_letters.is_some() {
             return self.dead_letter_if_exhausted(stream, now);
@@ -161,8 +160,8 @@ impl Consumer {
         true
     }
 
-    /// Takes a message off what is pending that is not delivered any more. It stays known as
-    /// redelivered, so that its stream keeps it.
+    /// Removes a message that reached `max_deliver` from the pending ones. It stays in `redelivered`, so that the
+    /// stream keeps it.
     pub(super) fn give_up(&mut self, stream: StreamSequence, count: u64, now: Timestamp) {
         self.ready |= self.is_at_max_ack_pending();
         if let Some(pending) = self.progress.pending.remove(&stream) {
@@ -193,8 +192,7 @@ impl Consumer {
         self.ready = true;
     }
 
-    /// Sets the floor right where messages went away without the consumer hearing of each: those
-    /// below the stream's first message are not awaited any more.
+    /// Corrects the ack floor after bulk removals: messages below the stream's first are no longer pending.
     pub(super) fn check_floor(&mut self, turn: &mut Turn<'_>) {
         let first = turn.store.fast_state().first_seq;
         let floor = self.progress.floor.stream;
@@ -239,7 +237,7 @@ impl Consumer {
         u64::try_from(self.num_pending).unwrap_or(0) + self.num_held() as u64
     }
 
-    /// There is nothing behind the next message: then nothing is to be delivered.
+    /// Resets `num_pending` to zero if the consumer is past the stream's last message.
     pub(super) fn reached_end(&mut self, turn: &mut Turn<'_>) {
         let last = turn.store.fast_state().last_seq;
         if self.progress.next_stream > last && self.num_pending != 0 {

@@ -1,4 +1,4 @@
-//! Which request gets a message where clients take part in priority groups (spec 07b §B7).
+//! Choosing the pull request that gets a message, with priority groups (spec 07b §B7).
 
 use super::advisory::Event;
 use super::waiting::Served;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const PIN_ID_LEN: usize = 22;
 
-/// The one client that gets messages.
+/// The pinned client, which alone receives messages.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Pin {
     /// The id it was given.
@@ -26,7 +26,7 @@ pub(super) struct Pin {
 pub(super) struct Taker {
     /// Where the message goes, and what is left of the request.
     pub(super) served: Served,
-    /// The id told with the message, empty if nobody is pinned; `None` where clients are not.
+    /// The pin id to send with the message: empty if no client is pinned, `None` without the pinned-client policy.
     pub(super) pin_id: Option<String>,
 }
 
@@ -40,7 +40,7 @@ enum Verdict {
 }
 
 impl Consumer {
-    /// The request that takes the next message of `size` bytes. Requests that cannot go on end.
+    /// Picks the request for the next message of `size` bytes, ending requests that cannot be served.
     ///
     /// `min_pending` is the number of messages to be delivered, counting this one.
     pub(super) fn next_taker(
@@ -91,7 +91,7 @@ impl Consumer {
                 None if id.is_empty() => pins_it = true,
                 Some(pin) if id == pin.id => {}
                 Some(_) if id.is_empty() => return Some(Verdict::Rotate),
-                // An id of a pin that is over.
+                // The id of an expired pin.
                 _ => return Some(Verdict::End(Some("423 Nats-Wrong-Pin-Id"))),
             }
         }

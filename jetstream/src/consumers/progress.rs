@@ -1,7 +1,7 @@
-//! How far a consumer has come, as the server that delivers sees it (spec 07b §B4, §B5, §B11).
+//! A consumer's delivery progress, as its leader tracks it (spec 07b §B4, §B5, §B11).
 //!
-//! The consumer's store holds the same as far as it is recorded. This view may be ahead: of a
-//! filtered consumer, the next message can be far behind the last one that was delivered.
+//! The consumer's store holds the recorded part of the same state. This view may be ahead: a filtered consumer's
+//! next sequence can be far beyond its last delivery.
 //!
 //! Invariants ([`Progress::check_invariants`]): the floors are below what comes next; a message
 //! is pending only if it was delivered.
@@ -11,7 +11,7 @@ use crate::time::Timestamp;
 use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
 use std::collections::BTreeMap;
 
-/// Positions, and what is under way.
+/// The next sequences, the ack floor, and the unacknowledged messages.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Progress {
     /// The first message not yet looked at.
@@ -166,7 +166,7 @@ impl Progress {
         acknowledged
     }
 
-    /// Goes back to what a stream that lost its end can still tell (spec 06 §10.3).
+    /// Rolls the state back to `last` after the stream lost its tail (spec 06 §10.3).
     pub(super) fn reconcile(&mut self, last: StreamSequence) {
         if self.floor.stream > last {
             self.floor = SequencePair { consumer: self.next_consumer.previous(), stream: last };

@@ -1,4 +1,4 @@
-//! What a client asks for when it pulls (spec 07b §B6, §B7).
+//! Parsing of pull requests (spec 07b §B6, §B7).
 
 use crate::time::Timestamp;
 use parser::json_input::{self, INT, Kind, Value};
@@ -40,7 +40,7 @@ pub struct PriorityRequest {
 pub struct PullRequest {
     /// How long it waits; `None` for as long as somebody listens.
     pub expires: Option<i64>,
-    /// Messages asked for. Nothing and less count as one.
+    /// The number of messages requested. Zero or less counts as one.
     pub batch: i64,
     /// Bytes asked for; 0 for any number.
     pub max_bytes: i64,
@@ -70,7 +70,7 @@ impl PullRequest {
     /// message.
     ///
     /// # Errors
-    /// What is wrong with an object, as the client is told.
+    /// The error text for the client, if the JSON object is invalid.
     pub fn parse(body: &[u8]) -> Result<PullRequest, String> {
         let body = body.trim_ascii();
         if body.first() == Some(&b'{') {

@@ -1,4 +1,4 @@
-//! Clients asking for messages (spec 07b §B6).
+//! Handling of pull requests (spec 07b §B6).
 
 use super::pull_request::PullRequest;
 use super::waiting::{Served, WaitingRequest};
@@ -10,13 +10,13 @@ use crate::time::Timestamp;
 use bytes::Bytes;
 use std::time::Duration;
 
-/// A full queue is not searched for requests that are over more often than this.
+/// The shortest interval between searches of a full queue for expired requests.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The highest rank number of a request.
 const MAX_PRIORITY: i64 = 9;
 
-/// What a request that is not answered with messages gets.
+/// The status line for a refused request.
 type Refusal = String;
 
 impl Consumer {
@@ -71,7 +71,7 @@ impl Consumer {
         };
         let Some(pull) = self.as_pull() else { return Ok(()) };
         if pull.waiting.add(waiting).is_err() {
-            // A client that watches for heartbeats finds out, and is not to ask again at once.
+            // A client with heartbeats notices by itself, and should not retry at once.
             let is_told = request.heartbeat.is_zero();
             return if is_told { Err("409 Exceeded MaxWaiting".to_owned()) } else { Ok(()) };
         }
@@ -140,7 +140,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Looks for requests that are over when there is no room for another one.
+    /// Drops expired requests if the queue is full.
     fn make_room(&mut self, turn: &Turn<'_>) {
         let now = turn.now;
         let Some(pull) = self.as_pull() else { return };
@@ -150,7 +150,7 @@ impl Consumer {
         }
     }
 
-    /// Whether a request that does not wait has something to wait for.
+    /// Refuses a `no_wait` request that cannot get any message.
     fn check_no_wait(&mut self, turn: &Turn<'_>, request: &PullRequest) -> Result<(), Refusal> {
         let queued = u64::try_from(self.redelivery.len()).unwrap_or(u64::MAX);
         let available = self.num_pending().saturating_add(queued);
@@ -168,9 +168,8 @@ impl Consumer {
         Err(refusal.to_owned())
     }
 
-    /// Ends requests that are over and those nobody listens for, and sends heartbeats. With
-    /// `at_end`, there is nothing to deliver: requests that do not wait end too. Returns how many
-    /// messages the others want.
+    /// Ends requests that have expired or lost interest, and sends heartbeats. `at_end` means that there is nothing
+    /// to deliver, so `no_wait` requests end too. Returns how many messages the remaining requests want.
     pub(super) fn check_waiting(
         &mut self,
         interest: &dyn ReplyInterest,
@@ -208,7 +207,7 @@ impl Consumer {
         pull.waiting.wanted()
     }
 
-    /// Nobody is reached by `reply`: its requests end without a word.
+    /// Silently drops the requests with this reply subject, which reaches nobody.
     pub(super) fn drop_requests(&mut self, reply: &[u8]) {
         if let Mode::Pull(pull) = &mut self.mode {
             pull.waiting.retain(|request| request.reply != reply);

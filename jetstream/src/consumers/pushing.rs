@@ -1,5 +1,4 @@
-//! Delivery to a subject of the consumer's own: who listens, heartbeats, flow control (spec 07b
-//! §B3.4, §B3.5).
+//! Push delivery: interest, heartbeats and flow control (spec 07b §B3.4, §B3.5).
 
 use super::{Consumer, ConsumerEffect, Mode, Turn};
 use crate::config::AckPolicy;
@@ -17,7 +16,7 @@ impl Consumer {
         !self.closed && matches!(&self.mode, Mode::Push(push) if push.active)
     }
 
-    /// Interest in the deliver subject came or went: with a deliver group, that of its queue.
+    /// Records whether the deliver subject has interest, in the deliver group if there is one.
     pub fn interest_changed(&mut self, active: bool, now: Timestamp) {
         if !self.closed {
             self.set_active(active, now);
@@ -55,7 +54,7 @@ impl Consumer {
         }
     }
 
-    /// Nothing was sent for a while: says that the consumer is there.
+    /// Sends an idle heartbeat.
     pub(super) fn send_push_heartbeat(&mut self, now: Timestamp) {
         let mut header = self.heartbeat_header().into_bytes();
         let Mode::Push(push) = &self.mode else { return };
@@ -88,8 +87,7 @@ impl Consumer {
         self.effect(ConsumerEffect::Send { subject, reply, header });
     }
 
-    /// A message came on a flow control subject of the consumer: the answer to a request, if it
-    /// was sent to the latest one.
+    /// Handles a message on the consumer's flow control subject. Only the reply to the latest request counts.
     pub fn flow_control_reply(&mut self, turn: &mut Turn<'_>, subject: &[u8], header: &[u8]) {
         let Mode::Push(push) = &mut self.mode else { return };
         let Some(flow) = &mut push.flow else { return };
@@ -111,8 +109,8 @@ impl Consumer {
         self.check_invariants();
     }
 
-    /// A message that was delivered to `to` reached nobody. With a request, that ends it, even if
-    /// somebody seems to listen: it would be given the same message for ever.
+    /// Handles a delivery to `to` that reached nobody. This ends a pull request even if it seems to have interest,
+    /// or it would get the same message forever.
     pub fn delivery_failed(&mut self, turn: &mut Turn<'_>, stream: StreamSequence, to: &[u8]) {
         self.drop_requests(to);
         if self.closed || !self.progress.pending.contains_key(&stream) {

@@ -1,7 +1,7 @@
 //! Messages to be delivered again, in the order in which they are due (spec 07b §B5).
 //!
-//! A late acknowledgement takes a message out wherever it stands: its entry stays behind and is
-//! passed over, until the entries that are left behind outnumber the others.
+//! A late acknowledgement can remove a message from any position. Its entry stays and is skipped, until stale
+//! entries outnumber the live ones.
 
 use crate::types::StreamSequence;
 use std::collections::{BTreeMap, VecDeque};

@@ -13,7 +13,7 @@ use crate::time::Timestamp;
 use crate::types::{ConsumerSequence, StreamSequence};
 use bytes::Bytes;
 
-/// What the servers agree on.
+/// An operation in a consumer's RAFT log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConsumerOp {
     /// A message was delivered.
@@ -34,29 +34,29 @@ pub enum ConsumerOp {
         /// The message.
         stream: StreamSequence,
     },
-    /// Delivery goes on at this message.
+    /// Delivery continues at this sequence.
     Skip(StreamSequence),
-    /// A client has asked for messages, and is told here when another server leads.
+    /// A pull request is waiting at this reply subject, and is notified if the leader changes.
     Asked(Bytes),
-    /// It waits no more.
+    /// The pull request with this reply subject has ended.
     Served(Bytes),
-    /// The consumer begins anew at this message; who asked for that is answered there.
+    /// The consumer is reset to this sequence; the response goes to the reply subject.
     Reset(StreamSequence, Bytes),
 }
 
-/// What was agreed on.
+/// The committed state of a replicated consumer.
 #[derive(Debug)]
 pub(super) struct Agreement {
     store: ConsumerStore,
-    /// Another server delivers.
+    /// This replica is a follower.
     asleep: bool,
 }
 
 impl Consumer {
-    /// Has several servers agree on the state from now on; `state` is what they have agreed on.
+    /// Makes the consumer replicated, as a follower if `asleep`. `state` is the committed state.
     ///
     /// # Errors
-    /// When the state contradicts itself.
+    /// The state is inconsistent.
     pub fn replicate(&mut self, state: Option<ConsumerState>, asleep: bool) -> StoreResult<()> {
         let mut store = ConsumerStore::in_memory(self.name(), self.config().clone())?;
         let is_known = state.is_some();
@@ -67,7 +67,7 @@ impl Consumer {
         if asleep {
             return Ok(());
         }
-        // What the consumer did while it started comes before everything that it has sent.
+        // The proposals for the starting state must precede the effects already queued.
         let started = std::mem::take(&mut self.effects);
         if !is_known {
             self.propose(ConsumerOp::Skip(self.progress.next_stream));
@@ -80,8 +80,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Proposes acknowledgements for the messages that the store has as pending and the consumer awaits no more,
-    /// as they are gone from the stream. The log has no other operation for that.
+    /// Proposes acknowledgements for messages that are pending in the store but were dropped because the stream
+    /// removed them. The log has no other operation for that.
     pub(super) fn propose_dropped(&mut self) {
         if self.agreement.is_some()
             && let Ok(before) = self.store.state().cloned()
@@ -120,23 +120,23 @@ impl Consumer {
         self.agreement.is_some()
     }
 
-    /// Whether another server delivers.
+    /// Whether this replica is a follower.
     pub fn is_asleep(&self) -> bool {
         self.agreement.as_ref().is_some_and(|agreement| agreement.asleep)
     }
 
-    /// Whether it takes part in nothing: it is closed, or asleep.
+    /// Whether the consumer is closed or a follower.
     pub(super) fn is_silent(&self) -> bool {
         self.closed || self.is_asleep()
     }
 
-    /// The state that was agreed on, once there is one.
+    /// The committed state, once there is one.
     pub fn agreed_state(&self) -> Option<&ConsumerState> {
         let agreement = self.agreement.as_ref()?;
         agreement.store.state().ok().filter(|_| agreement.store.has_state())
     }
 
-    /// The same for a snapshot.
+    /// The committed state, encoded for a snapshot.
     pub fn encoded_agreement(&self, now: Timestamp) -> Option<Vec<u8>> {
         self.agreement.as_ref()?.store.encoded_state(now).ok()
     }
@@ -144,7 +144,7 @@ impl Consumer {
     /// Takes over the state of a snapshot.
     ///
     /// # Errors
-    /// When it contradicts itself.
+    /// The state is inconsistent.
     pub fn restore_agreement(&mut self, state: ConsumerState) -> StoreResult<()> {
         match &mut self.agreement {
             Some(agreement) => agreement.store.force_update(state, Timestamp::ZERO),
@@ -152,7 +152,7 @@ impl Consumer {
         }
     }
 
-    /// The configuration has changed.
+    /// Updates the configuration of the committed state.
     pub(super) fn change_agreement(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
         match &mut self.agreement {
             Some(agreement) => agreement.store.update_config(config.clone()),
@@ -160,21 +160,20 @@ impl Consumer {
         }
     }
 
-    /// Has something agreed on.
+    /// Proposes an operation, if the consumer is replicated.
     pub(super) fn propose(&mut self, op: ConsumerOp) {
         if self.agreement.is_some() {
             self.effect(ConsumerEffect::Propose(op));
         }
     }
 
-    /// Takes note of what was agreed on. Returns the messages that are acknowledged by it, where the stream keeps
-    /// only what is needed.
+    /// Applies a committed operation. For interest and work-queue streams, returns the messages that it acknowledges.
     pub fn apply_agreed(&mut self, op: &ConsumerOp) -> Vec<StreamSequence> {
         let (retention, policy) = (self.retention, self.config().ack_policy);
         let Some(agreement) = &mut self.agreement else { return Vec::new() };
         let store = &mut agreement.store;
         let mut gone = Vec::new();
-        // What a store refuses, it need not know: a log that is read again tells things twice.
+        // Store errors are ignored: a replayed log repeats operations.
         match op {
             ConsumerOp::Delivered { consumer, stream, count, timestamp } => {
                 let _ = store.update_delivered(*consumer, *stream, *count, *timestamp);
@@ -202,7 +201,7 @@ impl Consumer {
             }
             ConsumerOp::Skip(next) => {
                 store.update_starting(next.previous());
-                // It is known now where the consumer begins, be it at the first message.
+                // Mark the state as set, even if the consumer starts at the first message.
                 if let Ok(state) = store.state().cloned() {
                     let _ = store.force_update(state, Timestamp::ZERO);
                 }
@@ -215,7 +214,7 @@ impl Consumer {
         if retention == RetentionPolicy::Limits { Vec::new() } else { gone }
     }
 
-    /// Whether the state that was agreed on needs a message.
+    /// Whether the committed state still needs a message; `None` if not replicated.
     pub(super) fn agreement_needs(&self, sequence: StreamSequence) -> Option<bool> {
         let state = self.agreement.as_ref()?.store.state().ok()?;
         let is_awaited = sequence > state.delivered.stream || state.pending.contains_key(&sequence);

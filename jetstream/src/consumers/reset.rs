@@ -1,4 +1,4 @@
-//! Starting anew somewhere else (spec 07b §B9).
+//! Resetting a consumer to another sequence (spec 07b §B9).
 
 use super::info::ResetResponse;
 use super::progress::Progress;
@@ -14,7 +14,7 @@ use parser::json_input::{self, Kind, Value};
 
 const FIELDS: [(&str, Kind); 1] = [("seq", Kind::Integer("uint64", 0, i64::MAX))];
 
-/// The message at which a request asks a consumer to start anew, if it names one.
+/// The sequence in a reset request, if it has one.
 ///
 /// # Errors
 /// `10025` when that is not JSON of the request.
@@ -32,8 +32,7 @@ pub fn sequence_of(body: &[u8]) -> Result<Option<StreamSequence>, ApiError> {
 }
 
 impl Consumer {
-    /// A client asked, on the consumer's reset subject, to start anew; returns the JSON of the answer, and
-    /// whether it does.
+    /// Handles a request on the consumer's reset subject. Returns the JSON response and whether the reset succeeded.
     pub fn answer_reset(
         &mut self,
         turn: &mut Turn<'_>,
@@ -68,8 +67,7 @@ impl Consumer {
         self.reset(turn, sequence_of(body)?)
     }
 
-    /// Goes back, or forward, to a message; to the one behind the last that is acknowledged when
-    /// none is given. Requests that wait stay.
+    /// Moves the consumer to `sequence`, or to just after the ack floor if none is given. Waiting pull requests stay.
     ///
     /// Returns the first message that is delivered next.
     ///

@@ -6,7 +6,7 @@ use crate::store::Lookup;
 use crate::types::StreamSequence;
 
 impl Consumer {
-    /// The stream keeps its messages by this policy from now on.
+    /// Records a change of the stream's retention policy.
     pub fn follow_retention(&mut self, retention: RetentionPolicy) {
         self.retention = retention;
     }
@@ -31,10 +31,10 @@ impl Consumer {
         is_awaited || progress.redelivered.contains_key(&sequence)
     }
 
-    /// Tells the stream of all messages that the consumer does not need any more, in case some of
-    /// that went unheard: after a restart, or when the consumer was moved.
+    /// Releases all messages that the consumer no longer needs, in case the stream missed some: after a restart or
+    /// a reset.
     ///
-    /// Messages are looked at once: what was found not to be needed is not told again.
+    /// Each message is checked and released only once.
     pub fn review_interest(&mut self, turn: &mut Turn<'_>) {
         let state = turn.store.fast_state();
         let floor = self.progress.floor.stream;

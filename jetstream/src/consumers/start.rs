@@ -12,14 +12,14 @@ use std::collections::VecDeque;
 /// The last message of each subject, as it was when the consumer was made.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct SkipList {
-    /// The stream's last message at that time: delivery goes on behind it.
+    /// The stream's last sequence at that time; delivery continues after it.
     pub(super) resume: StreamSequence,
     /// The messages still to be delivered, ascending.
     pub(super) sequences: VecDeque<StreamSequence>,
 }
 
-/// Where a consumer starts at the latest: behind the last sequence that a stream can have. Its stored
-/// state could not be read with a higher one.
+/// The highest start sequence: one past the last that a stream can have. A stored state with a higher one could not
+/// be decoded.
 pub(super) const MAX_START: StreamSequence = StreamSequence::new(MAX_SEQUENCE + 1);
 
 impl Consumer {
@@ -28,7 +28,7 @@ impl Consumer {
         let state = turn.store.fast_state();
         let chosen = self.chosen_start(turn)?;
         let config = self.config();
-        // What is before the start that was asked for is not wanted, whether it is there yet or not.
+        // An explicit start sequence applies even if the stream has not reached it yet.
         let may_be_ahead = config.opt_start_seq > 0;
         let first = if state.first_seq.is_zero() && !may_be_ahead {
             StreamSequence::new(1)
@@ -80,8 +80,7 @@ impl Consumer {
                 if self.filter.is_all() {
                     return Ok(from);
                 }
-                // Where all messages of the filters are younger, those before them need not be
-                // walked over.
+                // If all matching messages come after the start time, skip ahead to the first of them.
                 let mut first = state.last_seq;
                 for part in self.filter.parts() {
                     let of_part = turn.store.filtered_state(state.first_seq, part)?.first;

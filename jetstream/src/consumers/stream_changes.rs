@@ -1,4 +1,4 @@
-//! What becomes of the stream's messages, and what that means here (spec 07b §B5.6, §B11).
+//! How a consumer reacts to messages stored in or removed from its stream (spec 07b §B5.6, §B11).
 
 use super::acks::UNACKED_DELETED;
 use super::delivering::is_gone;
@@ -44,8 +44,8 @@ impl Consumer {
         self.filter.matches(subject)
     }
 
-    /// Whether it has deliveries under way, or a list of what to deliver. After a change of the
-    /// filters these may be of subjects that it does not take any more.
+    /// Whether it has unacknowledged deliveries or a skip list. After a filter change, these may be on subjects
+    /// that no longer match.
     pub fn holds_deliveries(&self) -> bool {
         !self.progress.pending.is_empty()
             || !self.progress.redelivered.is_empty()
@@ -135,7 +135,7 @@ impl Consumer {
         }
     }
 
-    /// Goes on behind what was purged. With `look`, pending messages above are looked at, too.
+    /// Advances past the purged messages. With `look`, also checks whether later pending messages still exist.
     fn drop_purged(&mut self, turn: &mut Turn<'_>, first: StreamSequence, look: bool) {
         self.drop_purged_skips(turn, first);
         let progress = &mut self.progress;

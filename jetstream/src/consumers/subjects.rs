@@ -1,11 +1,11 @@
-//! The subjects by which clients answer a consumer: acknowledgements, flow control, requests
-//! (spec 07b §B3.2, §B3.5, §B6, §B9).
+//! The subjects on which clients reach a consumer: acknowledgements, flow control, requests (spec 07b §B3.2, §B3.5,
+//! §B6, §B9).
 //!
 //! ```text
 //! v1: $JS.ACK.<stream>.<consumer>.<deliveries>.<stream seq>.<consumer seq>.<time>.<pending>
 //! v2: $JS.ACK.<domain or _>.<account hash>.<stream>.<consumer>.<the same>[.<more>]
 //! ```
-//! Both are understood whichever is written.
+//! Both forms are accepted, whichever is configured.
 
 use crate::stream::sourcing::names::short_hash;
 use bytes::{BufMut, BytesMut};
@@ -92,7 +92,7 @@ impl ConsumerContext {
     }
 }
 
-/// The names of a consumer and its stream in one text: there may be very many.
+/// The names of a consumer and its stream, in one allocation because there may be very many consumers.
 pub(super) struct Names {
     ack_prefix: Box<str>,
     stream_at: u32,
@@ -132,13 +132,13 @@ pub fn next_subscription(stream: &str, consumer: &str) -> String {
     format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}")
 }
 
-/// The stream and the consumer that is asked to start anew.
+/// The stream and consumer names in a reset subject.
 pub fn reset_consumer(subject: &[u8]) -> Option<(&str, &str)> {
     let names = subject.strip_prefix(b"$JS.API.CONSUMER.RESET.")?;
     std::str::from_utf8(names).ok()?.split_once('.')
 }
 
-/// What an acknowledgement's subject tells of a delivery.
+/// The delivery details in an ack subject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AckInfo {
     /// How often the message was delivered.

@@ -13,14 +13,14 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A changed wait is looked at so soon.
+/// How soon pending messages are rechecked after the ack wait changes.
 const CHANGED_WAIT_DELAY: Duration = Duration::from_millis(100);
 
 impl Consumer {
     /// Takes over a checked configuration with its defaults.
     ///
-    /// When the deliver subject or group changes, the driver listens for interest in the new one
-    /// and tells of it by [`Consumer::interest_changed`].
+    /// When the deliver subject or group changes, the driver watches the new one for interest and reports it with
+    /// [`Consumer::interest_changed`].
     ///
     /// # Errors
     /// What cannot change (`10012`, `10013`, `10116`); `10012` with the text of a failed write;
@@ -45,10 +45,10 @@ impl Consumer {
         Ok(())
     }
 
-    /// Rests until a moment, or goes on when it is none or past.
+    /// Pauses the consumer until the given time, or resumes it if that is `None` or past.
     ///
     /// # Errors
-    /// Those of writing the configuration, as `10104`.
+    /// `10104` if the configuration cannot be written.
     pub fn pause(&mut self, turn: &mut Turn<'_>, until: Option<DateTime>) -> Result<(), ApiError> {
         let mut config = self.config().clone();
         config.pause_until = until.filter(|until| !until.is_zero()).map(DateTime::to_utc);
@@ -110,7 +110,7 @@ impl Consumer {
             self.caught_up = false;
         }
         if new.sourcing && !new.direct {
-            // What a source asks for again starts behind what it has confirmed.
+            // A source that requests its consumer again resumes after its ack floor.
             let _ = self.reset_to(turn, None);
         }
         if changes_filters {
@@ -125,7 +125,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Sends to another subject from now on, and again what was sent to the old one.
+    /// Switches the deliver subject, and redelivers the pending messages to the new one.
     fn change_deliver_subject(&mut self, subject: &str, now: Timestamp) {
         if let Mode::Push(push) = &mut self.mode {
             push.subject = Bytes::copy_from_slice(subject.as_bytes());

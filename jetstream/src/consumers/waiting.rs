@@ -112,7 +112,7 @@ impl WaitingQueue {
         self.no_wait > 0
     }
 
-    /// When something is due, if anything is. It may tell a moment too early.
+    /// The next expiry or heartbeat, if any. May be too early, never too late.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         self.deadline
     }

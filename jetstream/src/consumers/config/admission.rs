@@ -1,4 +1,4 @@
-//! Whether a stream takes another consumer (spec 07b §B2.4, §B2.5).
+//! Whether a stream admits another consumer (spec 07b §B2.4, §B2.5).
 
 use super::ConsumerLimits;
 use crate::api_error::{ApiError, ErrorKind};
@@ -29,7 +29,7 @@ pub fn check_new<'a>(
     if allowed <= 0 {
         allowed = limits.server_max_consumers;
     }
-    // There may be very many of them.
+    // There may be very many consumers, so count only up to the limit.
     let counts = |(_, other): &(&str, &ConsumerConfig)| !other.is_internal();
     let full = usize::try_from(allowed).ok().filter(|allowed| *allowed > 0);
     if let Some(full) = full

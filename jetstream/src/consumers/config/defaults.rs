@@ -1,4 +1,4 @@
-//! What a consumer's configuration becomes before it is checked (spec 07b §B2.2).
+//! Defaults for a consumer's configuration, applied before validation (spec 07b §B2.2).
 
 use super::{ConsumerLimits, FLOW_CONTROL_HEARTBEAT};
 use crate::api_error::{ApiError, ErrorKind};
@@ -13,7 +13,7 @@ fn refuse(text: &str) -> ApiError {
     ErrorKind::Pedantic.with(text)
 }
 
-/// Puts `value` in place of `field`, which a pedantic client must have done itself.
+/// Sets `field` to `value`, or fails in pedantic mode.
 fn adjust(field: &mut i64, value: i64, pedantic: bool, text: &str) -> Result<(), ApiError> {
     if pedantic {
         return Err(refuse(text));

@@ -25,7 +25,7 @@ pub struct ConsumerLimits {
     pub server_max_ack_pending: i64,
     /// Messages of one pull request, by the server's configuration.
     pub server_max_request_batch: i64,
-    /// Consumers of one stream, by the server's configuration: where neither it nor its account says.
+    /// Consumers per stream, by the server's configuration. Applies if neither the stream nor the account sets a limit.
     pub server_max_consumers: i64,
     /// Messages delivered and not acknowledged, by the account's limits.
     pub account_max_ack_pending: i64,
@@ -34,12 +34,12 @@ pub struct ConsumerLimits {
 }
 
 impl ConsumerConfig {
-    /// Whether messages are sent to a subject of its own rather than to requests.
+    /// Whether this is a push consumer.
     pub fn is_push(&self) -> bool {
         !self.deliver_subject.is_empty()
     }
 
-    /// Whether it survives its clients by default.
+    /// Whether it has a durable name.
     pub fn is_durable(&self) -> bool {
         !self.durable_name.is_empty()
     }
@@ -60,7 +60,7 @@ impl ConsumerConfig {
         if self.is_durable() { &self.durable_name } else { &self.name }
     }
 
-    /// Servers that hold a copy of its state.
+    /// The effective number of replicas.
     pub fn replicas(&self, stream: &StreamConfig) -> i64 {
         if self.num_replicas == 0 || self.num_replicas > stream.num_replicas {
             let is_plain_ephemeral = !self.is_durable()
@@ -71,7 +71,7 @@ impl ConsumerConfig {
         self.num_replicas
     }
 
-    /// Whether it counts toward limits and is shown in listings.
+    /// Whether it feeds a mirror or source. Such consumers do not count toward limits.
     pub fn is_internal(&self) -> bool {
         self.direct || self.sourcing
     }

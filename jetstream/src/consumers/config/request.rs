@@ -90,7 +90,7 @@ fn check_parts(
 
 /// Turns the request of a source or mirror into what its origin creates (spec 07b §B2.6).
 ///
-/// `random_name` keeps consumers apart that are asked for under the same name again.
+/// `random_name` distinguishes consumers that are requested again under the same name.
 pub fn prepare_sourcing(config: &mut ConsumerConfig, stream: &StreamConfig, random_name: &str) {
     if !config.direct || !config.sourcing || config.name.is_empty() {
         return;

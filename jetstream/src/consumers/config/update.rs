@@ -6,8 +6,7 @@ use crate::config::ConsumerConfig;
 
 /// Whether a requested configuration, with its defaults, is the stored one.
 ///
-/// What only tells the versions of servers is not compared; the request takes it over from the
-/// stored configuration.
+/// Version metadata is not compared; the request inherits it from the stored configuration.
 pub fn is_same(requested: &mut ConsumerConfig, stored: &ConsumerConfig) -> bool {
     api_level::copy_required(&stored.metadata, &mut requested.metadata);
     requested == stored

@@ -105,7 +105,7 @@ pub fn check(
     Ok(())
 }
 
-/// That lists have a length that everybody can wait for.
+/// Checks the lengths of lists, which bound the cost of validation.
 fn check_lengths(config: &ConsumerConfig) -> Result<(), ApiError> {
     for (what, count, most) in [
         ("filter subjects", config.filter_subjects.len(), MAX_FILTERS),
