@@ -70,7 +70,7 @@ fn decode_fields(mut input: &[u8], version: u8) -> Option<ConsumerState> {
         consumer = consumer.wrapping_add(floor_consumer.saturating_sub(1));
         stream = stream.wrapping_add(floor_stream.saturating_sub(1));
     }
-    // No stream comes so far.
+    // No stream reaches such a sequence.
     if floor_consumer.max(floor_stream).max(consumer).max(stream) > MAX_SEQUENCE {
         return None;
     }

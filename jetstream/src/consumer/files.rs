@@ -3,9 +3,8 @@
 //! Spec 06 §3, §4.3, §4.4, §10.2. Every file is replaced as a whole. With encryption, `meta.inf`
 //! and `o.dat` are sealed with the consumer's seed, which lies sealed in `meta.key`.
 //!
-//! Opening waits for no disk when the consumer is new: its files are made, and [`ConsumerFiles::job`]
-//! makes them durable. Those of a consumer that does not outlive its use need not be so before it is
-//! told of: they become so with its first state.
+//! Opening a new consumer does not wait for the disk: its files are created, and [`ConsumerFiles::job`] syncs them.
+//! An ephemeral consumer's files need not be durable before the API responds; they are synced with its first state.
 
 use super::codec;
 use super::state::ConsumerState;
@@ -31,7 +30,7 @@ const STATE_SIDE: &str = "o.dat.new";
 /// Fills a buffer with randomness.
 pub type RandomSource = Box<dyn Fn(&mut [u8]) + Send + Sync>;
 
-/// Where and how the files of a stream's consumers are kept, which may be many.
+/// The location and settings of the files of a stream's consumers, shared because there may be many.
 pub struct ConsumerDirectory {
     /// The file system.
     pub disk: SharedDisk,
@@ -63,9 +62,9 @@ pub struct ConsumerFiles {
     has_state: bool,
     /// What the next job does before anything else.
     first: Option<Box<DiskJob>>,
-    /// Whether somebody relies on that.
+    /// Whether a response waits for that job.
     is_awaited: bool,
-    /// No job was started since the consumer was made: nobody relies on its files.
+    /// No job has started since the consumer was created, so its files can be written in place.
     is_fresh: bool,
 }
 
@@ -249,7 +248,7 @@ impl ConsumerFiles {
         files.iter().try_for_each(|(file, content)| self.replace(file, content))
     }
 
-    /// Has the next job write them.
+    /// Queues `meta.inf` and its checksum for the next job.
     pub(super) fn change_meta(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
         let files = self.meta_files(config)?;
         let (disk, path) = (self.directory.disk.clone(), self.path());
@@ -259,8 +258,8 @@ impl ConsumerFiles {
         Ok(())
     }
 
-    /// Writes the first state of a new consumer with its other files; false when others rely on what
-    /// is there already.
+    /// Writes the first state of a new consumer along with its other files. Returns false, without writing, if the
+    /// consumer is not new.
     pub(super) fn write_first_state(&mut self, encoded: &[u8]) -> StoreResult<bool> {
         if self.is_fresh {
             let bytes = self.seal(encoded.to_vec());
@@ -278,7 +277,7 @@ impl ConsumerFiles {
         Ok(())
     }
 
-    /// Whether somebody relies on files that are not written, or not durable.
+    /// Whether a response waits for files that are not yet durable.
     pub(super) fn is_awaited(&self) -> bool {
         self.is_awaited
     }
@@ -308,7 +307,7 @@ impl ConsumerFiles {
         }
     }
 
-    /// Removes the directory. What a crash leaves of it has no `meta.inf`, and passes for no consumer.
+    /// Removes the directory, `meta.inf` first, so that anything left by a crash is not recovered as a consumer.
     pub(super) fn remove(&mut self) -> StoreResult<()> {
         let disk = self.directory.disk.as_ref();
         disk::remove_file_if_exists(disk, &self.path().join(META))

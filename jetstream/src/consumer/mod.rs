@@ -1,4 +1,4 @@
-//! What a consumer remembers: how far it delivered, what is acknowledged, what is pending.
+//! A consumer's persistent state: delivered sequences, ack floor and pending messages.
 //!
 //! Spec 06 §10. [`state`] holds the rules, [`codec`] the form of `o.dat` and of snapshots,
 //! [`files`] the consumer's directory. [`ConsumerStore`] ties them together for its driver, the
@@ -6,10 +6,9 @@
 //!
 //! With files, changes are written by [`ConsumerStore::tick`], which is due at
 //! [`ConsumerStore::next_deadline`]: at once after the first change, then no sooner than a tenth
-//! of a second after the last write. A position that was set ([`ConsumerStore::set_starting`],
-//! [`ConsumerStore::reset`], [`ConsumerStore::force_update`]) and a configuration are due at once, and
-//! so is a new consumer that outlives its use: who is told of them is told when
-//! [`ConsumerStore::is_written`].
+//! of a second after the last write. An explicitly set position ([`ConsumerStore::set_starting`],
+//! [`ConsumerStore::reset`], [`ConsumerStore::force_update`]), a new configuration and a new durable consumer are
+//! due at once, and their API responses wait for [`ConsumerStore::is_written`].
 
 pub mod codec;
 pub mod files;
@@ -151,7 +150,7 @@ impl ConsumerStore {
     /// Sets where the consumer starts, which is to be written at once.
     ///
     /// # Errors
-    /// Those of writing.
+    /// The write failed.
     pub fn set_starting(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
         self.check_open()?;
         self.state.set_starting(sequence);
@@ -167,7 +166,7 @@ impl ConsumerStore {
     /// Forgets everything and starts anew, which is to be written at once.
     ///
     /// # Errors
-    /// Those of writing.
+    /// The write failed.
     pub fn reset(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
         self.check_open()?;
         self.state = ConsumerState::default();
@@ -229,7 +228,7 @@ impl ConsumerStore {
     /// Takes over a state, even an older one, which is to be written at once.
     ///
     /// # Errors
-    /// What is wrong with the state, and those of writing.
+    /// The state is invalid, or the write failed.
     pub fn force_update(&mut self, state: ConsumerState, now: Timestamp) -> StoreResult<()> {
         self.check_open()?;
         state.check()?;
@@ -252,8 +251,7 @@ impl ConsumerStore {
         }
     }
 
-    /// Changes the configuration in force without writing it: for what the consumer shows, but
-    /// finds out anew each time it is opened.
+    /// Changes the configuration without writing it, for values that are reported but derived again at each start.
     pub fn amend_config(&mut self, change: impl FnOnce(&mut ConsumerConfig)) {
         change(&mut self.config);
     }
@@ -274,12 +272,12 @@ impl ConsumerStore {
         self.files.is_some()
     }
 
-    /// Whether somebody relies on something that is not written.
+    /// Whether anything must still be written.
     fn has_changes(&self) -> bool {
         self.dirty || self.files.as_ref().is_some_and(ConsumerFiles::is_awaited)
     }
 
-    /// Whether everything that was told is written.
+    /// Whether all changes are written.
     pub fn is_written(&self) -> bool {
         !self.has_changes() && self.under_way.is_none()
     }
@@ -289,13 +287,13 @@ impl ConsumerStore {
         self.under_way.is_some()
     }
 
-    /// Somebody waits for the state to be written: it is due at once.
+    /// Makes the next write due at once.
     pub fn hurry(&mut self) {
         self.write_from = Timestamp::ZERO;
     }
 
-    /// Starts what [`ConsumerStore::tick`] does in one call, for a driver that has other threads
-    /// wait for the disk. A job is to be run, and then [`ConsumerStore::end_write`] called.
+    /// The asynchronous form of [`ConsumerStore::tick`]. Run the job on any thread, then call
+    /// [`ConsumerStore::end_write`].
     pub fn start_write(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
         if self.next_deadline().is_none_or(|deadline| deadline > now) {
             return None;
@@ -311,12 +309,12 @@ impl ConsumerStore {
     /// Ends a write whose job was run. Nothing happens when none is under way.
     ///
     /// # Errors
-    /// Those of writing; the state stays to be written.
+    /// The write failed; the state remains dirty.
     pub fn end_write(&mut self) -> StoreResult<()> {
         let Some(job) = self.under_way.take() else { return Ok(()) };
         let (Err(failure), Some(files)) = (job.run(), &mut self.files) else { return Ok(()) };
         self.dirty = true;
-        // What it was to write may have been this.
+        // The failed job may have included the configuration.
         files.change_meta(&self.config)?;
         Err(files.state_error(&failure.error()))
     }
@@ -324,7 +322,7 @@ impl ConsumerStore {
     /// Writes the state if it is due.
     ///
     /// # Errors
-    /// Those of writing; the state stays to be written.
+    /// The write failed; the state remains dirty.
     pub fn tick(&mut self, now: Timestamp) -> StoreResult<()> {
         self.check_open()?;
         if self.start_write(now).is_some() { self.end_write() } else { Ok(()) }
@@ -341,15 +339,14 @@ impl ConsumerStore {
     /// Writes what is not yet written, and closes the store. Doing so again does nothing.
     ///
     /// # Errors
-    /// Those of writing; the store is closed all the same.
+    /// The write failed; the store is closed regardless.
     pub fn stop(&mut self, now: Timestamp) -> StoreResult<()> {
         let Some(job) = self.start_stop(now) else { return Ok(()) };
         self.under_way = Some(job);
         self.end_write()
     }
 
-    /// Starts what [`ConsumerStore::stop`] does in one call: what is left to be written, if anything,
-    /// is the job's.
+    /// The asynchronous form of [`ConsumerStore::stop`]. Returns a job for any remaining write.
     pub fn start_stop(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
         if self.closed {
             return None;
@@ -365,7 +362,7 @@ impl ConsumerStore {
     /// Closes the store and removes its directory.
     ///
     /// # Errors
-    /// Those of removing.
+    /// The directory could not be removed.
     pub fn delete(&mut self) -> StoreResult<()> {
         if self.closed {
             return Ok(());

@@ -59,7 +59,7 @@ impl ConsumerState {
         }
     }
 
-    /// Whether taking over this state would take `current` back.
+    /// Whether this state is behind `current`.
     pub fn is_older_than(&self, current: &ConsumerState) -> bool {
         self.delivered.consumer < current.delivered.consumer
             || self.ack_floor.stream < current.ack_floor.stream
