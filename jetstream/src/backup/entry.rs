@@ -13,7 +13,7 @@ pub const MAGIC: &[u8; 8] = b"NATSARC1";
 /// The longest name.
 const MAX_NAME_LEN: u64 = 1 << 20;
 
-/// Why a backup cannot be read on: a text for the client.
+/// Why a backup cannot be read, as a text for the client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BackupError(pub String);
 
@@ -23,7 +23,7 @@ impl BackupError {
         BackupError(text.to_string())
     }
 
-    /// What is no entry.
+    /// The error for a malformed entry.
     pub(super) fn invalid() -> BackupError {
         BackupError::new("archive: invalid archive stream")
     }
@@ -76,13 +76,13 @@ impl EntryHeader {
     /// Takes one off the front of `input`; `None`, with `input` unchanged, when more has to arrive.
     ///
     /// # Errors
-    /// What cannot be one.
+    /// The header is malformed.
     pub fn take(input: &mut &[u8]) -> Result<Option<EntryHeader>, BackupError> {
         let mut rest = *input;
         let mut fields = [0u64; 4];
         let mut timestamp = 0;
         for number in 0..5 {
-            // A number that is there as a whole and cannot be read is none.
+            // With enough input for any varint, a failed read means that it is malformed.
             let is_whole = rest.len() >= MAX_LEN;
             let read = match number {
                 1 => take_varint(&mut rest).map(|time| timestamp = time),

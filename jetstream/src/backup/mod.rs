@@ -1,12 +1,11 @@
 //! Backups of streams in the format of the reference since 2.15 (spec 10b §4).
 //!
-//! A backup is an S2 stream of entries: the state of the stream, its consumers, its messages, an end mark.
-//! [`BackupWriter`] makes one of what a stream held at one moment; [`BackupReader`] takes one apart that
-//! arrives in pieces. Neither knows how messages are stored: a backup can be taken of a stream in files and
-//! become one in memory.
+//! A backup is an S2 stream of entries: the stream's state, its consumers, its messages, and an end mark.
+//! [`BackupWriter`] encodes a point-in-time view of a stream; [`BackupReader`] decodes a backup that arrives in
+//! chunks. Neither depends on the storage type, so a file stream can be restored as a memory stream.
 //!
-//! Fields of ours that the reference passes over: when the stream and its consumers were created. A stream
-//! that is restored stays the one it was for those who source it.
+//! We add fields that the reference ignores: the creation times of the stream and its consumers. A restored stream
+//! thus keeps its identity for streams that source it.
 
 mod entry;
 mod forms;
@@ -25,12 +24,12 @@ use crate::error::StoreResult;
 use crate::message::StoredMessage;
 use crate::types::StreamState;
 
-/// The messages a store held at one moment, read in order while the store goes on.
+/// A point-in-time view of a store's messages, read in order while the store keeps changing.
 pub trait FrozenMessages: Send {
     /// The next one; `None` after the last.
     ///
     /// # Errors
-    /// A message that cannot be read; there is no point in going on then.
+    /// A message cannot be read; the caller should stop.
     fn next_message(&mut self) -> StoreResult<Option<StoredMessage>>;
 }
 

@@ -1,4 +1,4 @@
-//! Taking a backup apart that arrives in pieces of any size.
+//! Decodes a backup that arrives in chunks of any size.
 
 use super::{BackupError, BackupState, ConsumerBackup, EntryHeader, MAGIC};
 use crate::filestore::compression::StreamDecoder;
@@ -7,8 +7,7 @@ use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use bytes::{Buf, Bytes, BytesMut};
 
-/// The longest state of a stream or consumer that is read: a consumer's lists all its deliveries that are
-/// not acknowledged.
+/// The largest stream or consumer state accepted. A consumer's state lists all its unacknowledged deliveries.
 const MAX_FORM_LEN: u64 = 64 << 20;
 
 /// A message of a backup.
@@ -85,14 +84,14 @@ impl BackupReader {
         }
     }
 
-    /// Goes on with what another reader of the same stream has not used: its decoder, and content that it
-    /// took from it.
+    /// Continues from another reader of the same input, with its decoder and the content that it has already
+    /// decompressed.
     pub fn continue_from(&mut self, decoder: StreamDecoder, content: &[u8]) {
         self.decoder = decoder;
         self.input = BytesMut::from(content);
     }
 
-    /// What is wrong with a backup of which nothing more comes.
+    /// Checks that the backup is complete at the end of the input.
     pub fn check_end(&self) -> Result<(), BackupError> {
         if self.is_complete() {
             Ok(())
@@ -162,7 +161,7 @@ impl BackupReader {
         };
         let len = usize::try_from(entry.content_len()).map_err(|_| BackupError::invalid())?;
         if self.input.len() < len {
-            // What is to come gets room at once, and is moved only once.
+            // Reserve the whole entry, so that the buffer grows only once.
             self.input.reserve(len - self.input.len());
             self.entry = Some(entry);
             return Ok(None);

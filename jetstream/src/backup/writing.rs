@@ -1,4 +1,4 @@
-//! Making a backup of what a stream held at one moment, while it is read.
+//! Encodes a point-in-time backup of a stream on demand, as it is read.
 
 use super::{BackupState, ConsumerBackup, EntryHeader, Frozen, FrozenMessages, MAGIC};
 use crate::filestore::compression::StreamEncoder;
