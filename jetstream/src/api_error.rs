@@ -11,12 +11,12 @@ use std::fmt;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ApiError {
-    /// The class, by the numbers of HTTP.
+    /// The HTTP-style status code.
     pub code: u16,
-    /// The number that tells this error from all others.
+    /// The unique JetStream error code.
     #[serde(skip_serializing_if = "is_zero")]
     pub err_code: u16,
-    /// What a person should read.
+    /// The human-readable description.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub description: Cow<'static, str>,
 }
@@ -101,12 +101,12 @@ macro_rules! error_table {
             /// All of them, by number.
             pub const ALL: &[ErrorKind] = &[$(ErrorKind::$name),+];
 
-            /// The number that tells this error from all others.
+            /// The unique JetStream error code.
             pub const fn err_code(self) -> u16 {
                 self as u16
             }
 
-            /// The class, by the numbers of HTTP.
+            /// The HTTP-style status code.
             pub const fn code(self) -> u16 {
                 match self { $(ErrorKind::$name => $code),+ }
             }

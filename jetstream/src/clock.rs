@@ -1,15 +1,13 @@
 //! Steps of the wall clock.
 //!
-//! Stored messages have wall time, so the engine tells the time by the wall clock. But an operator or
-//! NTP may set that clock, and what lasts ten seconds must last ten seconds all the same. So the driver
-//! compares the wall clock with one that never goes back ([`WallClock`]), and when the wall clock was
-//! set, everything that is under way moves along ([`ClockStep`]).
+//! Messages carry wall-clock timestamps, so the engine uses the wall clock. An operator or NTP may step that clock,
+//! but timers must keep their duration. So the driver compares it with a monotonic clock ([`WallClock`]) and shifts
+//! all running timers after a step ([`ClockStep`]).
 
 use crate::time::Timestamp;
 use std::time::Duration;
 
-/// Smaller differences are the two clocks running at different speeds, which changes no deadline that
-/// anybody could notice.
+/// Smaller differences are drift between the two clocks, too small to affect deadlines.
 const SMALLEST_STEP: Duration = Duration::from_millis(250);
 
 /// How far the wall clock was set forward, or back if negative, in nanoseconds.
@@ -31,8 +29,8 @@ impl ClockStep {
         }
     }
 
-    /// Moves deadlines of which some depend on the time of day, such as the age of messages. They may
-    /// come too early, never too late: whoever is woken looks anew.
+    /// Shifts deadlines that may depend on absolute time, such as message ages, but only earlier. Firing early is
+    /// harmless, because the handler checks again.
     pub fn hasten<'a>(self, deadlines: impl IntoIterator<Item = &'a mut Timestamp>) {
         if self.0 < 0 {
             self.shift(deadlines);
@@ -40,7 +38,7 @@ impl ClockStep {
     }
 }
 
-/// Finds out when the wall clock was set.
+/// Detects steps of the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub struct WallClock {
     wall: Timestamp,
@@ -48,12 +46,12 @@ pub struct WallClock {
 }
 
 impl WallClock {
-    /// Begins with the time of day, and that of a clock that never goes back.
+    /// Starts from the current wall and monotonic times.
     pub fn new(wall: Timestamp, steady: Duration) -> WallClock {
         WallClock { wall, steady }
     }
 
-    /// What both clocks tell now. Returns by how much the wall clock was set since the last time.
+    /// Takes the current wall and monotonic times. Returns the step since the last call, if any.
     pub fn look(&mut self, wall: Timestamp, steady: Duration) -> Option<ClockStep> {
         let expected = self.wall.saturating_add(steady.saturating_sub(self.steady));
         *self = WallClock { wall, steady };

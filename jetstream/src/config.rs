@@ -70,7 +70,7 @@ json_words! {
 }
 
 json_words! {
-    /// What gives way when a limit is reached.
+    /// Which messages are discarded when a limit is reached.
     DiscardPolicy, can_not_unmarshal, str::to_ascii_lowercase;
     /// The oldest messages.
     #[default]
@@ -189,7 +189,7 @@ impl fmt::Display for StoreCompression {
     }
 }
 
-/// Whether a value is the one its type starts with, and so left out of JSON.
+/// Whether a value is its type's default, and so left out of JSON.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -364,7 +364,7 @@ pub struct StreamConfig {
     /// Bytes of one message, header included; 0 or less for the server's limit.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub max_msg_size: i32,
-    /// What gives way at a limit.
+    /// Which messages are discarded at a limit.
     #[serde(deserialize_with = "or_default")]
     pub discard: DiscardPolicy,
     /// Where messages are held.
@@ -461,7 +461,7 @@ impl StreamConfig {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConsumerConfig {
-    /// The name under which it survives its clients.
+    /// The durable name; empty for an ephemeral consumer.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub durable_name: String,
     /// The consumer's name.
@@ -554,7 +554,7 @@ pub struct ConsumerConfig {
     /// Free keys and values.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub metadata: Metadata,
-    /// Until when it rests.
+    /// The time until which it is paused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pause_until: Option<DateTime>,
     /// Names of its priority groups.

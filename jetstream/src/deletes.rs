@@ -110,7 +110,7 @@ pub struct ReplicatedState {
     pub last: StreamSequence,
     /// Proposals the stream refused.
     pub failed: u64,
-    /// How far the stream has come with its sources, by their index names.
+    /// The stream's position in each source, by index name.
     pub sources: BTreeMap<Vec<u8>, SourcePosition>,
     /// What is deleted between first and last.
     pub deleted: Vec<DeleteBlock>,

@@ -72,8 +72,8 @@ impl Places {
     }
 }
 
-/// List and places follow from the rest. Copies of a filter share one union, and stores compare them
-/// for each message: what is the same needs no second look.
+/// The list and hash table are derived, so they are not compared. Stores compare filters for each message and
+/// copies share one union, hence the pointer check.
 impl PartialEq for FilterUnion {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)

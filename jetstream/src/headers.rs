@@ -35,14 +35,14 @@ pub const SCHEDULER: &str = "Nats-Scheduler";
 pub const SCHEDULE_NEXT: &str = "Nats-Schedule-Next";
 /// The stream the publisher means.
 pub const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
-/// The sequence the publisher takes for the stream's last.
+/// The expected last sequence of the stream.
 pub const EXPECTED_LAST_SEQUENCE: &str = "Nats-Expected-Last-Sequence";
-/// The sequence the publisher takes for the last of a subject.
+/// The expected last sequence of a subject.
 pub const EXPECTED_LAST_SUBJECT_SEQUENCE: &str = "Nats-Expected-Last-Subject-Sequence";
 /// That subject, when it is not the one published to.
 pub const EXPECTED_LAST_SUBJECT_SEQUENCE_SUBJECT: &str =
     "Nats-Expected-Last-Subject-Sequence-Subject";
-/// The id the publisher takes for that of the last message.
+/// The expected id of the last message.
 pub const EXPECTED_LAST_MESSAGE_ID: &str = "Nats-Expected-Last-Msg-Id";
 /// What is added to a counter.
 pub const INCREMENT: &str = "Nats-Incr";
@@ -56,7 +56,7 @@ pub const BATCH_SEQUENCE: &str = "Nats-Batch-Sequence";
 pub const BATCH_COMMIT: &str = "Nats-Batch-Commit";
 /// Where a sourced message comes from.
 pub const STREAM_SOURCE: &str = "Nats-Stream-Source";
-/// Which stream of its name an origin is: it changes when the stream is made anew.
+/// The identity of an origin stream, which changes when it is recreated.
 pub const STREAM_IDENTITY: &str = "Nats-Stream-Identity";
 /// The API level the sender relies on.
 pub const REQUIRED_API_LEVEL: &str = "Nats-Required-Api-Level";
@@ -114,8 +114,7 @@ pub fn has_value(header: &[u8], name: &str) -> bool {
 /// Removes every field whose line starts with `prefix`. A block without fields becomes empty.
 pub fn remove_with_prefix(header: &mut Vec<u8>, prefix: &str) {
     let finder = memmem::Finder::new(prefix);
-    // What stays is moved once, however many fields go: up to `kept` it is in its place, and from
-    // `rest` on it is not yet.
+    // Compacts in one pass: bytes before `kept` are final, and bytes from `rest` on are not moved yet.
     let (mut kept, mut rest, mut search) = (0, 0, 0);
     while let Some(found) = header.get(search..).and_then(|text| finder.find(text)) {
         let start = search + found;

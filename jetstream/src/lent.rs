@@ -1,9 +1,8 @@
-//! A store that another thread works on for a while.
+//! Lending a stream's store to another thread for slow work.
 //!
-//! Some work takes time by what a stream holds. Its store is lent for that: [`LentStore::with`] does
-//! the work, on whatever thread. The stream keeps a [`Stand-in`](StandIn) meanwhile, which answers from
-//! a copy what only asks how things stand, and waits for the store with everything else. So nothing
-//! goes wrong when the stream is used all the same; who does not want to wait leaves it alone.
+//! Some work takes time proportional to a stream's size, so [`LentStore::with`] runs it on any thread. Meanwhile
+//! the stream holds a [`Stand-in`](StandIn), which answers simple state queries from a copy and blocks on the store
+//! for everything else. Using the stream then is safe, but a caller that must not block should leave it alone.
 
 use crate::backup::Frozen;
 use crate::clock::ClockStep;
@@ -25,7 +24,7 @@ use std::fmt;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The store while it is lent. It is there unless it was taken back.
+/// A lent store; empty once it has been taken back.
 pub(crate) struct LentStore(Mutex<Option<Box<dyn Store>>>);
 
 impl fmt::Debug for LentStore {
@@ -36,7 +35,7 @@ impl fmt::Debug for LentStore {
 
 impl LentStore {
     fn lock(&self) -> MutexGuard<'_, Option<Box<dyn Store>>> {
-        // A store keeps its own account of what failed.
+        // A store tracks its own failures, so poisoning is ignored.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -62,7 +61,7 @@ pub(crate) fn lend(place: &mut Box<dyn Store>) -> Arc<LentStore> {
     lent
 }
 
-/// Puts a store back into its place. Waits for whoever works on it.
+/// Returns a lent store to `place`, waiting for any work on it to finish.
 pub(crate) fn take_back(place: &mut Box<dyn Store>, lent: &LentStore) {
     if let Some(store) = lent.lock().take() {
         *place = store;

@@ -1,6 +1,6 @@
 //! Storage and engines of JetStream, free of sockets and threads of their own.
 
-// `filestore::highway64` alone allows itself what it needs for checksums.
+// Only `filestore::highway64` allows unsafe code, for checksums.
 #![deny(unsafe_code)]
 
 pub mod api;

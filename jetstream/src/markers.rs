@@ -20,7 +20,7 @@ struct Proposal {
     at: Timestamp,
 }
 
-/// Messages whose end was proposed. Holds at most the messages that have expired.
+/// Expired messages whose removal or marker has been proposed.
 #[derive(Clone, Debug, Default)]
 pub struct MarkerProposals {
     by_sequence: BTreeMap<u64, Proposal>,
@@ -34,9 +34,8 @@ impl MarkerProposals {
         Self::default()
     }
 
-    /// Decides on an expired message of a subject that holds `held` messages. `None`: it was
-    /// proposed just now. Otherwise whether it is the last of its subject, and a marker should
-    /// take its place.
+    /// Decides about an expired message on a subject that holds `held` messages. Returns `None` if it was proposed
+    /// recently, else whether it is the subject's last and needs a marker.
     pub fn propose(
         &mut self,
         sequence: u64,

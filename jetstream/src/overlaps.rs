@@ -1,9 +1,8 @@
-//! Which subjects of a list have something in common, without comparing each with each.
+//! Finds overlapping subjects in a list without comparing all pairs.
 //!
-//! Two subjects can only meet where both have the same tokens in the places in which neither has a
-//! wildcard. So subjects are sorted by the places of their wildcards, and two such groups are joined
-//! by the hashes of those tokens. That takes time in proportion to the number of subjects and of
-//! groups; lists of very many groups, which nobody needs, are refused.
+//! Two subjects overlap only if their tokens are equal wherever neither has a wildcard. So subjects are grouped by
+//! wildcard positions, and each pair of groups is hash-joined on those tokens. The time is proportional to subjects
+//! times groups; lists with very many groups are refused.
 
 use crate::steps;
 use ahash::RandomState;
@@ -66,7 +65,7 @@ impl Shape {
         shape
     }
 
-    /// Whether subjects of both shapes can stand for subjects of one length.
+    /// Whether both shapes can match subjects of the same length.
     fn lengths_meet(&self, other: &Shape) -> bool {
         self.len == other.len || if self.len < other.len { self.is_full } else { other.is_full }
     }
@@ -160,7 +159,7 @@ impl Subjects {
         Ok(first)
     }
 
-    /// The first subject all of which another one stands for too.
+    /// The first subject that is a subset of another one.
     pub fn first_covered(&self) -> Result<Option<usize>, TooVarious> {
         let (mut first, mut left) = (None, MOST_TOKENS);
         for (wide, covering) in &self.groups {

@@ -1,4 +1,4 @@
-//! How far a stream has come with each of its sources (spec 10b §3.2, §5.1, §5.4).
+//! A stream's position in each of its sources (spec 10b §3.2, §5.1, §5.4).
 //!
 //! A store remembers the last message of every configured source that it took in, so that sourcing goes
 //! on where it was after all of its messages were removed. The file `sources.db` keeps that over
@@ -7,7 +7,7 @@
 //! u8 1 | u64 LE number of entries | u64 LE stamp | entries
 //! entry: uvarint len, index name | uvarint sequence | uvarint len, identity
 //! ```
-//! The stamp is the first sequence of the stream that the entries know nothing of.
+//! The stamp is the first stream sequence that the entries do not cover.
 
 use crate::config::{StreamConfig, StreamSource};
 use crate::headers;
@@ -22,8 +22,7 @@ const VERSION: u8 = 1;
 pub struct SourcePosition {
     /// Its sequence in the origin.
     pub sequence: u64,
-    /// Which origin of that name it is from: the hash of when that was created. Empty when that is not
-    /// known.
+    /// The origin's identity, a hash of its creation time. Empty if unknown.
     pub identity: String,
 }
 
@@ -33,12 +32,12 @@ pub struct SourcePosition {
 pub struct SourcePositions {
     /// All configured sources. Those of which nothing was stored yet have sequence 0.
     sources: BTreeMap<Vec<u8>, SourcePosition>,
-    /// The name that is looked for: kept, because each sourced message has one.
+    /// A scratch buffer for the index name, reused for each sourced message.
     wanted: Vec<u8>,
 }
 
 impl SourcePositions {
-    /// The sources of a configuration, none of which was heard of.
+    /// The sources of a configuration, without positions yet.
     pub fn of(config: &StreamConfig) -> SourcePositions {
         let mut positions = SourcePositions::default();
         positions.follow(&config.sources);

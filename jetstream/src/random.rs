@@ -17,7 +17,7 @@ const INBOX_LEN: usize = 8;
 pub struct Random(u64);
 
 impl Random {
-    /// A generator that always makes the same of this seed.
+    /// A deterministic generator for this seed.
     pub fn new(seed: u64) -> Self {
         Random(seed)
     }

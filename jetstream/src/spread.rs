@@ -1,10 +1,10 @@
-//! Doing many independent things with the threads of whoever drives the crate, which has none.
+//! Runs independent work in parallel on the driver's threads, since this crate has none.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Calls a function with each number below the first argument, from as many threads as it likes,
-/// and returns when all calls have. A call may spread work of its own.
+/// A parallel for loop: calls the function with each index below the count, on any threads, and returns when all
+/// calls are done. Calls may nest.
 pub type Spread = Arc<dyn Fn(usize, &(dyn Fn(usize) + Sync)) + Send + Sync>;
 
 /// One call after the other.
@@ -12,7 +12,7 @@ pub(crate) fn in_turn() -> Spread {
     Arc::new(|count, call| (0..count).for_each(call))
 }
 
-/// What a function makes of each item, in their order.
+/// Maps `items` in parallel, keeping their order.
 pub(crate) fn all_of<T: Sync, R: Send>(
     spread: &Spread,
     items: &[T],
@@ -27,8 +27,8 @@ pub(crate) fn all_of<T: Sync, R: Send>(
     made.into_iter().map(|made| taken(made).expect("all calls were made")).collect()
 }
 
-/// The same for a function that computes more than it waits: it is called by no more threads at
-/// once than there are processors, which would only push each other's data out of the caches.
+/// Like `all_of`, for CPU-bound work: uses at most one thread per processor, since more would only evict each
+/// other's caches.
 pub(crate) fn all_computed<T: Sync, R: Send>(
     spread: &Spread,
     items: &[T],

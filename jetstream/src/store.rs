@@ -9,7 +9,7 @@
 //! 4. acknowledges what it appended only after [`Store::sync`] has returned a sequence at or
 //!    above it (unless the stream's configuration asks for less).
 //!
-//! Loads take `&mut self` because stores keep caches and correct lazily kept totals on the way.
+//! Loads take `&mut self` because stores keep caches and update lazy totals.
 
 use crate::backup::Frozen;
 use crate::clock::ClockStep;
@@ -152,7 +152,7 @@ pub enum StoreEffect {
         /// Bytes accounted for it.
         bytes: u64,
     },
-    /// Messages went away at once: consumers must count anew.
+    /// Many messages were removed at once: consumers must recount.
     RemovedMany {
         /// How many.
         messages: u64,
@@ -181,7 +181,7 @@ pub enum StoreEffect {
         /// The payload.
         payload: Bytes,
     },
-    /// Something an operator should read in the log.
+    /// A warning for the log.
     Warn {
         /// The text, without a prefix.
         text: String,
@@ -218,14 +218,14 @@ pub struct Snapshot {
     pub archive: Box<dyn Read + Send>,
 }
 
-/// Random bytes, from whoever drives the store.
+/// A source of random bytes, supplied by the driver.
 pub trait RandomSource {
     /// Fills `buffer` with bytes that cannot be guessed.
     fn fill(&mut self, buffer: &mut [u8]);
 }
 
-/// Deleted sequences that [`Store::state`] lists at most; their number is exact all the same. A backup or
-/// the origin of a mirror can have a gap of any length skipped at no cost, so its listing needs a bound.
+/// The most deleted sequences that [`Store::state`] lists; the count is still exact. A backup or a mirror's origin
+/// can create a gap of any length at no cost, so the list needs a bound.
 pub const MAX_DELETED_LISTED: usize = 1 << 20;
 
 /// A store of the messages of one stream.
@@ -273,7 +273,7 @@ pub trait Store: Send {
         now: Timestamp,
     ) -> StoreResult<()>;
 
-    /// Goes on after a write for which something lacked, mostly room on the disk, if it is there again.
+    /// Retries a write that failed with a transient error, usually a full disk.
     ///
     /// # Errors
     /// Why nothing can be stored: there is still no room, or something else is wrong.
@@ -281,7 +281,7 @@ pub trait Store: Send {
         Ok(())
     }
 
-    /// Whether what was removed stays so, though nothing may be stored at the moment.
+    /// Whether removals are still persisted while the store cannot accept messages.
     fn keeps_removals(&self) -> bool {
         true
     }
@@ -299,21 +299,20 @@ pub trait Store: Send {
     /// does. A memory store has nothing to do and returns its last sequence.
     fn sync(&mut self) -> StoreResult<StreamSequence>;
 
-    /// Starts what [`Store::sync`] does in one call, for a driver that has other threads wait for
-    /// the disk. With a job, that is to be run and then [`Store::end_sync`] called; without one,
-    /// everything appended so far is durable. While a sync is under way, its job is given again.
+    /// The asynchronous form of [`Store::sync`]. If it returns a job, run that on any thread, then call
+    /// [`Store::end_sync`]; otherwise everything appended is already durable. During a sync, returns the same job
+    /// again.
     fn start_sync(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
         self.sync().map(|_| None)
     }
 
-    /// Takes note of a sync whose job was run (if it was not, this runs it); returns the last
-    /// sequence that is durable. Whoever needs removals to be durable calls [`Store::sync`].
+    /// Completes a sync, running its job if necessary, and returns the last durable sequence. To make removals
+    /// durable, call [`Store::sync`] instead.
     fn end_sync(&mut self) -> StoreResult<StreamSequence> {
         Ok(self.durable_sequence())
     }
 
-    /// Whether a sync would make something durable that is not, or not known to be, and that the
-    /// sync under way does not.
+    /// Whether there are possibly unsynced changes that the current sync does not cover.
     fn has_unsynced(&self) -> bool {
         false
     }
@@ -345,7 +344,7 @@ pub trait Store: Send {
     /// there is none.
     fn sequence_from_time(&mut self, time: Timestamp) -> StreamSequence;
 
-    /// Count and ends of the matching messages at or after `start`.
+    /// The count and the first and last sequence of the matching messages at or after `start`.
     fn filtered_state(
         &mut self,
         start: StreamSequence,
@@ -444,7 +443,7 @@ pub trait Store: Send {
         Ok(None)
     }
 
-    /// Removes the sequences another replica holds nothing under (spec 06 §9.2).
+    /// Removes the sequences that another replica has deleted (spec 06 §9.2).
     fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()>;
 
     /// The binary stream state for replication; `failed` is the stream's count of refused
@@ -454,10 +453,10 @@ pub trait Store: Send {
     /// Takes over a changed configuration and enforces it (spec 06 §13.9).
     fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()>;
 
-    /// How far the stream has come with each of its sources.
+    /// The stream's position in each of its sources.
     fn source_positions(&self) -> SourcePositions;
 
-    /// Remembers how far the stream has come with a source, which was found out from its messages.
+    /// Records a source position that was recovered from the stream's messages.
     fn set_source_position(&mut self, index_name: &str, position: SourcePosition);
 
     /// Tells the store how many consumers the stream has, for its state.
@@ -470,17 +469,17 @@ pub trait Store: Send {
     /// When [`Store::tick`] has work, if ever.
     fn next_deadline(&self) -> Option<Timestamp>;
 
-    /// Does what has fallen due: expiry, schedules, and upkeep of files.
+    /// Runs the work that is due: expiry, schedules, and upkeep of files.
     fn tick(&mut self, now: Timestamp) -> StoreResult<()>;
 
-    /// The wall clock was set: deadlines move along, ages of messages do not.
+    /// Shifts deadlines after a step of the wall clock. Message timestamps stay.
     fn clock_stepped(&mut self, step: ClockStep);
 
     /// The oldest effect not yet taken.
     fn poll_effect(&mut self) -> Option<StoreEffect>;
 
-    /// The messages as they are now, to be read while the store goes on. A store in files keeps there, in
-    /// `place`, what it would remove before it is read; to remove that directory is the caller's part.
+    /// A point-in-time view of the messages, readable while the store keeps changing. A file store preserves the
+    /// data that the view needs in the directory `place`, which the caller must remove.
     fn freeze(&mut self, place: &Path) -> StoreResult<Frozen>;
 
     /// An archive of the stream in the form of servers before 2.15 (spec 06 §19).
@@ -490,8 +489,7 @@ pub trait Store: Send {
     /// [`StoreError::Closed`](crate::error::StoreError::Closed).
     fn stop(&mut self, now: Timestamp) -> StoreResult<()>;
 
-    /// Starts what [`Store::stop`] does in one call: what is left to wait for the disk, if anything,
-    /// is the job's.
+    /// The asynchronous form of [`Store::stop`]. Returns a job for any remaining disk work.
     fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         self.stop(now).map(|()| None)
     }
@@ -499,7 +497,7 @@ pub trait Store: Send {
     /// Closes the store and removes all it holds.
     fn delete(&mut self) -> StoreResult<()>;
 
-    /// Starts what [`Store::delete`] does in one call: what is left of it, if anything, is the job's.
+    /// The asynchronous form of [`Store::delete`]. Returns a job for any remaining disk work.
     fn start_delete(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
         self.delete().map(|()| None)
     }

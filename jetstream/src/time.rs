@@ -19,8 +19,7 @@ const ZERO_TIME_SECONDS: i64 = -62_135_596_800;
 ///
 /// [`Timestamp::ZERO`] stands for "no time", written `0001-01-01T00:00:00Z` in JSON.
 ///
-/// It is kept counted from the earliest one, which is left out, so that an optional time takes no more
-/// room than another: consumers have many.
+/// Stored as a non-zero offset from `i64::MIN`, so that an `Option` takes no extra space: consumers have many.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(NonZeroU64);
 

@@ -79,7 +79,7 @@ sequence_type! {
     ConsumerSequence
 }
 
-/// A delivery seen from both sides.
+/// The consumer and stream sequence of a delivery.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct SequencePair {
     /// The consumer's count of deliveries.
@@ -90,7 +90,7 @@ pub struct SequencePair {
     pub stream: StreamSequence,
 }
 
-/// Count and ends of the messages of one subject, or of those that match a filter.
+/// The count and the first and last sequence of the messages of a subject or filter.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct SimpleState {
     /// How many messages.
