@@ -30,7 +30,7 @@ pub(super) struct HeldBefore {
 }
 
 impl FileStore {
-    /// Stores a message as [`crate::store::Store::store_raw_message`] tells.
+    /// Implements [`crate::store::Store::store_raw_message`].
     pub(super) fn store(
         &mut self,
         message: NewMessage<'_>,
@@ -74,8 +74,7 @@ impl FileStore {
         self.enforce_stream_limits()?;
         self.tidy()?;
         if self.blocks.back().is_some_and(|block| block.pending() >= FLUSH_THRESHOLD) {
-            // The message is stored all the same: that writing failed is told by the next call,
-            // at the latest by the one that makes it durable.
+            // The message is stored regardless. A later call reports the write error, at the latest the sync.
             let _ = self.flush_last();
         }
         self.dirty = true;
@@ -95,7 +94,7 @@ impl FileStore {
         if next > MAX_SEQUENCE { Err(StoreError::SequencesExhausted) } else { Ok(next) }
     }
 
-    /// Takes an appended message into all accounts; returns what its subject held before.
+    /// Adds an appended message to the block's and stream's totals. Returns what its subject held before.
     fn account_message(&mut self, record: &NewRecord<'_>, len: u64, ttl: MessageTtl) -> HeldBefore {
         let mark = Mark { seq: record.seq, timestamp: record.timestamp };
         let block = self.blocks.back_mut().expect("the record was appended to it");
@@ -208,7 +207,7 @@ impl FileStore {
     pub(super) fn append_tombstone(&mut self, seq: u64, timestamp: i64) -> StoreResult<()> {
         let record = NewRecord::tombstone(seq, timestamp);
         if self.repeats_indexed_tail(&record) {
-            // The index would be taken for up to date, and what stands between the two forgotten.
+            // The index would look up to date, and recovery would miss the records between the two copies.
             self.drop_index_file()?;
             self.sync_names()?;
         }
@@ -220,8 +219,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Whether a record is the same, byte for byte, as the one by which the index file knows where
-    /// the last block ended. Only tombstones can be written twice.
+    /// Whether a record is identical to the one that marks the end of the last block in an index file. Only
+    /// tombstones can be written twice.
     fn repeats_indexed_tail(&self, record: &NewRecord<'_>) -> bool {
         if self.indexed_tails.is_empty() {
             return false;
@@ -238,7 +237,7 @@ impl FileStore {
             return Err(StoreError::MessageTooLarge);
         }
         match self.roll_if_full(len) {
-            // What is removed must stay removed: the last block may become a little too long for it.
+            // A removal must persist, so let the last block grow slightly past its size.
             Err(error) if error.is_passing() && record.kind == RecordKind::Tombstone => {
                 if self.blocks.back().is_none_or(|block| block.sealed) {
                     self.start_block_without_file(error)?;
@@ -251,7 +250,7 @@ impl FileStore {
             return Err(StoreError::MessageTooLarge);
         }
         if block.pending() >= 2 * FLUSH_THRESHOLD {
-            // The record is there all the same, and is to be accounted for: the next call tells.
+            // The record is buffered regardless and must be accounted for. The next call reports the error.
             let _ = self.flush_last();
         }
         Ok(())
@@ -287,7 +286,7 @@ impl FileStore {
             }
         }
         self.blocks.push_back(block);
-        // Who reads behind the writer finds what fits still loaded.
+        // Keep as many recent blocks loaded as fit, for readers that follow the writer.
         self.shrink_cache(self.blocks.len() - 1);
         self.names_changed = true;
         self.upkeep.next_block_index = index.saturating_add(1);
@@ -300,7 +299,7 @@ impl FileStore {
         self.settle_purge()?;
         let dir = self.paths.msgs.clone();
         self.create_block_in(&dir, index, "blk")
-            // Where only something lacked, nothing has changed.
+            // A transient error has changed nothing, so the store does not fail.
             .map_err(|error| if error.is_passing() { error } else { self.fail(error) })
     }
 
@@ -372,7 +371,7 @@ impl FileStore {
         self.names_changed |= self.blocks.back().is_some_and(is_new);
     }
 
-    /// Removes the index file, which is about to become untrue.
+    /// Removes the index file, which is about to become stale.
     pub(super) fn drop_index_file(&mut self) -> StoreResult<()> {
         if self.index_on_disk {
             let path = self.paths.index_db();
@@ -387,8 +386,7 @@ impl FileStore {
     }
 }
 
-/// Writes what waits in a block to its file. What was written of a record that failed is cut off: it
-/// would take the room of smaller ones.
+/// Writes a block's buffered bytes to its file. A partial write is cut off, to leave its space for smaller records.
 pub(super) fn write_pending(
     disk: &dyn crate::disk::Disk,
     path: &std::path::Path,
@@ -416,7 +414,7 @@ pub(super) fn write_pending(
         };
         block.unsynced = true;
         if let Err(error) = written {
-            // What is left of it is overwritten, or cut off when the store is opened.
+            // If this fails too, the remainder is overwritten later or cut off at the next open.
             let _ = file.set_len(block.written);
             return Err(error);
         }

@@ -123,12 +123,12 @@ fn extended_line(key: &str, value: &str) -> String {
     format!("{len} {key}={value}\n")
 }
 
-/// Why an archive cannot be read on.
+/// Why an archive cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ArchiveError {
-    /// A header that is none.
+    /// An invalid header.
     Header,
-    /// An extended header that is none, or too long.
+    /// An invalid or oversized extended header.
     Extended,
 }
 
@@ -143,7 +143,7 @@ impl fmt::Display for ArchiveError {
 
 impl std::error::Error for ArchiveError {}
 
-/// What reading an archive comes upon.
+/// An event from reading an archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ArchiveEvent {
     /// A file starts.

@@ -26,7 +26,7 @@ use crate::filter::SubjectFilter;
 use crate::seqset::SequenceSet;
 use crate::steps;
 
-/// A place in the stream with its time.
+/// A sequence and its timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Mark {
     pub seq: u64,
@@ -38,16 +38,15 @@ const NO_RECORD: u32 = u32::MAX;
 /// Sequences a block may span: far beyond what writers produce, and a bound on what a damaged or
 /// hostile file can make us allocate.
 pub(super) const MAX_SPAN: u64 = 1 << 24;
-/// So many sketches are passed in the time in which one record is looked at.
+/// Scanning this many sketches costs as much as checking one record.
 const SKETCHES_FOR_A_RECORD: usize = 32;
-/// Room for new records in the tail; a larger record gets its own. With what is written at once
-/// there is room for one more record of ordinary size, so that a piece is written in one go.
+/// The capacity of a tail; a larger record gets its own. One ordinary record more than the flush threshold fits, so
+/// that a flush needs one write.
 const TAIL_CAPACITY: usize = super::FLUSH_THRESHOLD as usize + (16 << 10);
 /// Tails that are kept for blocks to come: those of one block of the largest size.
 const SPARE_TAILS: usize = super::MAX_BLOCK_SIZE as usize / super::FLUSH_THRESHOLD as usize;
 
-/// Memory of blocks that left it, for new records: memory that is new costs more than writing into
-/// it.
+/// Buffers of evicted blocks, reused for new records because fresh memory costs more than writing to it.
 #[derive(Debug, Default)]
 pub(super) struct SpareTails(Vec<BytesMut>);
 
@@ -76,12 +75,12 @@ impl SpareTails {
     }
 }
 
-/// The sequences that tombstones in a block may aim at in earlier blocks.
+/// The range of sequences in earlier blocks that this block's tombstones may refer to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PriorTombstones {
     None,
     Within(u64, u64),
-    /// Taken over from an index file, which does not tell.
+    /// The block was recovered from an index file, which does not record this.
     Unknown,
 }
 
@@ -119,18 +118,17 @@ pub(super) struct Block {
     pub first: Mark,
     pub last: Mark,
     pub deleted: SequenceSet,
-    /// What limits removed and the file still holds, without a tombstone.
+    /// Sequences removed by limits that the file still holds, without a tombstone.
     pub displaced: SequenceSet,
     /// Messages with a time to live, and schedules; lets a rescan skip the block.
     pub ttls: u64,
     pub schedules: u64,
     pub last_checksum: Checksum,
     pub prior_tombstones: PriorTombstones,
-    /// The first sequence the block has, or ever had, in its file: what tombstones elsewhere may
-    /// be needed for.
+    /// The first sequence that the block's file has or ever had. Tombstones in other blocks may be needed from here on.
     pub file_first: u64,
-    /// The highest sequence that a record of the block is known to have, tombstones included: what
-    /// the file alone proves of the stream's last sequence. It may be too low, never too high.
+    /// The highest sequence known to be in a record of this block, tombstones included: a lower bound on the
+    /// stream's last sequence that the file alone proves. May be too low, never too high.
     pub told: u64,
     pub file: Option<Arc<dyn DiskFile>>,
     /// Bytes handed to the file.
@@ -148,7 +146,7 @@ pub(super) struct Block {
     pub used_at: i64,
     /// Whether it was loaded for a reader, not only written or counted.
     pub has_reader: bool,
-    /// When it had to make room for others and had a reader.
+    /// When it was evicted, if it had a reader.
     pub evicted_at: Option<i64>,
     /// Its subjects as they were last counted.
     pub counted: Option<Counted>,
@@ -160,13 +158,13 @@ pub(super) struct Block {
 /// load it to count its pending messages.
 #[derive(Debug)]
 pub(super) struct Counted {
-    /// What the block held then. Less after any removal, and a later last after any append.
+    /// The block's message count and last sequence at that time. Any removal or append changes one of them.
     messages: u64,
     last: u64,
     subjects: Box<[(Box<[u8]>, u64)]>,
 }
 
-/// Subjects of a block that are kept with their numbers while it is not loaded.
+/// The most subjects whose counts are kept while a block is not loaded.
 const MOST_COUNTED: usize = 256;
 
 impl Block {
@@ -322,10 +320,10 @@ impl Block {
         Some(RawRecord::parse(self.record_bytes(seq)?).ok()?.timestamp)
     }
 
-    /// A live record; all that are held were proved when they were loaded.
+    /// A live record. Its checksum was verified when the block was loaded.
     ///
     /// # Errors
-    /// That it is not there.
+    /// The record is not loaded.
     pub fn verified(&self, seq: u64) -> Result<RawRecord, RecordError> {
         let loaded = self.loaded.as_ref().ok_or(RecordError::TooShort)?;
         RawRecord::parse(loaded.record(seq).ok_or(RecordError::TooShort)?)
@@ -363,7 +361,7 @@ impl Block {
         }
     }
 
-    /// Gives loaded bytes back, except what is not written yet.
+    /// Frees the loaded bytes, except those not written yet.
     pub fn unload(&mut self) {
         if self.pending() == 0 {
             self.loaded = None;
@@ -443,7 +441,7 @@ pub(super) struct Loaded {
     pub base: u64,
     pub offsets: Vec<u32>,
     subjects: Option<SubjectIndex>,
-    /// The sketches of the subjects that searches came past, by slot, once they are worth keeping.
+    /// The subject sketches by slot, filled in by searches once they are worth keeping.
     sketches: Option<Vec<Sketch>>,
     /// Records that searches have looked at one by one since the block was loaded: when they are
     /// many, an index is worth making.
@@ -646,8 +644,8 @@ impl Loaded {
         self.content.bytes_at(self.record_offset(seq)?)
     }
 
-    /// Reads a byte where the record would be if all were of one length: a reader at random waits for
-    /// the place and for the record at the same time, not for one after the other.
+    /// Prefetches the record's estimated position, so that a random read waits for the offset and the record in
+    /// parallel.
     #[inline]
     fn touch_about(&self, seq: u64) {
         if let [(_, content)] = self.content.segments.as_slice()
@@ -744,8 +742,7 @@ impl Loaded {
         index.count_from(subject, hash, from, &places)
     }
 
-    /// Calls `visit` with the live sequences from `from` on and their subjects, ascending, until it
-    /// says so by returning false.
+    /// Calls `visit` with each live sequence from `from` on and its subject, ascending, until it returns false.
     pub fn visit_from(&mut self, from: u64, mut visit: impl FnMut(u64, &[u8]) -> bool) {
         let mut subjects = Subjects::of(&self.content, &self.offsets);
         for slot in self.slot_from(from) as usize..self.offsets.len() {
@@ -758,8 +755,8 @@ impl Loaded {
         }
     }
 
-    /// The first live sequence from `from` on whose subject matches, as the sketches tell to look.
-    /// Those that are missing are made on the way.
+    /// The first live sequence from `from` on whose subject matches, using sketches to skip records. Computes
+    /// missing sketches on the way.
     pub fn next_by_sketch(
         &mut self,
         from: u64,
@@ -813,7 +810,7 @@ impl Loaded {
     }
 }
 
-/// What indexing a block's bytes found wrong: live sequences that have no provable record.
+/// The live sequences for which indexing a block found no valid record.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct MissingRecords {
     pub sequences: Vec<u64>,
@@ -822,8 +819,8 @@ pub(super) struct MissingRecords {
 }
 
 impl Block {
-    /// Finds the records of the live sequences in the loaded bytes and proves them all. Where one
-    /// cannot be proved, those behind it are searched for.
+    /// Locates and verifies the records of the live sequences in the loaded bytes. After a damaged record, searches
+    /// for the next valid one.
     pub fn index_loaded(&mut self) -> Option<MissingRecords> {
         let mut loaded = self.loaded.take()?;
         loaded.subjects = None;
@@ -834,7 +831,7 @@ impl Block {
         missing.filter(|missing| !missing.sequences.is_empty())
     }
 
-    /// As [`Block::index_loaded`], where damage is known of.
+    /// Like [`Block::index_loaded`], for a block known to be damaged.
     pub fn index_loaded_verifying(&mut self) -> Option<MissingRecords> {
         let mut loaded = self.loaded.take()?;
         loaded.subjects = None;

@@ -1,4 +1,4 @@
-//! Making a block's accounting from its bytes (spec 06, sections 5.2 and 11.3).
+//! Rebuilds a block's accounting from its bytes (spec 06, sections 5.2 and 11.3).
 
 use super::block::{Block, MAX_SPAN, Mark, PriorTombstones};
 use super::record::{EMPTY_RECORD_LEN, NamedHash, RawRecord, Record, RecordError, RecordKind};
@@ -15,18 +15,18 @@ pub(super) struct Tombstone {
     pub block: u32,
 }
 
-/// What reading all blocks gave, beyond the blocks.
+/// The stream-wide results of scanning all blocks.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     pub tombstones: Vec<Tombstone>,
     /// Messages with sequences that an earlier block has given out already. No store writes such.
     pub repeated: Vec<Tombstone>,
-    /// The highest sequence any record tells of.
+    /// The highest sequence in any record.
     pub last: Mark,
     pub lost_bytes: u64,
-    /// First and last of sequences that may be lost: what a damaged place can have held.
+    /// Ranges of sequences that damaged regions may have held.
     pub lost_ranges: Vec<(u64, u64)>,
-    /// A block ended in this many damaged bytes behind this sequence; what follows it will tell
+    /// A block ended in damage: the last sequence before it, and the damaged bytes. The next valid record shows
     /// which sequences they held.
     pub open_damage: Option<(u64, u64)>,
 }
@@ -35,13 +35,13 @@ impl Findings {
     /// Notes `bytes` of damage between two sequences that are there.
     pub fn damage_between(&mut self, before: u64, after: u64, bytes: u64) {
         let count = after.saturating_sub(before).saturating_sub(1);
-        // More sequences than records fit the place were a gap before it was damaged.
+        // If more sequences are missing than records fit in the damaged bytes, the gap existed before.
         if count > 0 && count <= bytes / EMPTY_RECORD_LEN as u64 {
             self.lost_ranges.push((before + 1, after - 1));
         }
     }
 
-    /// Adds what an undamaged block tells whose first sequence is behind all blocks before.
+    /// Adds the findings of an undamaged block whose first sequence follows all earlier blocks.
     pub fn append(&mut self, of_block: Findings, first: u64) {
         if let Some((before, bytes)) = self.open_damage.take() {
             self.damage_between(before, first, bytes);
@@ -136,7 +136,7 @@ impl<'a> BlockScan<'a> {
             return;
         }
         if !self.block.is_empty() && seq - self.block.first.seq >= MAX_SPAN {
-            // No writer spreads a block so far; believing it would cost memory without bound.
+            // No writer makes a block span so many sequences; accepting it would cost unbounded memory.
             self.damaged_bytes += record.len as u64;
             return;
         }
@@ -200,8 +200,7 @@ impl<'a> BlockScan<'a> {
         self.damaged_bytes == self.data.len().saturating_sub(self.end) as u64
     }
 
-    /// Whether the block ends with a part of a record: the server ended while it was being written, and
-    /// nobody was told that it is stored.
+    /// Whether the block ends in a torn record: the server stopped while writing it, so it was never acknowledged.
     pub fn ends_in_a_part(&self) -> bool {
         let rest = self.data.get(self.end..).unwrap_or_default();
         let is_cut =
@@ -221,7 +220,7 @@ impl<'a> BlockScan<'a> {
         self.damaged_bytes += bytes;
     }
 
-    /// Ends the block. Damage at its end is left to the blocks behind it to be named.
+    /// Finishes the scan. The next block determines which sequences damage at the end has cost.
     pub fn finish(&mut self, findings: &mut Findings) {
         if self.damage_here > 0 {
             let (before, bytes) = findings.open_damage.unwrap_or((self.previous, 0));

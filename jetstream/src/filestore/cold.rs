@@ -1,11 +1,9 @@
 //! Reading single records of blocks that are not loaded.
 //!
-//! Whoever reads here and there in a large stream, or replaces the values of a large key-value
-//! stream, would otherwise load a whole block for each record. Every block that was once appended
-//! to or loaded knows where some of its records begin ([`Marks`]); from the mark before a record to
-//! the next one is read instead, and a larger piece for readers that go on in the same place
-//! ([`super::windows`]). A read that meets anything unexpected loads the block, for that is where
-//! damage is dealt with.
+//! Random reads in a large stream, or updates of a large key-value stream, would otherwise load a whole block per
+//! record. Every block that was once appended to or loaded keeps the offsets of some records ([`Marks`]), so only
+//! the span between two marks is read, or a larger window for sequential readers ([`super::windows`]). A read that
+//! meets anything unexpected loads the block, which handles damage.
 
 use bytes::Bytes;
 
@@ -17,7 +15,7 @@ use crate::disk::{OpenMode, read_full_at};
 
 /// Bytes between two marks, at least.
 const SPACING: u32 = 16 << 10;
-/// A read so many sequences behind the one before it, or fewer, goes on in the same place.
+/// A read at most this many sequences after the previous one counts as sequential.
 const NEAR: u64 = 64;
 /// Single reads after which a block of a stream that fits into the cache is loaded.
 const READS_BEFORE_LOADING: u32 = 32;
@@ -26,13 +24,13 @@ const READS_BEFORE_LOADING: u32 = 32;
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     places: Vec<(u32, u64)>,
-    /// The sequence read last by itself, and how many were.
+    /// The sequence of the last single read, and the number of such reads.
     last_read: u64,
     reads: u32,
 }
 
 impl Marks {
-    /// Notes a message record; records must be told in the order of their offsets.
+    /// Notes a message record. Records must be noted in offset order.
     #[inline]
     pub fn note(&mut self, offset: u32, seq: u64) {
         match self.places.last() {
@@ -41,7 +39,7 @@ impl Marks {
         }
     }
 
-    /// Notes a message record that was read behind the others, if it is behind them.
+    /// Notes a message record that was read, if it lies after the last mark.
     fn note_read(&mut self, offset: u32, seq: u64) {
         if self.places.last().is_none_or(|(last, marked)| *last < offset && *marked < seq) {
             self.note(offset, seq);
@@ -60,7 +58,7 @@ impl Marks {
     }
 }
 
-/// A record that was read by itself, and proved.
+/// A verified record that was read without loading its block.
 pub(super) struct ColdRecord {
     pub raw: RawRecord,
     /// Its bytes up to the end of its payload.
@@ -152,7 +150,7 @@ impl FileStore {
     }
 }
 
-/// The record of a sequence in a piece of its block, proved.
+/// Finds and verifies the record of `seq` in a piece of its block.
 fn find(piece: &[u8], block: &Block, seq: u64) -> Option<(RawRecord, usize)> {
     let mut at = 0;
     loop {

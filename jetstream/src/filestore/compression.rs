@@ -230,8 +230,8 @@ pub struct Salvaged {
     pub stated: u64,
 }
 
-/// The original bytes of a block in compressed form, as far as they can be had: chunks before
-/// damage are kept. `max_len` bounds what is made of lying lengths.
+/// Decompresses a block as far as possible, keeping the chunks before any damage. `max_len` guards against corrupt
+/// lengths.
 pub fn decompress_block(data: &[u8], max_len: usize) -> Salvaged {
     let mut rest = data.get(BLOCK_MAGIC.len() + 1..).unwrap_or_default();
     let stated = take_uvarint(&mut rest).unwrap_or(0);

@@ -12,7 +12,7 @@ use crate::store::{MAX_DELETED_LISTED, Pending};
 use crate::types::{LostStreamData, SimpleState, StreamSequence, StreamState};
 
 impl FileStore {
-    /// Count and ends of the matches at or after `start`.
+    /// The count and the first and last sequence of the matches at or after `start`.
     pub(super) fn filtered(
         &mut self,
         start: u64,
@@ -65,8 +65,7 @@ impl FileStore {
         let Some(middle_block) = self.blocks.get(middle).map(|block| block.index) else {
             return Ok(0);
         };
-        // Most subjects lie on one side of the start as a whole; of the others, the blocks on the
-        // shorter side are counted.
+        // Most subjects lie entirely on one side of the start. For the others, count the blocks on the shorter side.
         let mut count = 0;
         candidates.retain(|one| {
             if one.first_block > middle_block {
@@ -243,7 +242,7 @@ impl FileStore {
         }
         let start = start.max(self.totals.first.seq);
         if last_per_subject && start == self.totals.first.seq {
-            // Every subject ends at or behind the first message.
+            // Every subject's last message is at or after the first sequence.
             let mut total = 0;
             filter.visit(&self.subjects, |_, _| {
                 total += 1;

@@ -38,7 +38,7 @@ pub(super) struct Expiry {
     pub ttls: Option<TimeWheel>,
     pub schedules: Option<Schedules>,
     deadline: Option<i64>,
-    /// Removals handed to the stream and not seen to be done, with their subjects.
+    /// Proposed removals that have not been applied yet, with their subjects.
     proposed: HashMap<u64, (Box<[u8]>, Proposal)>,
     proposed_of_subject: HashMap<Box<[u8]>, u64>,
 }
@@ -178,7 +178,7 @@ impl ScheduleSource for StoreSource<'_> {
 }
 
 impl FileStore {
-    /// Does what has fallen due by `now`.
+    /// Runs the expiries and schedules that are due by `now`.
     pub(super) fn run_timers(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.expiry.deadline.is_some_and(|due| due <= now.nanos()) {
             self.expire(now)?;
@@ -203,9 +203,8 @@ impl FileStore {
         }
     }
 
-    /// Removes, or proposes to remove, what is older than `max_age`. Gives the time until the
-    /// next message is, and whether anything was proposed. `left` is how many messages may go, and is
-    /// lowered by those that do.
+    /// Removes, or proposes to remove, messages older than `max_age`. Returns the time until the next one expires,
+    /// and whether any proposal is outstanding. `left` is the remaining budget of messages, and is decremented.
     pub(super) fn expire_by_age(
         &mut self,
         now: Timestamp,
@@ -226,7 +225,7 @@ impl FileStore {
             if seq == first.seq && first.timestamp != 0 && first.timestamp > cutoff {
                 return Ok((Some(first.timestamp - cutoff), waiting));
             }
-            // A damaged one is lost and accounted for by reading it.
+            // Reading a damaged message already accounts for it as lost.
             let Ok(message) = self.read_message(seq, position) else { continue };
             let age_left = message.timestamp().nanos().saturating_sub(cutoff);
             if age_left > 0 {
@@ -300,8 +299,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Asks the stream to remove an expired message, or to publish a marker in its place when it
-    /// is the last of its subject. Whether it does: not again within a moment.
+    /// Asks the stream to remove an expired message, or to publish a marker if it is its subject's last. Returns
+    /// false if that was requested recently.
     fn propose_removal(&mut self, message: &StoredMessage, now: Timestamp) -> bool {
         let seq = message.sequence().get();
         let subject = message.subject();
@@ -424,7 +423,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// How long a message may still stay, for the first look after opening.
+    /// Arms the expiry timer after opening, from the age of the oldest message.
     pub(super) fn arm_after_open(&mut self, now: Timestamp) {
         let oldest = (self.config.max_age > 0 && self.totals.messages > 0).then(|| {
             let age = now.nanos().saturating_sub(self.totals.first.timestamp);

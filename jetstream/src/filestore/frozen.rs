@@ -1,8 +1,7 @@
 //! The messages of a store at one moment, for a backup.
 //!
-//! The block files get second names in a directory of the backup: whatever the store removes or rewrites
-//! afterwards, they stay until they are read. Where the file system gives no second names, the blocks are
-//! read in their place, and what was removed by then is missing.
+//! The block files are hard-linked into the backup's directory, so they survive later removals and rewrites. If the
+//! file system has no hard links, the blocks are read in place, and messages removed by then are missing.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -36,7 +35,7 @@ struct FrozenBlock {
 struct FrozenBlocks {
     disk: SharedDisk,
     blocks: VecDeque<FrozenBlock>,
-    /// The files cannot go away.
+    /// The files are hard-linked, so they cannot disappear.
     are_kept: bool,
     /// The messages of the block that is being read.
     messages: VecDeque<StoredMessage>,
@@ -66,7 +65,7 @@ impl FrozenBlock {
         must_have_all: bool,
     ) -> StoreResult<VecDeque<StoredMessage>> {
         let mut messages = VecDeque::new();
-        // What a full disk had erased in its place is gone, not lost.
+        // Records erased in place on a full disk are removed, not lost.
         let mut erased = SequenceSet::new();
         let mut previous = 0;
         scan_verified(content, &self.hash, &mut |item| {
@@ -97,7 +96,7 @@ impl FrozenBlock {
         message_of(record, content.slice(at..end), record.seq)
     }
 
-    /// That there is no live message from one sequence on and below another.
+    /// Checks that no live message is missing in `from..below`.
     fn expect(
         &self,
         from: u64,
@@ -118,14 +117,14 @@ impl FrozenBlock {
 }
 
 impl FileStore {
-    /// Everything appended is in the files before.
+    /// Flushes the store and returns a point-in-time view of its messages.
     pub(super) fn freeze_messages(&mut self, place: &Path) -> StoreResult<Frozen> {
         self.open_check()?;
         self.settle_purge()?;
         self.flush_last()?;
         let are_kept = self.link_blocks(place).is_ok();
         if !are_kept {
-            // What it got to is of no use.
+            // Remove the links made so far.
             let _ = crate::disk::remove_dir_if_exists(self.disk.as_ref(), place);
         }
         let blocks = self.blocks.iter().filter(|block| !block.is_empty());

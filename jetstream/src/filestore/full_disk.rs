@@ -1,11 +1,10 @@
 //! Storing and removing messages where the disk has little room left, or none (spec 06, sections 12 and
 //! 13.6).
 //!
-//! A message is taken in when the disk is sure to have room for it: where little is left, the file
-//! system is asked to keep it. Removing takes room too, for tombstones. Where there is none, records are
-//! marked as erased in their place, and a purge lets files go before what remembers them is durable, in
-//! an order that a crash turns into nothing but a removal that got less far: the oldest first, and never
-//! what alone tells the last durable sequence.
+//! A message is accepted only if the disk is sure to have room for it: when space is low, the file system is asked
+//! to reserve it. Removals need space too, for tombstones. If there is none, records are erased in place, and a
+//! purge unlinks files before its tombstone is durable. It does so oldest first, and never unlinks the only record
+//! of the last durable sequence, so a crash leaves merely a partial purge.
 
 use super::FileStore;
 use super::block::{Block, Mark};
@@ -26,15 +25,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Where so much is free, room is not kept for each message.
+/// With this much free space, none is reserved per message.
 const AMPLE_ROOM: u64 = 64 << 20;
-/// Bytes that may be stored then before the disk is asked again, and nanoseconds that may pass.
+/// The bytes that may then be stored, and the nanoseconds that may pass, before free space is checked again.
 const UNASKED_BYTES: u64 = 1 << 20;
 const UNASKED_NANOS: i64 = 1_000_000_000;
 /// Room that is kept behind each message for tombstones.
 const FOR_TOMBSTONES: u64 = 4 << 10;
-/// The same where blocks are compressed, also while there is ample room: nothing can be marked as erased in
-/// their files, so that only a tombstone tells that a message is gone. These are some 1,900.
+/// The same for compressed stores, even with ample space: compressed records cannot be erased in place, so every
+/// removal needs a tombstone. Enough for about 1,900.
 const FOR_TOMBSTONES_OF_PACKED: u64 = 64 << 10;
 /// Bytes that may be stored there before room is kept again.
 const UNASKED_BYTES_OF_PACKED: u64 = 256 << 10;
@@ -54,8 +53,7 @@ impl RandomSource for Unchanged {
 }
 
 impl FileStore {
-    /// Makes sure that there is room for a message of `len` bytes before it is taken in. Nothing has
-    /// changed when there is none.
+    /// Ensures that there is room for a message of `len` bytes. Changes nothing if there is none.
     #[inline]
     pub(super) fn find_room(&mut self, len: u64) -> StoreResult<()> {
         if len <= self.room.bytes && self.now < self.room.until {
@@ -80,8 +78,8 @@ impl FileStore {
         }
     }
 
-    /// Keeps room behind what is stored next, so that messages of compressed blocks can be removed when the
-    /// disk is full. Whether the store has such blocks.
+    /// Reserves space for tombstones, so that messages in compressed blocks can be removed on a full disk. Returns
+    /// whether the store has such blocks.
     pub(super) fn keep_room_for_tombstones(&self, len: u64) -> bool {
         if self.compression != StoreCompression::S2 || self.blocks.len() < 2 {
             return false;
@@ -90,7 +88,7 @@ impl FileStore {
             && let Some(file) = &block.file
         {
             let ahead = len + UNASKED_BYTES_OF_PACKED + FOR_TOMBSTONES_OF_PACKED;
-            // Where there is none, it is asked for before the next message is taken in.
+            // If this fails, it is tried again before a later message is accepted.
             let _ = file.reserve(block.written, block.pending().saturating_add(ahead));
         }
         true
@@ -100,7 +98,7 @@ impl FileStore {
         self.disk.free_bytes(&self.paths.dir).is_none_or(|free| free >= AMPLE_ROOM)
     }
 
-    /// Has the file system keep room in the file of the last block.
+    /// Reserves space in the last block's file.
     fn keep_room(&mut self, len: u64) -> StoreResult<()> {
         self.roll_if_full(len)?;
         self.settle_purge()?;
@@ -119,8 +117,7 @@ impl FileStore {
         file.reserve(block.written, wanted).map_err(failed)
     }
 
-    /// Remembers a failure after which everything can be done again, if only something lacked for a
-    /// moment.
+    /// Records a failure, which can be retried if it is transient.
     pub(super) fn fail_for_now(&mut self, error: StoreError) -> StoreError {
         let is_alone = self.failed.is_none() || self.can_try_again;
         let error = self.fail(error);
@@ -128,7 +125,7 @@ impl FileStore {
         error
     }
 
-    /// Does again what failed, and takes messages if that works.
+    /// Retries the failed writes, and accepts messages again on success.
     pub(super) fn write_again(&mut self) -> StoreResult<()> {
         if !self.can_try_again {
             return self.writable();
@@ -150,8 +147,8 @@ impl FileStore {
         done
     }
 
-    /// Starts a last block whose file is made when there is room, after `error` kept it from being made.
-    /// Where blocks are encrypted, their keys need files at once.
+    /// Starts a last block without a file, after `error` prevented creating one; the file follows when there is
+    /// room. Not possible with encryption, which needs a key file at once.
     pub(super) fn start_block_without_file(&mut self, error: StoreError) -> StoreResult<()> {
         if !error.is_passing() || self.encryption.is_some() {
             return Err(error);
@@ -164,8 +161,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Marks in their places what was removed while nothing could be written: that is durable then,
-    /// though the tombstones wait.
+    /// Erases in place the messages removed while writes were failing, which makes the removals durable before
+    /// their tombstones.
     pub(super) fn mark_removed(&mut self) -> StoreResult<()> {
         if !self.unmarked.is_empty() {
             let wanted = std::mem::take(&mut self.unmarked);
@@ -176,8 +173,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Marks the messages for which tombstones wait to be written as erased in their places, and
-    /// forgets the tombstones. `false` when something else waits too, or a tombstone is needed.
+    /// Erases messages in place instead of writing their buffered tombstones, and drops those. Returns `false` if
+    /// other records are buffered too, or a tombstone is needed.
     pub(super) fn erase_instead(&mut self) -> StoreResult<bool> {
         let Some((wanted, waits_alone)) = self.waiting_tombstones() else { return Ok(false) };
         if !self.erase_records(&wanted, &mut Unchanged)? {
@@ -230,23 +227,22 @@ impl FileStore {
         Some((sequences, waits_alone))
     }
 
-    /// Marks the records of messages as erased where they stand, which takes no room, and makes that
-    /// durable. `false` where a block is compressed, or nothing else would tell the last sequence: then
-    /// some may be erased and others not.
+    /// Erases records in place, which needs no space, and syncs. Returns `false`, possibly after erasing some, if a
+    /// block is compressed or no other record would preserve the last sequence.
     ///
-    /// A power loss meanwhile can leave such a record in pieces: it is passed over then.
+    /// A power loss can leave such a record torn; recovery then skips it.
     pub(super) fn erase_records(
         &mut self,
         wanted: &BTreeSet<u64>,
         filler: &mut dyn RandomSource,
     ) -> StoreResult<bool> {
         self.settle_purge()?;
-        // It lists the messages as they are.
+        // The index file still lists these messages.
         self.drop_index_file()?;
         self.sync_names()?;
         let last = self.totals.last;
         let mut others = wanted.clone();
-        // Nobody was told of a later one.
+        // Only a durable last sequence must be preserved: a later one was never acknowledged.
         let with_last = last.seq <= self.durable && others.remove(&last.seq);
         let mut word = with_last.then_some(last);
         for position in 0..self.blocks.len() {
@@ -257,7 +253,7 @@ impl FileStore {
         if !with_last {
             return Ok(true);
         }
-        // Its own record may be lost while it is overwritten.
+        // Its own record may be torn while it is overwritten, so a tombstone must preserve the sequence first.
         let Some(position) = self.position_of_last_file().filter(|_| word.is_none()) else {
             return Ok(false);
         };
@@ -328,14 +324,14 @@ impl FileStore {
         }
         let block = &mut self.blocks[position];
         if block.pending() == 0 {
-            // What it ends with may be another record now.
+            // The last record may have changed.
             block.last_checksum = trailing_checksum(&content).unwrap_or_default();
         }
         Ok(true)
     }
 
-    /// Makes room for a purge: removes all blocks before the one that tells the last durable
-    /// sequence, and cuts that one down to as much as tells it.
+    /// Makes room for a purge: removes all blocks before the one that records the last durable sequence, and cuts
+    /// that one down to a tombstone.
     pub(super) fn purge_first_blocks(&mut self) -> StoreResult<()> {
         let Some(telling) = self.blocks.iter().rposition(|block| self.tells_durable(block)) else {
             return Ok(());
@@ -369,13 +365,12 @@ impl FileStore {
                 .is_ok_and(|content| highest(&content.data, &block.hash) >= self.durable)
     }
 
-    /// Leaves of the first block's file a tombstone for the last durable sequence, if that can be
-    /// done where the file is.
+    /// Reduces the first block's file to a tombstone for the last durable sequence, if that is possible in place.
     fn cut_first_block(&mut self) -> StoreResult<()> {
         let last = Mark { seq: self.durable, timestamp: self.totals.last.timestamp };
         let block = &mut self.blocks[0];
         if block.key.is_some() {
-            // The same keystream under other bytes would give both away.
+            // Reusing the keystream for different bytes would reveal both.
             return Ok(());
         }
         let path = self.paths.block(block.index);
@@ -392,11 +387,11 @@ impl FileStore {
         }
     }
 
-    /// Unlinks the files of dropped blocks before what waits to be written is durable, which may
-    /// need their room. Whether any went.
+    /// Unlinks the files of dropped blocks before the buffered records are durable, to make room for them. Returns
+    /// whether any were unlinked.
     ///
-    /// Only removals on request can be ahead like this: a message that a limit displaced must not
-    /// be gone while the one that displaced it can still be lost.
+    /// Only requested removals may go ahead like this: a message displaced by a limit must stay until the message
+    /// that displaced it is durable.
     pub(super) fn unlink_early(&mut self) -> StoreResult<bool> {
         self.settle_sync()?;
         if self.doomed.is_empty() || self.upkeep.doomed_displaced {
@@ -417,9 +412,9 @@ impl FileStore {
     }
 }
 
-/// Writes a tombstone over the first records of a block's file, and cuts off the rest once that is
-/// durable. Returns the new length, or `None` when the file cannot be cut like this: it is
-/// compressed, or one of its first records is what tells the sequence.
+/// Writes a tombstone over the first records of a block's file, and cuts off the rest once that is durable. Returns
+/// the new length, or `None` when the file cannot be cut like this: it is compressed, or one of its first records
+/// holds the last sequence.
 fn cut_to_tombstone(
     disk: &dyn Disk,
     path: &Path,
@@ -441,7 +436,7 @@ fn cut_to_tombstone(
     Ok(Some(front.len() as u64))
 }
 
-/// A tombstone and an erased record that nobody heeds, together as long as the first few records.
+/// A tombstone and an erased filler record that together exactly cover the first few records.
 fn tombstone_over(content: &[u8], hash: &NamedHash, last: Mark) -> Option<Vec<u8>> {
     let mut front = Vec::new();
     if last.seq == 0 {

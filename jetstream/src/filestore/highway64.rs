@@ -1,17 +1,14 @@
 //! HighwayHash-64 of records, one or several at a time (spec 06, section 1).
 //!
-//! What is hashed of a record is in two or three pieces: 16 bytes, then its body, which is in one
-//! piece unless the record has a header. The `highway` crate takes pieces through a buffer and
-//! chooses its instructions anew for each; for records of the usual size that costs several times
-//! what the hash itself does. Here the packets are taken from the record where it stands, and
-//! several records go through the rounds side by side, since each round waits for the one before it
-//! and leaves most of the processor idle.
+//! The hashed part of a record is in two or three pieces: 16 bytes, then the body, which a header splits in two.
+//! The `highway` crate buffers each piece and selects its instructions for each, which costs several times the hash
+//! itself for typical records. This module reads packets directly from the record, and interleaves several records,
+//! because each round depends on the previous one and leaves most of the processor idle.
 //!
-//! This needs AVX2, asked for at run time. Without it the crate does the work; the tests hold both
-//! against each other.
+//! This needs AVX2, which is detected at run time. Without it the crate is used; the tests compare both.
 //!
-//! The unsafe code is: calling functions that need AVX2 where it was found, and loading from
-//! memory that is as long as what is read, for which there is no safe intrinsic.
+//! The unsafe code calls AVX2 functions after detecting AVX2, and loads from slices of sufficient length, for which
+//! there is no safe intrinsic.
 
 use highway::{HighwayHash, HighwayHasher, Key};
 
@@ -183,7 +180,7 @@ mod avx2 {
         _mm256_set_m128i(high, low)
     }
 
-    /// The whole words of fewer than four, which `held` has to tell.
+    /// Loads up to three whole words. `held` must mask exactly the words that `bytes` has.
     #[target_feature(enable = "avx2")]
     #[inline]
     fn load_words(bytes: &[u8], held: __m128i) -> __m128i {

@@ -11,7 +11,7 @@
 //! uvarint number of the last block | 8 bytes checksum of its last record
 //! 8 bytes HighwayHash-64 of all before
 //! ```
-//! [`IndexFile`] is what such a file says; whether it is true, recovery finds out.
+//! [`IndexFile`] is the decoded content; recovery checks it against the blocks.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -44,7 +44,7 @@ pub enum IndexError {
     Version,
     /// A subject of an impossible length.
     SubjectLength(u64),
-    /// A subject that is no subject.
+    /// An invalid subject.
     Subject,
     /// A damaged delete set.
     Deletes(String),
@@ -135,7 +135,7 @@ impl IndexedSubjects {
     /// The subjects in the order in which they were added.
     pub fn iter(&self) -> impl Iterator<Item = IndexedSubject<'_>> {
         let mut rest = &self.encoded[..];
-        // What was put in was found sound, or made here.
+        // The content was validated when decoded, or built here.
         std::iter::from_fn(move || take_subject(&mut rest, VERSION).ok())
     }
 }
@@ -322,7 +322,7 @@ impl IndexFile {
             || first.map_or(self.first_seq == self.last_seq.saturating_add(1), |block| {
                 block.first_seq == self.first_seq
             });
-        // Messages without a subject count too, so that there may be more of all than of these.
+        // Messages without a subject count too, so the total may exceed the sum over subjects.
         if messages != self.messages
             || self.subjects.messages > messages
             || bytes != self.bytes
@@ -416,8 +416,8 @@ fn indexed(block: &Block) -> IndexedBlock {
 }
 
 impl FileStore {
-    /// Makes everything durable, then writes the index file and those of the timers. That the latter
-    /// have their names is durable with the next sync.
+    /// Syncs, then writes the index file and the timer files. The renames of the latter become durable with the
+    /// next sync.
     pub(super) fn write_index(&mut self) -> StoreResult<()> {
         let mut durability = Durability::Synced;
         for (path, content) in self.state_files()? {
@@ -440,8 +440,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// The same as [`FileStore::write_index`] for a store that is about to close: the job, which is
-    /// what waits for the disk, gives the files their names.
+    /// The asynchronous form of [`FileStore::write_index`], for a closing store: stages the files and returns the
+    /// job that syncs and renames them.
     pub(super) fn start_index(&mut self) -> StoreResult<DiskJob> {
         let files = self.state_files()?;
         let dir = &self.paths.msgs;
@@ -456,11 +456,10 @@ impl FileStore {
         Ok(job)
     }
 
-    /// Makes everything durable; then the index file, and after it those of the timers. They can be
-    /// made again: a failed write is told, and the old file, which the failed one did not replace, is
-    /// removed by the caller's next change.
+    /// Syncs, then returns the contents of the index file and the timer files. They can be rebuilt: a failed write
+    /// is reported, and the next change removes the old file that it did not replace.
     fn state_files(&mut self) -> StoreResult<Vec<(PathBuf, Vec<u8>)>> {
-        // The index does not tell which deletes have tombstones: after it, all have.
+        // The index does not record which deletes have tombstones, so write the missing ones first.
         self.bury_displaced()?;
         self.sync_now()?;
         self.pin_last_blocks()?;
@@ -504,7 +503,7 @@ impl FileStore {
             index.last_block = last.index;
             index.last_checksum = last.last_checksum;
         }
-        // The last block tells the stream's last sequence, whatever its own records say.
+        // The last block records the stream's last sequence, whatever its own records say.
         if let Some(last) = index.blocks.last_mut()
             && last.last_seq < totals.last.seq
             && last.messages() == 0
@@ -524,8 +523,8 @@ impl FileStore {
         index
     }
 
-    /// Looks up the last blocks of subjects of which only a bound is known: the file must tell
-    /// them exactly.
+    /// Resolves the last block of each subject for which only a bound is known, because the index file needs the
+    /// exact one.
     fn pin_last_blocks(&mut self) -> StoreResult<()> {
         let mut vague: Vec<Box<[u8]>> = Vec::new();
         self.subjects.iter_ordered(|subject, info| {

@@ -12,7 +12,7 @@ use crate::headers;
 use crate::store::{DiscardNewCheck, NewMessage, StoreEffect};
 use crate::types::StreamSequence;
 
-/// Messages of lowered limits that are looked for one by one.
+/// The most messages that a lowered limit removes one by one; more are removed in one scan.
 const MOST_BY_ITSELF: u64 = 1_000;
 
 fn limit(configured: i64) -> Option<u64> {
@@ -20,8 +20,8 @@ fn limit(configured: i64) -> Option<u64> {
 }
 
 impl FileStore {
-    /// Decides whether a stream that discards new messages takes this one. True when the oldest
-    /// message of its subject has to go for it.
+    /// Checks a message against the limits of a stream that discards new messages. Returns true if it replaces the
+    /// oldest message of its subject.
     pub(super) fn admit(
         &mut self,
         message: &NewMessage<'_>,
@@ -65,7 +65,7 @@ impl FileStore {
         Ok(replacing)
     }
 
-    /// Keeps the limit of a subject that just got a message.
+    /// Enforces the per-subject limit after a message was stored on `subject`.
     pub(super) fn enforce_per_subject_on(
         &mut self,
         subject: &[u8],
@@ -100,7 +100,7 @@ impl FileStore {
         self.remove_by_limit(seq)
     }
 
-    /// Removes one message without a tombstone and tells of it.
+    /// Removes one message without a tombstone, and reports it.
     pub(super) fn remove_by_limit(&mut self, seq: u64) -> StoreResult<bool> {
         let Some(removed) = self.take_out(seq, Removal::Limit)? else { return Ok(false) };
         self.effects.push_back(StoreEffect::Removed {
@@ -111,8 +111,8 @@ impl FileStore {
         Ok(true)
     }
 
-    /// Removes the oldest messages above the limits of the stream, unless it refuses new ones for them: then
-    /// it keeps what it has, also above a lower limit.
+    /// Removes the oldest messages above the stream's limits. A stream that discards new messages keeps what it
+    /// has, even above a lowered limit.
     pub(super) fn enforce_stream_limits(&mut self) -> StoreResult<()> {
         if self.config.discard != DiscardPolicy::Old {
             return Ok(());
@@ -145,8 +145,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Removes the first block if `whole` says of its messages and bytes that all of it must go,
-    /// else the first message. False when there is nothing to remove.
+    /// Removes the whole first block if `whole` accepts its messages and bytes, else the first message. Returns
+    /// false if there is nothing to remove.
     fn remove_front(&mut self, whole: impl Fn(u64, u64) -> bool) -> StoreResult<bool> {
         let Some(position) = self.blocks.iter().position(|block| !block.is_empty()) else {
             return Ok(false);
@@ -184,8 +184,8 @@ impl FileStore {
         self.tidy()
     }
 
-    /// Removes the oldest messages of all subjects that have more than `max`, which are so many. One way
-    /// through the stream costs less than looking for each of them.
+    /// Removes the `excess` oldest messages of subjects that have more than `max`. One scan costs less than a
+    /// lookup for each.
     fn remove_excess(&mut self, max: u64, excess: u64) -> StoreResult<()> {
         let (mut messages, mut bytes, mut next) = (0, 0, self.totals.first.seq);
         while messages < excess

@@ -15,9 +15,9 @@ use crate::store::Lookup;
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 
-/// Subjects a block's index is asked for one by one; to find one of more, its records are looked at.
+/// The most subjects looked up one by one in a block's index; for more, the records are scanned.
 const MAX_ASKED: usize = 2048;
-/// As [`MAX_ASKED`], where sketches tell which records to look at.
+/// Like [`MAX_ASKED`], when sketches can speed up the scan.
 const FEW_ASKED: usize = 32;
 
 /// A sequence with the position of its block.
@@ -57,7 +57,7 @@ impl FileStore {
         corrupt(block, RecordError::Checksum)
     }
 
-    /// Reads a live message. One that cannot be proved is declared lost.
+    /// Reads a live message. One that fails its checksum is declared lost.
     pub(super) fn read_message(&mut self, seq: u64, position: usize) -> StoreResult<StoredMessage> {
         if let Some(cold) = self.read_cold(position, seq)
             && let Some(message) = message_of(&cold.raw, cold.bytes, seq)
@@ -181,7 +181,7 @@ impl FileStore {
             return Ok(None);
         }
         let mut position = self.position_at_or_after(start);
-        // Subjects the index does not hold can only be found by looking.
+        // Subjects that are not indexed need a scan.
         let unindexed = is_unindexed(filter);
         let mut candidates: Option<Vec<Candidate>> = match filter {
             SubjectFilter::Literal(_) if !unindexed => Some(self.candidates(filter)),
@@ -485,8 +485,8 @@ pub(super) fn last_in_block(block: &mut Block, subject: &[u8], to: u64) -> Optio
     block.loaded.as_mut()?.last_of(subject, SubjectHash::of(subject), to)
 }
 
-/// Whether the subjects that match are asked of a block's index one by one. Making an index costs
-/// more than many searches by sketch; asking one that is there pays for few subjects only.
+/// Whether to look up the matching subjects one by one in the block's index. Building an index costs more than many
+/// sketch searches, and an existing one pays off only for few subjects.
 fn asks_index(block: &Block, filter: &SubjectFilter, subjects: usize) -> bool {
     let indexed = block.loaded.as_ref().is_some_and(Loaded::deserves_index);
     match filter {

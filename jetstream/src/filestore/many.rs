@@ -1,13 +1,12 @@
-//! What whoever has thousands of stores, the logs of RAFT groups, asks of them beyond
-//! [`crate::store::Store`].
+//! Additions to [`crate::store::Store`] for RAFT logs, of which a server may have thousands.
 
 use super::FileStore;
 use super::cold::Marks;
 use crate::types::StreamSequence;
 
 impl FileStore {
-    /// Up to where [`compact`](crate::store::Store::compact) can go towards `sequence` by removing
-    /// whole files: no tombstones are written then, and no block is.
+    /// How far towards `sequence` [`compact`](crate::store::Store::compact) can go by only removing whole files,
+    /// without writing tombstones or rewriting a block.
     pub fn start_of_block(&self, sequence: StreamSequence) -> StreamSequence {
         let seq = sequence.get();
         let block = self.blocks.get(self.position_at_or_after(seq));

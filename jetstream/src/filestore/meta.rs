@@ -75,7 +75,7 @@ impl FileStore {
             .open_key_file(&self.config.name, &file)
             .map_err(super::recovery::encryption_error);
         if opened.is_err() && self.meta_is_missing() {
-            // The rest of a stream whose creation was cut short: that has its name last.
+            // Left over from an interrupted creation: `meta.inf` is renamed last.
             return Ok(false);
         }
         let (key, convert) = opened?;
@@ -88,9 +88,8 @@ impl FileStore {
         Ok(!convert)
     }
 
-    /// Writes the meta files of a new stream, with a key if it is to be encrypted. They are durable,
-    /// and so is the stream, with the next sync, which gives `meta.inf` its name when the key is durable:
-    /// a stream that cannot be read would not be one.
+    /// Writes the meta files of a new stream, with a key if it is encrypted. The next sync makes the stream
+    /// durable: it syncs the key before it renames `meta.inf`, so that no unreadable stream exists.
     pub(super) fn write_new_meta(&mut self) -> StoreResult<()> {
         if let Some(encryption) = &self.encryption {
             let random = &mut self.random;
@@ -108,13 +107,13 @@ impl FileStore {
     /// Has the next sync replace the meta files.
     pub(super) fn change_meta(&mut self) -> StoreResult<()> {
         if self.has_staged_meta() {
-            // What is staged for that must not change any more.
+            // Files staged for a sync must not change, so complete that sync first.
             self.sync_now()?;
         }
         self.stage_meta()
     }
 
-    /// Whether a sync to come, or under way, gives new meta files their names.
+    /// Whether the next or the current sync renames new meta files into place.
     pub(super) fn has_staged_meta(&self) -> bool {
         self.meta_staged || self.under_way.as_ref().is_some_and(|under_way| under_way.changes_meta)
     }

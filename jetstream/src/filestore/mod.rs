@@ -1,28 +1,26 @@
 //! The file store: a stream's messages in message blocks (spec 06).
 //!
-//! A [`FileStore`] owns one stream's directory. It has no thread and no clock: its driver appends,
-//! then calls [`Store::sync`](crate::store::Store::sync), which makes everything appended so far
-//! durable with one sync of one file, and gives it time with
-//! [`Store::tick`](crate::store::Store::tick).
+//! A [`FileStore`] owns one stream's directory. It has no thread and no clock: its driver appends, then calls
+//! [`Store::sync`](crate::store::Store::sync), which makes everything appended so far durable with one sync of one
+//! file, and runs its timers with [`Store::tick`](crate::store::Store::tick).
 //!
 //! How acknowledged data stays safe:
-//! * What a call removes is gone from the files only after everything appended up to that call is
-//!   durable: files of emptied blocks are unlinked, and blocks rewritten, behind a sync. A message
-//!   that displaced another one and was lost in a crash therefore never takes the other one along.
-//! * Removals that limits do not explain leave a tombstone, which is synced like a message.
-//! * Files that are replaced are synced before they get their name.
-//! * After a write or sync failed, the store takes nothing more until it is opened again. Where only
-//!   something lacked for a moment, such as room on the disk, what was to be written is still in memory:
-//!   [`Store::try_again`](crate::store::Store::try_again) writes it.
+//! * Removals reach the files only after everything appended before them is durable: emptied blocks are unlinked,
+//!   and blocks rewritten, after a sync. So a crash that loses a new message never also loses the message it
+//!   displaced.
+//! * Removals that limits would not repeat write a tombstone, which is synced like a message.
+//! * A replacement file is synced before it is renamed into place.
+//! * After a failed write or sync, the store accepts nothing until it is reopened. After a transient error, such as
+//!   a full disk, the unwritten data is still in memory, and [`Store::try_again`](crate::store::Store::try_again)
+//!   writes it.
 //!
-//! What is relied on of the disk: a directory's changes become durable in the order in which they
-//! were made.
+//! We assume that changes to a directory become durable in the order in which they were made.
 //!
-//! The parts: `record`, `highway64` (checksums), `compression`, `encryption` (formats), `block`,
-//! `subject_index`, `scan`, `sketch`, `cold` (one block in memory, or one record of it), `append`
-//! (write path), `syncing`, `remove`, `purge`, `limits`, `expiry`, `upkeep`, `full_disk` (what goes
-//! away), `repair` (what comes back), `lookup`, `counts` (questions), `index_db`, `recovery`, `subject_totals`, `sources`, `meta` (opening),
-//! `frozen`, `snapshot`, `archive`, `restore` (backups), `many` (for RAFT logs).
+//! The parts: `record`, `highway64` (checksums), `compression`, `encryption` (formats), `block`, `subject_index`,
+//! `scan`, `sketch`, `cold` (one block in memory, or one record of it), `append` (write path), `syncing`, `remove`,
+//! `purge`, `limits`, `expiry`, `upkeep`, `full_disk` (removal), `repair` (lost messages), `lookup`, `counts`
+//! (queries), `index_db`, `recovery`, `subject_totals`, `sources`, `meta` (opening), `frozen`, `snapshot`,
+//! `archive`, `restore` (backups), `many` (for RAFT logs).
 
 mod append;
 pub mod archive;
@@ -36,7 +34,7 @@ mod expiry;
 mod files;
 mod frozen;
 mod full_disk;
-// Checksums are most of what storing costs; the module says what it needs and why.
+// Checksums are most of the cost of storing; the module explains its unsafe code.
 #[allow(unsafe_code)]
 mod highway64;
 pub mod index_db;
@@ -92,15 +90,15 @@ pub use self::recovery::OpenError;
 
 /// The largest block size that is accepted, in bytes.
 pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
-/// The stream whose blocks may all stay loaded, in bytes, unless told otherwise.
+/// The default for `cache_bytes`: a stream up to this size may stay fully loaded.
 pub const DEFAULT_CACHE_BYTES: usize = 64 << 20;
-/// The share of that which a store keeps for readers to begin with.
+/// The cache starts at `cache_bytes` divided by this.
 const FIRST_SHARE: usize = 4;
-/// How many times that it may keep for readers that keep coming back for blocks that had to go.
+/// The cache grows to at most this multiple of `cache_bytes` while readers keep reloading evicted blocks.
 const MOST_TIMES: usize = 8;
 /// How long a loaded block stays without being read (spec 06, section 18).
 pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
-/// Bytes that may wait before they are handed to the file without being asked for.
+/// Buffered bytes at which the store writes to the file without waiting for a flush.
 const FLUSH_THRESHOLD: u64 = 256 << 10;
 
 /// How a store is opened; what belongs to the stream is in its [`StreamConfig`].
@@ -112,9 +110,8 @@ pub struct FileStoreOptions {
     /// Bytes of a message block; 0 for the default of the stream's configuration. At most
     /// [`MAX_BLOCK_SIZE`].
     pub block_size: u64,
-    /// The stream whose blocks may all stay loaded, in bytes. Of a larger one, a fourth of this is kept,
-    /// and up to eight times this when readers come back for what had to go. One block is kept even
-    /// when it is larger.
+    /// A stream up to this many bytes may stay fully loaded. A larger one keeps a fourth of this, and up to eight
+    /// times this while readers reload evicted blocks. One block is always kept, even if it is larger.
     pub cache_bytes: usize,
     /// How long a loaded block stays without being read.
     pub cache_expire: Duration,
@@ -124,7 +121,7 @@ pub struct FileStoreOptions {
     pub created: DateTime,
     /// Randomness for keys and nonces.
     pub random: Box<dyn RandomSource + Send>,
-    /// The threads that read the blocks where there is no index file that can be believed.
+    /// The threads that scan the blocks if there is no valid index file.
     pub spread: Spread,
 }
 
@@ -171,7 +168,7 @@ struct SubjectInfo {
     last: u64,
 }
 
-/// Count, bytes and ends of the stream.
+/// The stream's message count, bytes, and first and last message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Totals {
     messages: u64,
@@ -195,7 +192,7 @@ impl Lost {
     }
 }
 
-/// A store of one stream's messages in files. See the module for what keeps them safe.
+/// The file store of one stream. The module doc gives its durability rules.
 pub struct FileStore {
     disk: SharedDisk,
     paths: Paths,
@@ -206,11 +203,11 @@ pub struct FileStore {
     /// The stream's own key, when it is encrypted.
     key: Option<AssetKey>,
     block_size: u64,
-    /// How blocks are compressed. A changed configuration tells only of those rolled after the
-    /// next opening (spec 06, section 5.6).
+    /// How blocks are compressed. A configuration change applies only to blocks rolled after the next open (spec
+    /// 06, section 5.6).
     compression: StoreCompression,
     cache_bytes: usize,
-    /// How many bytes of loaded blocks are kept now.
+    /// The current limit of the block cache, in bytes.
     cache_room: usize,
     cache_expire: Duration,
     windows: windows::Windows,
@@ -225,38 +222,37 @@ pub struct FileStore {
 
     /// Why the store takes no more writes.
     failed: Option<StoreError>,
-    /// Only something lacked for a moment: what failed can be done again.
+    /// The failure was transient, so the failed operation can be retried.
     can_try_again: bool,
-    /// What was removed since then and is not marked in its place yet.
+    /// Sequences removed since the failure that are not yet erased in place.
     unmarked: BTreeSet<u64>,
     room: full_disk::Room,
     closed: bool,
-    /// Blocks behind the last one whose files have bytes that are not durable.
+    /// Blocks before the last one whose files have unsynced bytes.
     unsynced: Vec<u32>,
-    /// Names of the message directory were made or changed since its last sync.
+    /// The message directory has unsynced entries.
     names_changed: bool,
     /// Files to unlink once everything appended is durable.
     doomed: Vec<PathBuf>,
-    /// Those of them that have bytes which are not durable.
+    /// Those of them with unsynced bytes.
     doomed_unsynced: Vec<(Option<Arc<dyn DiskFile>>, PathBuf)>,
     /// What the next sync does before anything else.
     first: DiskJob,
-    /// That includes new meta files, which are staged.
+    /// `first` includes renaming staged meta files.
     meta_staged: bool,
     /// The sync that was started and not ended.
     under_way: Option<syncing::UnderWay>,
     durable: u64,
     /// An index file is on disk.
     index_on_disk: bool,
-    /// The checksums by which the index file on disk, the last one, and those that a crash may bring
-    /// back know the last record.
+    /// The last-record checksums in the current index file and in older ones that a crash may bring back.
     indexed_tails: Vec<Checksum>,
     /// Something changed since the index file was written.
     dirty: bool,
 
     effects: VecDeque<StoreEffect>,
     access: u64,
-    /// The newest time any call has told.
+    /// The latest time passed to any call.
     now: i64,
     upkeep: upkeep::Upkeep,
     expiry: expiry::Expiry,
@@ -275,8 +271,7 @@ impl fmt::Debug for FileStore {
 }
 
 impl FileStore {
-    /// Whether messages can be removed: also while nothing can be stored, unless it is unknown what is on
-    /// the disk.
+    /// Checks that messages can be removed. That is still possible after a transient write error.
     fn removable(&self) -> StoreResult<()> {
         if self.can_try_again { self.open_check() } else { self.writable() }
     }
@@ -318,8 +313,7 @@ impl FileStore {
     fn position_at_or_after(&self, seq: u64) -> usize {
         let below =
             |position: usize| self.blocks.get(position).is_some_and(|block| block.last.seq < seq);
-        // Blocks mostly span about as many sequences each: the place they would have is tried
-        // first, which asks two blocks instead of halving all of them.
+        // Blocks mostly span similar numbers of sequences, so try the interpolated position before a binary search.
         let guess = self.even_position(seq);
         for position in [guess, guess + 1, guess.saturating_sub(1)] {
             let first = position.checked_sub(1).is_none_or(below);
@@ -348,8 +342,7 @@ impl FileStore {
         self.blocks.binary_search_by_key(&index, |block| block.index).ok()
     }
 
-    /// Loads and indexes a block. Live messages that turn out to have no provable record are
-    /// taken out and reported as lost.
+    /// Loads and indexes a block. Live messages without a valid record are removed and reported as lost.
     fn load_block(&mut self, position: usize) -> StoreResult<()> {
         self.access += 1;
         let access = self.access;
@@ -369,7 +362,7 @@ impl FileStore {
             Duration::from_nanos(now.saturating_sub(at).max(0).unsigned_abs()) < self.cache_expire
         });
         if missed {
-            // Its readers are in more places than there is room for.
+            // The block was evicted recently, so the cache is too small for its readers.
             let most = self.cache_bytes.saturating_mul(MOST_TIMES);
             let wanted = self.cache_room.saturating_add(block.raw_len as usize);
             self.cache_room = wanted.min(most);
@@ -420,7 +413,7 @@ impl FileStore {
         }
     }
 
-    /// Takes messages out of the accounts whose records are damaged, and says so.
+    /// Removes messages with damaged records from the totals, and reports them as lost.
     fn declare_lost(&mut self, position: usize, missing: block::MissingRecords) {
         let Some(block) = self.blocks.get_mut(position) else { return };
         let count = missing.sequences.len() as u64;
@@ -430,7 +423,7 @@ impl FileStore {
         }
         block.messages = block.messages.saturating_sub(count);
         block.bytes = missing.live_bytes;
-        // Its highest record may be one of those that cannot be proved.
+        // Its highest record may be one of the damaged ones.
         block.told = 0;
         let index = block.index;
         if block.messages == 0 {
@@ -467,8 +460,8 @@ impl FileStore {
             if self.blocks[position].is_empty() {
                 continue;
             }
-            // Damage in a further block comes back here by itself; the nested call then counts
-            // everything, and this one must not count twice.
+            // Damage in another block re-enters this function. The nested call then counts everything, so this one
+            // must stop.
             let messages = self.totals.messages;
             let loaded = self.load_block(position);
             if self.totals.messages != messages {

@@ -22,7 +22,7 @@ use crate::types::StreamSequence;
 
 /// What is known of the messages that match a filter.
 struct Matches {
-    /// Nobody knows for subjects that are not in the index.
+    /// `None` for subjects that are not indexed.
     total: Option<u64>,
     /// The numbers of the blocks that may have them.
     blocks: RangeInclusive<u32>,
@@ -31,16 +31,15 @@ struct Matches {
 impl FileStore {
     /// Removes everything; the next message gets `next`, or one past the last sequence.
     ///
-    /// A new block with a tombstone for the last sequence is made durable in a directory of its
-    /// own, which then takes the place of the message directory: after a crash either all
-    /// messages are there or none. All that waits for the disk is left to the next sync, which is
-    /// under way when this returns.
+    /// A new block with a tombstone for the last sequence is synced in a new directory, which then replaces the
+    /// message directory: after a crash either all messages are there or none. The slow disk work runs in a sync,
+    /// which has started when this returns.
     ///
-    /// Only on a full disk, the oldest go first to make room, and nothing is left to later. That also
-    /// ends the state in which a full disk left the store, since nothing of what failed stays.
+    /// On a full disk, the oldest blocks are removed first to make room, and the purge completes at once. That also
+    /// clears the full-disk failure, since the unwritten data is purged.
     pub(super) fn purge_to(&mut self, next: Option<u64>) -> StoreResult<u64> {
         self.open_check()?;
-        // What comes of it shows in the next line.
+        // A failure shows in `writable` below.
         let _ = self.settle_purge();
         let mut is_full = match self.writable() {
             Ok(()) => false,
@@ -58,7 +57,7 @@ impl FileStore {
         let before = std::mem::replace(&mut self.totals.last, last);
         let mut redo_meta = false;
         if is_full && self.settle_sync().is_err() {
-            // Nothing that fails again may come before the purge.
+            // Drop the failing sync, which would block the purge.
             redo_meta = self.under_way.take().is_some_and(|under_way| under_way.changes_meta);
         }
         let mut swapped = self.swap_directory(index, last);
@@ -121,7 +120,7 @@ impl FileStore {
         };
         remove_dir_if_exists(disk.as_ref(), &staging).map_err(failed("remove", &staging))?;
         disk.create_dir_all(&staging).map_err(failed("create", &staging))?;
-        // A block with its final name says that the purge is to be finished: it gets it last.
+        // The block is renamed last, because its final name tells recovery to finish the purge.
         let mut block = self.create_block_in(&staging, index, "blk.tmp")?;
         if last.seq > 0 {
             let record = super::record::NewRecord::tombstone(last.seq, last.timestamp);
@@ -142,7 +141,7 @@ impl FileStore {
         // Durable before the old directory goes: from here on recovery finishes the purge.
         swap.sync_dir(disk.clone(), self.paths.dir.clone());
         if let Some(content) = self.sources_content() {
-            // What it tells of is purged for good.
+            // The messages that hold the source positions are about to be purged.
             swap.replace(disk.clone(), self.paths.sources_db(), content, Durability::Lazy);
         }
         swap.rename(disk.clone(), self.paths.msgs.clone(), old);
@@ -189,7 +188,7 @@ impl FileStore {
                     only = seq;
                 }
             }
-            // What removing them adds to the blocks is behind.
+            // Removals only append blocks, so the position stays valid.
             position += 1;
         }
         match messages {
@@ -216,7 +215,7 @@ impl FileStore {
         if let SubjectFilter::Literal(subject) = filter
             && !sublist_indexes(subject)
         {
-            // Subjects the index does not hold can only be found by looking.
+            // Subjects that are not indexed need a scan.
             return Matches { total: None, blocks: 0..=u32::MAX };
         }
         let (mut total, mut first, mut last) = (0, u32::MAX, 0);
@@ -334,8 +333,8 @@ impl FileStore {
             }
         }
         if rewrite {
-            // What was removed leaves no tombstone; it must be gone before anything else counts
-            // on it, and files of dropped blocks must be gone before it.
+            // These removals have no tombstones, so the rewrite must be durable before anything relies on it, and
+            // the files of dropped blocks must be gone first.
             self.tidy()?;
             self.sync_now()?;
             if let Some(position) = self.position_of_block(index) {
@@ -374,14 +373,12 @@ impl FileStore {
         let position = self.position_of_cut(seq);
         let timestamp = self.truncated_time(position, seq)?;
         let absent = self.position_of(seq).is_none();
-        // Removals would be forgotten with the blocks that remember them, so these are written
-        // again first, to blocks of their own: what was removed below the cut stays remembered,
-        // what was removed above it until its records are gone too.
+        // The blocks to be removed may hold tombstones, so copy those to new blocks first. Tombstones below the cut
+        // are kept; those above it only until their records are gone.
         let (mut kept, meanwhile) =
             self.tombstones_behind(position, seq)?.into_iter().partition::<Vec<_>, _>(below(seq));
         if absent {
-            // No message tells the new last sequence. Once the records above it are gone, only
-            // this tombstone does.
+            // No message has the new last sequence, so only this tombstone preserves it.
             kept.push((seq, timestamp));
         }
         let end = self.blocks.len();
@@ -439,8 +436,8 @@ impl FileStore {
         {
             return position;
         }
-        // Between the messages on both sides of the cut a crash may have lost some and left their
-        // tombstones, which must not outlive it: the sequences are given out again.
+        // A crash may have lost messages around the cut but left their tombstones. Those must go too, because the
+        // sequences are reused.
         self.blocks.range(..position).rposition(|block| !block.is_empty()).unwrap_or(0)
     }
 
@@ -484,8 +481,8 @@ impl FileStore {
         Ok(block.timestamp(seq).unwrap_or(block.last.timestamp))
     }
 
-    /// The tombstones in the blocks from `position` on that remember removals in blocks before
-    /// theirs, but for those of `seq`, the sequence of the cut.
+    /// The tombstones in the blocks from `position` on that refer to earlier blocks, except those for `seq`, the
+    /// sequence of the cut.
     fn tombstones_behind(&mut self, position: usize, seq: u64) -> StoreResult<Vec<(u64, i64)>> {
         let mut kept = Vec::new();
         for at in position..self.blocks.len() {
@@ -714,8 +711,7 @@ pub(super) fn highest(content: &[u8], hash: &NamedHash) -> u64 {
     highest
 }
 
-/// Visits the records of a block that can be proved, with their bytes. What is rewritten may have
-/// been damaged since it was written: that must not cost the records behind the damage.
+/// Visits a block's valid records with their bytes. Skips damage, so that a rewrite does not lose the records after it.
 pub(super) fn each_record(
     content: &[u8],
     hash: &NamedHash,

@@ -1,9 +1,8 @@
-//! Opening a store from its blocks, when there is no index file that can be believed (spec 06,
-//! sections 11 and 13.6).
+//! Recovers a store from its blocks when there is no valid index file (spec 06, sections 11 and 13.6).
 //!
-//! Ordinary blocks are read side by side, since that is what takes the time: what such a block adds
-//! depends on none before it. Then all are taken in from the first to the last, and what is odd, by
-//! damage, keys to be changed, or sequences that were given out before, is read in its turn.
+//! Ordinary blocks do not depend on earlier ones, so they are read in parallel, which is most of the work. The
+//! results are then merged in order. Unusual blocks (damaged, needing a key change, or with repeated sequences) are
+//! read again during the merge.
 
 use std::cmp::Reverse;
 use std::io;
@@ -30,7 +29,7 @@ use crate::spread::{Spread, all_computed};
 /// A skip may stand for so many sequences inside a block; more go into a block of their own.
 const MAX_TRAILING_GAP: u64 = 64 << 10;
 
-/// How many blocks the disk is asked for before they are read.
+/// How many blocks are read ahead.
 const AHEAD: usize = 4;
 
 /// A block's key and whether it has to be replaced.
@@ -48,7 +47,7 @@ pub(super) struct Source<'a> {
     stream: &'a str,
 }
 
-/// A block that was read before its turn, and what it tells beyond itself.
+/// A block that was read in parallel, with its stream-wide findings.
 struct Ordinary {
     block: Block,
     findings: Findings,
@@ -102,7 +101,7 @@ impl Source<'_> {
     }
 }
 
-/// Notes of a block what its file was found to be.
+/// Sets a block's key, lengths and checksum from its file.
 fn describe(block: &mut Block, content: &BlockContent, key: Option<AssetKey>) {
     block.key = key;
     block.raw_len = content.data.len() as u64;
@@ -191,7 +190,7 @@ impl FileStore {
         for repeated in &findings.repeated {
             let block = self.position_of(repeated.seq).and_then(|at| self.blocks.get(at));
             if !block.is_some_and(|block| block.is_live(repeated.seq)) {
-                // It would pass for a message once the earlier block is gone.
+                // Without a tombstone, the duplicate would count as a message once the earlier block is gone.
                 self.append_tombstone(repeated.seq, repeated.timestamp)?;
             }
         }
@@ -304,8 +303,8 @@ impl FileStore {
         block.last_checksum = trailing_checksum(&content[..end]).unwrap_or_default();
     }
 
-    /// A conversion of encryption that was cut short between its two renames left a key that does
-    /// not fit its block. What fits is the staged block, or the block in the clear.
+    /// An encryption conversion interrupted between its two renames leaves a key that does not fit the block. Uses
+    /// the staged block instead, or reads the block as unencrypted.
     fn finish_conversion(
         &mut self,
         number: u32,
@@ -396,8 +395,7 @@ impl FileStore {
         self.disk.sync_dir(&self.paths.msgs)
     }
 
-    /// Renames a block nothing can be read from, so that neither this nor another server removes
-    /// what someone may still be able to use.
+    /// Renames an unreadable block to `.bad`, so that no server deletes data that an operator might still recover.
     fn set_aside(&mut self, number: u32, reason: &str) {
         self.warn(format!("Message block {number}.blk is set aside: {reason}"));
         for path in [self.paths.block(number), self.paths.block_key(number)] {
@@ -446,7 +444,7 @@ impl FileStore {
     }
 
     fn apply_tombstones(&mut self, tombstones: &mut Vec<Tombstone>) -> StoreResult<()> {
-        // Of several, the one in the last block.
+        // Of several tombstones for a sequence, keep the one in the last block.
         tombstones.sort_unstable_by_key(|tombstone| (tombstone.seq, Reverse(tombstone.block)));
         tombstones.dedup_by_key(|tombstone| tombstone.seq);
         for tombstone in tombstones.iter() {
@@ -454,8 +452,8 @@ impl FileStore {
             let block = self.position_of(tombstone.seq).and_then(|at| self.blocks.get(at));
             let precedes = block.is_some_and(|block| block.index > tombstone.block);
             let removed = self.take_out(tombstone.seq, Removal::Replay)?;
-            // A block is kept for the sake of blocks before it. Where files stand in an order no
-            // store writes, the message would be back once the tombstone's block is gone.
+            // A tombstone's block is kept only for earlier blocks. If the message is in a later one, which no store
+            // writes, it would return once the tombstone's block is gone.
             if precedes && removed.is_some() {
                 self.append_tombstone(tombstone.seq, tombstone.timestamp)?;
             }
@@ -464,7 +462,7 @@ impl FileStore {
     }
 }
 
-/// Whether an index says of a sequence it covers that nothing was there.
+/// Whether the index covers `seq` and lists no live message for it.
 fn was_dead(prior: &IndexFile, seq: u64) -> bool {
     let live = |block: &IndexedBlock| {
         seq >= block.first_seq && seq <= block.last_seq && !block.deleted.contains(seq)
@@ -472,9 +470,8 @@ fn was_dead(prior: &IndexFile, seq: u64) -> bool {
     seq <= prior.last_seq && !prior.blocks.iter().any(live)
 }
 
-/// Finds what an index lists as live and no block can hold any more: that of blocks that are not
-/// there, since dropping a block takes the index along; and, with `behind`, what lies behind the
-/// last sequence that was found.
+/// Finds messages that the index lists as live but no block holds: those of missing blocks (dropping a block would
+/// have removed the index) and, with `behind`, those after the last sequence found.
 fn missing_from(
     prior: &IndexFile,
     numbers: &[u32],
@@ -511,7 +508,7 @@ fn has_record(data: &Bytes, hash: &NamedHash) -> bool {
     find_next(data, 0, hash, &|_| true).is_some()
 }
 
-/// The provable records of a block, one behind the other.
+/// The valid records of a block, concatenated.
 fn sound_records(data: &Bytes, hash: &NamedHash) -> Vec<u8> {
     let mut sound = Vec::with_capacity(data.len());
     each_record(data, hash, |_, bytes| sound.extend_from_slice(bytes));

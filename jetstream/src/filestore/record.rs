@@ -12,11 +12,10 @@
 //! -8  8          HighwayHash-64 over bytes 4..20, subject, header, payload
 //! ```
 //!
-//! [`RawRecord`] is what the bytes say; it becomes a [`Record`] only by its checksum. The lengths
-//! are not covered by the checksum, but the total length and the header bit decide which bytes are,
-//! so that a wrong one shows as a wrong checksum. A wrong subject length (without a header) or
-//! header length only moves a border between parts that are hashed together; the format cannot
-//! show that.
+//! [`RawRecord`] is parsed but unverified; it becomes a [`Record`] when its checksum matches. The lengths are not
+//! covered by the checksum, but the total length and the header bit decide which bytes are, so that a wrong one
+//! shows as a wrong checksum. A wrong subject length (without a header) or header length only moves a border
+//! between parts that are hashed together; the format cannot detect that.
 
 use std::fmt;
 use std::ops::{Deref, Range};
@@ -32,7 +31,7 @@ pub const FIXED_LEN: usize = 22;
 pub const CHECKSUM_LEN: usize = 8;
 /// Length of a record with neither subject, header nor payload: skips and tombstones.
 pub const EMPTY_RECORD_LEN: usize = FIXED_LEN + CHECKSUM_LEN;
-/// The longest record that is stored or believed, in bytes.
+/// The longest record that is stored or accepted when reading, in bytes.
 pub const MAX_RECORD_LEN: usize = 32 << 20;
 
 const HEADER_BIT: u32 = 1 << 31;
@@ -91,7 +90,7 @@ pub enum RecordKind {
     Message,
     /// A sequence without a message: skipped, or erased with its bytes randomised.
     Erased,
-    /// The memory of a delete, or of the last sequence of an emptied stream.
+    /// Records a delete, or the last sequence of an emptied stream.
     Tombstone,
 }
 
@@ -121,7 +120,7 @@ impl fmt::Display for RecordError {
 
 impl std::error::Error for RecordError {}
 
-/// Where the parts of a record lie, before anyone looked at its checksum.
+/// The layout of a record whose checksum has not been verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RawRecord {
     /// Sequence, without the marking bits.
@@ -204,7 +203,7 @@ impl RawRecord {
         })
     }
 
-    /// Proves the record by its checksum; `data` is what it was parsed from.
+    /// Verifies the record's checksum; `data` is what it was parsed from.
     ///
     /// # Errors
     /// [`RecordError::Checksum`], or [`RecordError::Overrun`] when `data` is other, shorter data.
@@ -244,7 +243,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// Parses and proves the record at the start of `data`.
+    /// Parses and verifies the record at the start of `data`.
     ///
     /// # Errors
     /// Why the bytes are no record, or not the one that was written.
@@ -258,7 +257,7 @@ impl Record {
     }
 }
 
-/// Records that follow each other, proved several at a time.
+/// Consecutive records, verified several at a time.
 #[derive(Debug, Default)]
 pub(super) struct RecordRun {
     found: Vec<(usize, Record)>,
@@ -269,8 +268,7 @@ impl RecordRun {
     /// until they are used.
     const MOST: usize = 32;
 
-    /// Reads the records of `data` from `at` on, as many as one run takes, and gives those before
-    /// the first that cannot be proved with their offsets.
+    /// Reads one run of records from `at` on. Returns those before the first invalid one, with their offsets.
     pub fn read(
         &mut self,
         data: &[u8],
@@ -285,7 +283,7 @@ impl RecordRun {
             && let Some(checksum) = raw.stored_checksum(rest)
         {
             let len = raw.len;
-            // It is a record only when it is still there after the next step.
+            // Not verified yet: invalid records are truncated below.
             self.found.push((next, Record { raw, checksum }));
             next += len;
         }
@@ -294,7 +292,7 @@ impl RecordRun {
         self.found.iter()
     }
 
-    /// How many records are proved before the first that is not.
+    /// The number of leading records with a valid checksum.
     fn proved(&self, data: &[u8], hash: &NamedHash) -> usize {
         let pieces = |(at, record): &(usize, Record)| record.raw.pieces(data.get(*at..)?);
         let (groups, last) = self.found.as_chunks::<LANES>();
@@ -469,17 +467,17 @@ fn overwrite(
     true
 }
 
-/// Searches `data` from `from` on for the next provable record, as after damage: any offset may
-/// be the start of one, and the checksum decides. `plausible` may reject sequences that cannot be
-/// there before their checksum is computed.
+/// Searches `data` from `from` on for the next valid record, as after damage: any offset may be the start of one,
+/// and the checksum decides. `plausible` may reject sequences that cannot be there before their checksum is
+/// computed.
 pub fn find_next(
     data: &[u8],
     from: usize,
     hash: &NamedHash,
     plausible: &dyn Fn(&RawRecord) -> bool,
 ) -> Option<(usize, Record)> {
-    // Lying lengths could make each offset hash megabytes; the work is therefore bounded by a
-    // multiple of the data, beyond which only records of ordinary size are tried.
+    // Corrupt lengths could make each offset hash megabytes. So the work is bounded by a multiple of the data,
+    // beyond which only records of ordinary size are tried.
     let mut budget = (data.len() as u64).saturating_mul(64).saturating_add(1 << 20);
     for at in from..data.len().saturating_sub(EMPTY_RECORD_LEN - 1) {
         let rest = &data[at..];

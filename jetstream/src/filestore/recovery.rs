@@ -1,9 +1,9 @@
-//! Opening a store: from its index file when that is true, else from its blocks (spec 06, sections
-//! 4.4, 11 and 13.6).
+//! Opening a store: from its index file when that is up to date, otherwise from its blocks (spec 06, sections 4.4,
+//! 11 and 13.6).
 //!
-//! Whatever mixture of old, cut, damaged and missing files is found, every provable record is kept
-//! and none that is not provable is served. Damaged blocks are rewritten without their damage, so
-//! that the reference, which cuts a block at its first bad record, keeps the rest too.
+//! Whatever mix of stale, truncated, damaged and missing files recovery finds, it keeps every record with a valid
+//! checksum and serves no other. It rewrites damaged blocks without the damage, so that the reference, which
+//! truncates a block at its first bad record, keeps the rest too.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -59,11 +59,11 @@ pub(super) fn encryption_error(error: EncryptionError) -> StoreError {
 }
 
 impl FileStore {
-    /// Opens the store of a stream, making its directory when there is none.
+    /// Opens a stream's store, creating its directory if needed.
     ///
     /// # Errors
-    /// A directory that cannot be used, a wrong configuration, or keys that do not open it.
-    /// Damage is no error: it is reported by the state and by effects.
+    /// The directory is unusable, the configuration is invalid, or the keys do not decrypt the store. Damage is not
+    /// an error: the state and the effects report it.
     pub fn open(
         options: FileStoreOptions,
         config: StreamConfig,
@@ -136,14 +136,14 @@ impl FileStore {
         let changed = store.prepare_directories()?;
         if is_new {
             if let Err(error) = store.write_new_meta() {
-                // What is left of it would pass for a stream that cannot be read.
+                // A partial directory would look like an unreadable stream.
                 let _ = remove_dir_if_exists(store.disk.as_ref(), &store.paths.dir);
                 return Err(error.into());
             }
             store.names_changed = false;
         }
         for dir in changed {
-            // A new stream's own directory is synced when its meta files have got their names.
+            // A new stream's own directory is synced after its meta files are renamed into place.
             if !is_new || dir != store.paths.dir {
                 store.first.sync_dir(store.disk.clone(), dir);
             }
@@ -160,7 +160,8 @@ impl FileStore {
             store.recover_from_blocks(prior.as_deref(), &options.spread)?;
         }
         if store.config.num_replicas > 1 && !store.lost.sequences.is_empty() {
-            // Recovery has cleared the damage away: the next opening would find no trace of it.
+            // Recovery has removed the damage, so the lost sequences must be persisted now: the next open could not
+            // detect them.
             store.expect_repairs(true);
             store.lost.come_back = false;
         }
@@ -175,7 +176,7 @@ impl FileStore {
         Ok(store)
     }
 
-    /// Makes the directories that are missing; returns those that have new names.
+    /// Creates the missing directories. Returns the directories that gained entries and need a sync.
     fn prepare_directories(&mut self) -> StoreResult<Vec<PathBuf>> {
         let dir = self.paths.dir.clone();
         let missing: Vec<PathBuf> = dir
@@ -217,19 +218,19 @@ impl FileStore {
                 StoreError::Other(format!("could not create consumer storage directory - {error}"))
             })?;
         }
-        // The outermost first: a name that is durable in a directory that is not would be lost.
+        // Outermost first: a durable entry is still lost if its directory is not durable.
         let parents = missing.iter().rev().filter_map(|made| made.parent());
         let own = (!has_consumers || self.names_changed).then_some(dir.as_path());
         Ok(parents.chain(own).map(Path::to_path_buf).collect())
     }
 
-    /// Finishes or undoes a purge that was cut short.
+    /// Completes or rolls back an interrupted purge.
     fn finish_purge(&mut self) -> StoreResult<()> {
         let staging = self.paths.new_msgs();
         let failed = |path: &Path, error: io::Error| disk_error("recover", path, &error);
         if let Ok(entries) = self.disk.list(&staging) {
-            // An empty block is one whose content did not get to the disk; as long as the old
-            // messages are in their place, nothing was purged.
+            // An empty staged block means that its content never reached the disk. If the old message directory is
+            // still in place, the purge did not happen.
             let old_moved = !self.disk.exists(&self.paths.msgs);
             let complete = entries.iter().any(|entry| {
                 numbered(&entry.name, ".blk").is_some()
@@ -260,8 +261,8 @@ impl FileStore {
         let old = self.paths.purged();
         if !self.disk.exists(&self.paths.msgs) {
             if self.disk.exists(&old) {
-                // The purge got no further than its first rename, and what it had staged is not
-                // there: the old messages are all there is.
+                // The purge stopped after its first rename and the staged directory is missing, so restore the old
+                // messages.
                 self.disk.rename(&old, &self.paths.msgs).map_err(|error| failed(&old, error))?;
             } else {
                 self.disk
@@ -286,8 +287,8 @@ impl FileStore {
         Ok(numbers)
     }
 
-    /// Takes the index file's word, if everything that can be checked cheaply agrees with it. On
-    /// failure gives back what the file said, when at least its checksum was right.
+    /// Recovers from the index file if all cheap checks agree with it. On failure, returns the file's content if at
+    /// least its checksum was valid.
     fn recover_from_index(&mut self) -> Result<(), Option<Box<IndexFile>>> {
         let path = self.paths.index_db();
         let file = match self.disk.read(&path) {
@@ -309,7 +310,7 @@ impl FileStore {
         self.indexed_tails.push(index.last_checksum);
         if let Err(error) = index.check() {
             self.warn(error.to_string());
-            // What contradicts itself proves nothing of what was there before.
+            // An inconsistent index is no evidence of the prior state.
             return Err((error != IndexError::Inconsistent).then_some(index));
         }
         if index.blocks.is_empty() {
@@ -366,7 +367,7 @@ impl FileStore {
         }
         let mut previous = 0;
         for block in &mut self.blocks {
-            // Nothing of a block's file is below the block before it.
+            // A block's file holds no message below the end of the previous block.
             block.file_first = previous + 1;
             if block.last.seq < previous {
                 block.last.seq = previous;
@@ -399,8 +400,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// Compares the last block with what the index remembers of it, and finds out how long the
-    /// raw content of all blocks is.
+    /// Compares the last block's checksum with the one in the index, and detects which blocks are compressed.
     fn check_last_block(&mut self, index: &IndexFile) -> Result<(), String> {
         let outdated =
             || "Stream state outdated, last block has additional entries, will rebuild".to_owned();
@@ -409,7 +409,7 @@ impl FileStore {
         let file = self.disk.open(&path, OpenMode::Read).map_err(|error| error.to_string())?;
         let mut checksum = [0u8; 8];
         if block.raw_len > 0 && block.raw_len < checksum.len() as u64 {
-            // The torn start of a record in a block that was empty.
+            // A previously empty block holds the start of a torn record.
             return Err(outdated());
         }
         if let Some(at) = block.raw_len.checked_sub(8) {
@@ -476,14 +476,14 @@ impl FileStore {
             ));
             self.rebuild_subjects();
         }
-        // In the order in which storing enforces them: what a newer message of its subject
-        // displaced must not count against the stream, or older messages would go for it.
+        // Same order as when storing: messages displaced by the per-subject limit must not count against the stream
+        // limits, or older messages would be removed in their place.
         self.enforce_per_subject_everywhere()?;
         self.enforce_stream_limits()?;
         self.expire_at_open(now)?;
         self.upkeep.emptied = true;
         self.tidy()?;
-        // Where there were messages, it was configured later: it must not remove them.
+        // If the stream ever had messages, `first_seq` was configured later and must not remove them.
         if self.config.first_seq > 0 && self.totals.last.seq == 0 {
             self.compact_to(self.config.first_seq)?;
         }
@@ -497,7 +497,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// Lets an opened store rest until it is used.
+    /// Releases the caches and file handles of a freshly opened store, and arms its timers.
     fn rest(&mut self, now: Timestamp) {
         let last = self.blocks.len().saturating_sub(1);
         for (position, block) in self.blocks.iter_mut().enumerate() {
@@ -509,7 +509,7 @@ impl FileStore {
         }
         self.expiry.disarm();
         self.arm_after_open(now);
-        // Who opens the store learns of what it holds, not of how that came about.
+        // The caller gets the total usage, not the individual changes made during recovery.
         self.effects.retain(|effect| matches!(effect, StoreEffect::Warn { .. }));
         if self.totals.bytes > 0 {
             let bytes = i64::try_from(self.totals.bytes).unwrap_or(i64::MAX);
@@ -567,7 +567,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// Age at open: with delete markers everything goes through the timer, which may publish.
+    /// Applies `max_age` on open. With delete markers, expiry is left to the timer, because it may have to publish.
     fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.config.max_age > 0 && self.config.subject_delete_marker_ttl <= 0 {
             let mut all = usize::MAX;

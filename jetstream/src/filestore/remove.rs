@@ -1,4 +1,4 @@
-//! Removing single messages and whole blocks from the accounts, and dropping emptied blocks (spec
+//! Removing single messages and whole blocks from the store's totals and indexes, and dropping emptied blocks (spec
 //! 06, sections 13.3 and 13.4).
 
 use std::collections::BTreeSet;
@@ -21,19 +21,19 @@ use crate::types::{MessageTtl, StreamSequence};
 /// What [`SubjectInfo::last`] holds when even the last block is only an upper bound.
 pub(super) const LAST_BLOCK_IS_BOUND: u64 = u64::MAX;
 
-/// Why a message is taken out.
+/// Why a message is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Removal {
-    /// Someone asked for it: a tombstone remembers it.
+    /// An explicit request. A tombstone records the removal.
     Request,
-    /// A limit displaced it. Opening the store would derive that from what displaced it; should
-    /// that be removed too, a tombstone is written first.
+    /// A limit displaced it. Recovery derives that from the newer messages, so a tombstone is written only before
+    /// one of those is removed too.
     Limit,
-    /// A tombstone was found.
+    /// Recovery found a tombstone for it.
     Replay,
 }
 
-/// A message that was taken out.
+/// The subject and size of a removed message.
 #[derive(Debug)]
 pub(super) struct TakenOut {
     pub subject: Bytes,
@@ -41,7 +41,7 @@ pub(super) struct TakenOut {
 }
 
 impl FileStore {
-    /// Removes a message on someone's behalf.
+    /// Removes a message on request.
     pub(super) fn remove_message(&mut self, seq: u64) -> StoreResult<bool> {
         self.removable()?;
         self.check_removable(seq)?;
@@ -68,8 +68,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Removes a message and overwrites its bytes in the file. Encrypted blocks are left as they
-    /// are: the same keystream under changed bytes would give them away.
+    /// Removes a message and overwrites its bytes in the file. Encrypted blocks are not overwritten: reusing the
+    /// keystream for different bytes would reveal the plaintext.
     pub(super) fn erase_message(
         &mut self,
         seq: u64,
@@ -102,8 +102,8 @@ impl FileStore {
         if let Some((offset, len)) = place {
             match self.overwrite(index, seq, offset, len, random) {
                 Err(error) if error.is_passing() && self.failed.is_none() => {
-                    // A whole new file has no room: the record is overwritten where it stands. In a
-                    // compressed block that has to wait for room; a tombstone tells that it is gone.
+                    // There is no room for a new file, so overwrite the record in place. In a compressed block, the
+                    // overwrite must wait for free space; meanwhile a tombstone marks the removal.
                     if !self.erase_records(&BTreeSet::from([seq]), random)? {
                         self.upkeep.erase.insert(index);
                     }
@@ -138,8 +138,8 @@ impl FileStore {
         self.rewrite_block(position, content, !is_last)
     }
 
-    /// Replaces a block's records by others with the same live messages. The block must have
-    /// nothing waiting to be written.
+    /// Replaces a block's records with `content`, which must hold the same live messages. The block must have no
+    /// pending writes.
     pub(super) fn rewrite_block(
         &mut self,
         position: usize,
@@ -162,12 +162,12 @@ impl FileStore {
         let replaced = replace_block(self.disk.as_ref(), &path, block.key.as_ref(), stored);
         if let Err(error) = replaced {
             let error = disk_error("write", &path, &error);
-            // The block is what it was.
+            // The block is unchanged.
             return Err(if error.is_passing() { error } else { self.fail(error) });
         }
         self.names_changed = true;
         let block = &mut self.blocks[position];
-        // The open file is the replaced one.
+        // The open handle refers to the replaced file.
         block.file = None;
         block.unsynced = false;
         block.packed = compress;
@@ -193,8 +193,8 @@ impl FileStore {
         Ok(raw.map_or(0, |raw| raw.len as u64))
     }
 
-    /// Takes a live message out of all accounts, with a tombstone for it unless limits explain
-    /// that it is gone. `None` when it is not there, or turns out to be damaged.
+    /// Removes a live message from all totals and indexes, and writes a tombstone if the removal was requested.
+    /// Returns `None` if the message is absent or damaged.
     pub(super) fn take_out(&mut self, seq: u64, why: Removal) -> StoreResult<Option<TakenOut>> {
         steps::count(1);
         if self.position_of(seq).is_none() {
@@ -204,7 +204,7 @@ impl FileStore {
             self.bury_displaced()?;
         }
         let Some(position) = self.position_of(seq) else { return Ok(None) };
-        // The first message's successor has to be dated, for which its block is needed.
+        // Removing a block's first message needs the next message's timestamp, so the block must be loaded.
         let cold = if self.blocks[position].first.seq == seq {
             None
         } else {
@@ -227,7 +227,7 @@ impl FileStore {
         };
         let len = raw.len as u64;
         if why == Removal::Request {
-            // A roll this may cause adds a block behind, so that positions stay.
+            // If this rolls the block, the new one is appended, so `position` stays valid.
             match self.append_tombstone(seq, raw.timestamp) {
                 Err(error) if error.is_passing() => {
                     if !self.erase_records(&BTreeSet::from([seq]), &mut Unchanged)? {
@@ -266,7 +266,7 @@ impl FileStore {
         self.totals.messages -= 1;
         self.totals.bytes = self.totals.bytes.saturating_sub(len);
         self.forget_subject(&subject, seq, index);
-        // A time that cannot be read now is looked up when it is asked for.
+        // A timestamp that cannot be read now is looked up on demand.
         let _ = self.refresh_first_time(position);
         if seq == self.totals.first.seq {
             self.select_first();
@@ -289,8 +289,7 @@ impl FileStore {
         };
         let Ok(raw) = block.verified(seq) else { return Ok(None) };
         let Some(bytes) = block.record_bytes(seq) else { return Ok(None) };
-        // Only what stands before the payload is wanted; it is copied, since a slice would keep
-        // the block in memory.
+        // Only the bytes before the payload are needed. Copy them: a slice would keep the whole block in memory.
         let Some(before) = bytes.get(..raw.payload.start) else { return Ok(None) };
         Ok(Some((raw, Bytes::copy_from_slice(before))))
     }
@@ -306,7 +305,7 @@ impl FileStore {
                 if info.last == seq {
                     info.last = LAST_BLOCK_IS_BOUND;
                 } else if info.last == 0 && info.last_block == block {
-                    // It may have been the last one of this block.
+                    // The message may have been the subject's last in this block.
                     info.last = LAST_BLOCK_IS_BOUND;
                 }
                 info.total == 0
@@ -325,7 +324,7 @@ impl FileStore {
         }
     }
 
-    /// Takes all messages of a block out of the accounts; returns how many and their bytes.
+    /// Removes all messages of a block from the totals and indexes. Returns their count and bytes.
     pub(super) fn empty_block(&mut self, position: usize, why: Removal) -> StoreResult<(u64, u64)> {
         let block = &self.blocks[position];
         if !block.is_empty() && (!self.subjects.is_empty() || block.ttls > 0) {
@@ -357,7 +356,7 @@ impl FileStore {
         if block.pending() == 0 {
             block.loaded = None;
         } else {
-            // What is not written yet stays held; that nothing of it is live is in the accounts.
+            // Keep the unwritten bytes loaded, and reindex so that none of their records counts as live.
             block.index_loaded();
         }
         self.upkeep.emptied = true;
@@ -368,7 +367,7 @@ impl FileStore {
         Ok((messages, bytes))
     }
 
-    /// Takes the messages of a loaded block out of the wheel of times to live.
+    /// Removes a loaded block's messages from the TTL wheel.
     fn forget_ttls(&mut self, position: usize) {
         let block = &self.blocks[position];
         if block.ttls == 0 || !self.expiry.has_ttls() {
@@ -387,12 +386,12 @@ impl FileStore {
         }
     }
 
-    /// Writes tombstones for what limits displaced and files still hold. Needed before anything is
-    /// removed on request: with what displaced them gone, nothing else would tell.
+    /// Writes tombstones for messages that limits displaced and that are still in block files. Must precede any
+    /// requested removal: once the newer messages are gone, recovery could not derive the displacement.
     pub(super) fn bury_displaced(&mut self) -> StoreResult<()> {
         if self.upkeep.displaced || self.upkeep.doomed_displaced {
-            // A crash must not keep the tombstones and lose what displaced the messages. Nor may
-            // it bring back files of dropped blocks: what limits displaced there gets none.
+            // A crash must not keep the tombstones but lose the messages that caused the displacement. Nor may it
+            // bring back the files of dropped blocks, whose displaced messages get no tombstones.
             self.sync_now()?;
         }
         if !std::mem::take(&mut self.upkeep.displaced) {
@@ -410,14 +409,14 @@ impl FileStore {
             position += 1;
         }
         if buried {
-            // Nor may it keep what is written next, which may remove what displaced them, and
-            // lose these: no disk promises to keep writes in their order.
+            // Nor may a crash lose these tombstones but keep later writes, which may remove the displacing
+            // messages: disks do not guarantee write order.
             self.sync_now()?;
         }
         Ok(())
     }
 
-    /// Drops the blocks that hold nothing anyone needs. Their files are unlinked by the next sync.
+    /// Drops blocks that hold no live message and no needed tombstone. The next sync unlinks their files.
     pub(super) fn tidy(&mut self) -> StoreResult<()> {
         if !std::mem::take(&mut self.upkeep.emptied) {
             return Ok(());
@@ -460,8 +459,8 @@ impl FileStore {
         last == 0 || others.rev().any(|(_, block)| block.told >= last || block.is_live(last))
     }
 
-    /// Writes a tombstone for the stream's last sequence unless a file that stays tells it: with
-    /// the files that are about to go, sequences would be given out a second time.
+    /// Writes a tombstone for the stream's last sequence unless a remaining block records it. Otherwise, unlinking
+    /// the dropped blocks could cause sequences to be reused after a restart.
     pub(super) fn tell_last(&mut self) -> StoreResult<()> {
         if self.last_is_told(None) {
             return Ok(());

@@ -1,8 +1,8 @@
-//! Putting lost messages back into the store of a replica (CLUSTER.md §3).
+//! Restoring lost messages in a replica's store (CLUSTER.md §3).
 //!
-//! An unreplicated store reports a damaged message once, and readers go on behind it. For a replica, *lost is not
-//! deleted*: the store remembers lost sequences in `lost.db`, no reader gets past one, and the first sequence does
-//! not move over one, until a peer has sent the message or has said that it is deleted.
+//! An unreplicated store reports a damaged message once, and readers continue after it. For a replica, *lost is not
+//! deleted*: the store records lost sequences in `lost.db`, and neither readers nor the first sequence move past
+//! one until a peer sends the message or reports it as deleted.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::time::Timestamp;
 use crate::types::{MessageTtl, StreamSequence};
 
 impl FileStore {
-    /// Starts or stops treating lost messages as ones that come back.
+    /// Sets whether lost messages are expected to be repaired from a peer.
     pub(super) fn expect_repairs(&mut self, is_replica: bool) {
         self.lost.come_back = is_replica;
         let remembered = self.disk.read(&self.paths.lost_db()).ok();
@@ -36,7 +36,8 @@ impl FileStore {
         }
     }
 
-    /// Writes which sequences are lost: once the index has them as absent, nothing else tells.
+    /// Persists the lost sequences: once the index lists them as absent, nothing else distinguishes them from
+    /// deleted ones.
     pub(super) fn remember_lost(&mut self) {
         if !self.lost.come_back {
             return;
@@ -54,13 +55,13 @@ impl FileStore {
         }
     }
 
-    /// The first and the last sequence that wait for a repair.
+    /// The first and last sequence that await repair.
     pub(super) fn awaited(&self) -> Option<(u64, u64)> {
         let lost = Some(&self.lost.sequences).filter(|_| self.lost.come_back)?;
         Some((*lost.first()?, *lost.last()?))
     }
 
-    /// Fails if a reader that goes from `first` to `last` would pass a message that waits for a repair.
+    /// Fails if a message in `first..=last` awaits repair.
     pub(super) fn check_not_awaited(&self, first: u64, last: u64) -> StoreResult<()> {
         if !self.lost.come_back || first > last {
             return Ok(());
@@ -83,7 +84,8 @@ impl FileStore {
         }
     }
 
-    /// Writes lost messages into their blocks; others among `messages` are ignored. Returns how many.
+    /// Writes lost messages back into their blocks, ignoring those in `messages` that are not lost. Returns the
+    /// number restored.
     pub(super) fn restore_lost(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
         self.writable()?;
         let mut by_block: BTreeMap<u32, BTreeMap<u64, &Restored<'_>>> = BTreeMap::new();
@@ -120,7 +122,7 @@ impl FileStore {
         Ok(count)
     }
 
-    /// Rewrites a block with its sound records and the restored ones, in the order of their sequences.
+    /// Rewrites a block with its valid records and the restored ones, in sequence order.
     fn merge_records(
         &mut self,
         position: usize,
@@ -147,7 +149,7 @@ impl FileStore {
             if raw.kind != RecordKind::Tombstone {
                 add_below(raw.seq, &mut merged);
             }
-            // A tombstone may stand for a lost message that was the stream's last one.
+            // A lost message that was the stream's last may have a tombstone as a placeholder.
             if !restored.contains_key(&raw.seq) {
                 merged.extend_from_slice(bytes);
             }
@@ -207,7 +209,7 @@ impl FileStore {
         }
     }
 
-    /// Reads the first block with messages at or behind `from` from the disk, and checks every record.
+    /// Rereads the first non-empty block at or after `from` from the disk, and verifies every record.
     pub(super) fn scrub_block(&mut self, from: u64) -> StoreResult<Option<Scrubbed>> {
         self.open_check()?;
         let mut positions = self.position_at_or_after(from)..self.blocks.len();
@@ -215,7 +217,7 @@ impl FileStore {
         let Some(position) = positions.find(has_messages) else { return Ok(None) };
         let block = &mut self.blocks[position];
         let (next, bytes) = (StreamSequence::new(block.last.seq).next(), block.raw_len);
-        // What is in memory says nothing about the disk.
+        // Drop the cached copy: it says nothing about the bytes on disk.
         let was_loaded = block.is_loaded();
         block.unload();
         self.load_block(position)?;

@@ -1,9 +1,8 @@
 //! Unpacking a snapshot's archive into a directory (spec 06, section 19.3).
 //!
-//! The archive arrives in chunks, and is unpacked a bounded part at a time: a small chunk may hold very
-//! much. What follows the end of the archive is not looked at. Paths are checked before anything is written, and sizes are
-//! reported before their content is taken, so that the caller can refuse what its limits do not
-//! allow.
+//! The archive arrives in chunks and is unpacked in bounded steps, because a small chunk may decompress to a lot of
+//! data. Bytes after the end of the archive are ignored. Paths are checked before anything is written, and sizes
+//! are reported before the content is read, so that the caller can enforce its limits.
 
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
@@ -15,18 +14,18 @@ use crate::disk::{DiskFile, OpenMode, SharedDisk};
 use crate::error::StoreError;
 use crate::steps;
 
-/// Why an archive is not restored.
+/// Why a restore failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RestoreError {
     /// The compressed stream is damaged.
     Compression(CompressionError),
     /// The archive is damaged.
     Archive(ArchiveError),
-    /// A path that leads out of the directory, or something that is no regular file.
+    /// An entry's path escapes the directory, or the entry is not a regular file.
     UnexpectedContent(String),
     /// The archive ended before it was complete.
     Incomplete,
-    /// The files together are larger than allowed.
+    /// The total size of the files exceeds the limit.
     TooLarge,
     /// The disk failed.
     Disk(StoreError),
@@ -47,15 +46,15 @@ impl fmt::Display for RestoreError {
 
 impl std::error::Error for RestoreError {}
 
-/// Bytes that [`Restore::unpack`] takes at a time, but for the last piece.
+/// Bytes that one call of [`Restore::unpack`] processes; its last chunk may exceed this.
 const BYTES_AT_A_TIME: usize = 1 << 20;
-/// Files that it makes at a time: each is synced.
+/// Files that one call creates at most; each is synced.
 const FILES_AT_A_TIME: usize = 16;
-/// Making a file takes as long as copying so many bytes.
+/// The cost of creating a file, expressed in bytes copied.
 const STEPS_OF_A_FILE: usize = 10_000;
 
-/// An archive being unpacked. Call [`Restore::feed`] with each chunk and [`Restore::unpack`] as long as
-/// there is more, then [`Restore::finish`].
+/// An archive being unpacked. For each chunk, call [`Restore::feed`] and then [`Restore::unpack`] until it returns
+/// false. At the end, call [`Restore::finish`].
 #[derive(Debug)]
 pub struct Restore {
     disk: SharedDisk,
@@ -70,8 +69,7 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// Unpacks into `dir`, which is made when it is not there. All files together may take
-    /// `max_bytes`.
+    /// Unpacks into `dir`, creating it if needed. `max_bytes` limits the total size of the files.
     pub fn new(disk: SharedDisk, dir: &Path, max_bytes: u64) -> Restore {
         Restore {
             disk,
@@ -86,29 +84,28 @@ impl Restore {
         }
     }
 
-    /// Goes on with what another reader of the same stream has not used: its decoder, and content that it
-    /// took from it.
+    /// Takes over from another reader of the same stream: its decoder, and the `content` it had already decoded.
     pub fn continue_from(&mut self, decoder: StreamDecoder, content: &[u8]) {
         self.decoder = decoder;
         self.reader.feed(content);
     }
 
-    /// Bytes of all files so far, as the archive announces them.
+    /// The total size of the files so far, as the archive's headers declare it.
     pub fn total_bytes(&self) -> u64 {
         self.total
     }
 
-    /// Takes a chunk.
+    /// Adds a chunk of input.
     pub fn feed(&mut self, chunk: &[u8]) {
         if !self.finished {
             self.decoder.feed(chunk);
         }
     }
 
-    /// Unpacks a part of what was fed; false when there is nothing more to unpack.
+    /// Unpacks a bounded part of the input. Returns false when nothing is left to unpack.
     ///
     /// # Errors
-    /// The archive is refused, or the disk failed; what was unpacked is the caller's to remove.
+    /// The archive is invalid or too large, or the disk failed. The caller must remove the unpacked files.
     pub fn unpack(&mut self) -> Result<bool, RestoreError> {
         let (mut bytes, mut files) = (0, 0);
         while bytes < BYTES_AT_A_TIME && files < FILES_AT_A_TIME {
@@ -132,7 +129,7 @@ impl Restore {
         Ok(true)
     }
 
-    /// Ends the input; everything unpacked is durable then.
+    /// Ends the input and makes everything unpacked durable.
     ///
     /// # Errors
     /// [`RestoreError::Incomplete`], or the disk failed.
@@ -187,7 +184,7 @@ impl Restore {
         Ok(())
     }
 
-    /// The place for an entry, if its path stays inside the directory.
+    /// An entry's destination; `None` if its path escapes the directory.
     fn inside(&self, name: &str) -> Option<PathBuf> {
         let mut path = self.dir.clone();
         for component in Path::new(name).components() {

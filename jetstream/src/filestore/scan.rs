@@ -1,19 +1,19 @@
-//! Walking the bytes of a block that may be damaged.
+//! Scanning the bytes of a block that may be damaged.
 //!
-//! Every record is proved by its checksum. Where one is not provable, the next provable record is
-//! searched byte by byte, so that damage costs the records it hit and none behind them (the
-//! reference cuts the block there, spec 06, sections 11.3 and 22).
+//! Every record is verified by its checksum. After an invalid record, the scan searches byte by byte for the next
+//! valid one, so that only the damaged records are lost (the reference truncates the block there, spec 06, sections
+//! 11.3 and 22).
 
 use std::ops::Range;
 
 use super::record::{NamedHash, Record, RecordKind, RecordRun, find_next};
 
-/// What a walk comes upon.
+/// An item found by a scan.
 #[derive(Debug)]
 pub(super) enum ScanItem<'a> {
-    /// A proved record at this offset.
+    /// A verified record at this offset.
     Record(usize, &'a Record),
-    /// Bytes that are no record.
+    /// Bytes that are not a valid record.
     Damage(Range<usize>),
 }
 
@@ -34,8 +34,8 @@ pub(super) fn scan_verified(data: &[u8], hash: &NamedHash, visit: &mut dyn FnMut
         if at > start {
             continue;
         }
-        // Old records that lie about in reused bytes have lower sequences than those before the
-        // damage; only what continues the block is believed.
+        // Stale records in reused disk space have lower sequences than those before the damage, so accept only
+        // records that continue the block.
         let found = find_next(data, at + 1, hash, &|raw| {
             raw.kind == RecordKind::Tombstone || raw.seq > previous
         });

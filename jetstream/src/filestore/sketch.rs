@@ -1,25 +1,24 @@
-//! Telling from four bytes that a subject does not match.
+//! Subject sketches: four-byte summaries that rule out most non-matching subjects.
 //!
-//! A search by wildcard in a block of many subjects looks at one record after the other, each in
-//! another place of memory. The sketches of a block's subjects stand side by side instead: a byte for
-//! each of the first four tokens, made of the token's bytes, 0 where there is no such token. Most
-//! records that do not match are passed by their sketch; those that may are looked at.
+//! A wildcard search in a block with many subjects would read one record after another, each at a different place
+//! in memory. A block's sketches are contiguous instead. A sketch has one hash byte for each of the first four
+//! tokens, or 0 if the token is absent. The search reads only the records whose sketch may match.
 
 use smallvec::SmallVec;
 
 use crate::filter::SubjectFilter;
 
-/// Tokens that a sketch tells of.
+/// The number of tokens a sketch covers.
 const TOKENS: usize = 4;
-/// Filters of a union that are compared one by one.
+/// The most filters in a union for which sketches are used.
 const MOST_PARTS: usize = 4;
-/// Sketches that are compared before anyone asks whether one of them fits.
+/// Sketches compared in one batch, without branching.
 const TOGETHER: usize = 16;
 
-/// What is known of a subject.
+/// One hash byte for each of a subject's first four tokens.
 pub(super) type Sketch = u32;
 
-/// Nobody has looked at the subject yet. None has this sketch, since each has a first token.
+/// The sketch is not computed yet. No subject has this sketch, because every subject has a first token.
 pub(super) const UNKNOWN: Sketch = 0;
 
 fn of_token(token: &[u8]) -> u8 {
@@ -46,14 +45,14 @@ struct Part {
     value: Sketch,
 }
 
-/// What the sketch of a matching subject is like.
+/// The sketch patterns of the subjects that may match a filter.
 #[derive(Debug)]
 pub(super) struct Wanted {
     parts: SmallVec<[Part; 1]>,
 }
 
 impl Wanted {
-    /// What `filter` asks for; `None` when sketches would tell nothing, or not enough.
+    /// The patterns for `filter`; `None` if sketches would not help.
     pub fn of(filter: &SubjectFilter) -> Option<Wanted> {
         let filters = filter.parts();
         if filters.len() > MOST_PARTS {
@@ -70,12 +69,12 @@ impl Wanted {
         Some(Wanted { parts })
     }
 
-    /// Whether a subject with this sketch may match; one that is not known may.
+    /// Whether a subject with this sketch may match. True for an unknown sketch.
     pub fn fits(&self, sketch: Sketch) -> bool {
         sketch == UNKNOWN || self.parts.iter().any(|part| sketch & part.mask == part.value)
     }
 
-    /// The place of the first sketch at or after `from` whose subject may match.
+    /// The index of the first sketch at or after `from` whose subject may match.
     pub fn first_in(&self, sketches: &[Sketch], from: usize) -> Option<usize> {
         let mut at = from;
         for together in sketches.get(from..)?.chunks(TOGETHER) {

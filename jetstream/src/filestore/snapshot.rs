@@ -1,8 +1,8 @@
 //! Taking a snapshot of a stream (spec 06, section 19.1).
 //!
-//! The archive is made while it is read: a block is read, opened and compressed into it when the
-//! reader gets there. The store goes on meanwhile; a block that is gone by then held only messages
-//! that were removed since, and then the index, which would not be true, is left out.
+//! The archive is built lazily: each block is read, decrypted and compressed when the reader reaches it. The store
+//! keeps running meanwhile. A block that has disappeared by then held only messages that were since removed; in
+//! that case the index would be stale and is left out.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -25,7 +25,7 @@ use crate::error::{StoreError, StoreResult};
 use crate::store::{ConsumerSnapshot, Snapshot, SnapshotRequest};
 use crate::time::Timestamp;
 
-/// Whether a snapshot is being read out; shared with its archive.
+/// Whether a snapshot is in progress; shared with its archive.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Running(Arc<AtomicBool>);
 
@@ -38,7 +38,7 @@ impl Drop for RunningGuard {
     }
 }
 
-/// What is still to be put into the archive.
+/// An item still to be added to the archive.
 enum Part {
     Bytes { name: String, content: Bytes },
     Block { index: u32, path: PathBuf, key: Option<AssetKey> },
@@ -55,7 +55,7 @@ struct Archive {
     encoder: StreamEncoder,
     ready: Vec<u8>,
     taken: usize,
-    /// Checksum at the end of the last block that was put in.
+    /// The trailing checksum of the last block added.
     last_checksum: [u8; 8],
     incomplete: bool,
     finished: bool,
@@ -75,7 +75,7 @@ impl Archive {
         self.encoder.write(&tar, &mut self.ready);
     }
 
-    /// The archive ends with the text of what went wrong.
+    /// Ends the archive with an `errors.txt` that holds `text`.
     fn fail(&mut self, text: &str) {
         self.add("errors.txt", text.as_bytes());
         self.parts.clear();
@@ -142,7 +142,7 @@ impl Read for Archive {
 }
 
 impl FileStore {
-    /// Starts a snapshot. Everything appended is durable before it.
+    /// Syncs everything appended so far, then starts a snapshot.
     pub(super) fn take_snapshot(&mut self, request: &SnapshotRequest) -> StoreResult<Snapshot> {
         self.writable()?;
         if self.snapshots.0.swap(true, Ordering::AcqRel) {

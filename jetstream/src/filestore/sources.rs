@@ -1,9 +1,9 @@
-//! `sources.db`: how far the stream has come with its sources (spec 10b §5.1).
+//! `sources.db`: the stream's position in each of its sources (spec 10b §5.1).
 //!
-//! The file lies beside the message directory, so that a purge leaves it. It is written with the index
-//! file, when all messages that it tells of are durable: a position that was ahead of them would have a
-//! lost message never sourced again. What was stored after it is read again at the next opening, removed
-//! messages too: of a stream that keeps nothing, they may be all that tells.
+//! The file is outside the message directory, so that it survives a purge. It is written with the index file, once
+//! all messages it covers are durable: with a position ahead of them, a lost message would never be sourced again.
+//! On open, messages stored after the file was written are rescanned, including removed ones: in a stream that
+//! retains nothing, they may be the only record of the position.
 
 use super::FileStore;
 use super::block::Loaded;
@@ -13,16 +13,16 @@ use crate::disk::remove_file_if_exists;
 use crate::positions::SourcePositions;
 
 impl FileStore {
-    /// The content of the file; `None` when it is not to be there.
+    /// The file's content; `None` if the file should not exist.
     pub(super) fn sources_content(&self) -> Option<Vec<u8>> {
         self.sources.encode(self.totals.last.seq + 1)
     }
 
-    /// Reads the file, and what was stored since it was written.
+    /// Reads the file, then scans the messages stored since it was written.
     pub(super) fn recover_sources(&mut self) {
         let path = self.paths.sources_db();
         if self.sources.is_empty() {
-            // Left by sources that were removed.
+            // Left over from sources that were removed.
             let _ = remove_file_if_exists(self.disk.as_ref(), &path);
             return;
         }
@@ -31,7 +31,7 @@ impl FileStore {
         let stamp = match self.sources.decode(&file) {
             Ok(stamp) if stamp <= last.saturating_add(1) => stamp,
             Ok(_) => {
-                // The stream has lost its end, and with it messages that the file tells of.
+                // The stream lost its tail, including messages that the file covers.
                 self.sources = SourcePositions::of(&self.config);
                 return;
             }
@@ -49,7 +49,7 @@ impl FileStore {
         }
     }
 
-    /// Takes note of all messages from `from` on that the blocks have records of.
+    /// Updates the source positions from every message record from `from` on, live or removed.
     fn rescan_sources(&mut self, from: u64) {
         for position in 0..self.blocks.len() {
             if self.blocks[position].last.seq < from || self.load_block(position).is_err() {

@@ -191,7 +191,7 @@ impl Store for FileStore {
     fn fast_state(&self) -> StreamState {
         let mut state = self.state_without_lists();
         if let Some((lost, _)) = self.awaited() {
-            // Consumers give up what lies below the first sequence.
+            // Consumers drop everything below the first sequence, so it must not pass a lost message.
             state.first_seq = state.first_seq.min(lost.into());
         }
         state
@@ -387,7 +387,7 @@ impl FileStore {
         }
         self.closed = true;
         if let Some(under_way) = self.under_way.take() {
-            // It must not find the files of another stream in this one's place.
+            // The job must not touch the files of a new stream with the same path.
             under_way.job.abandon();
         }
         if self.totals.bytes > 0 {
@@ -400,8 +400,8 @@ impl FileStore {
         }
     }
 
-    /// Gives the directory a name under which it counts as deleted. The job makes that durable, and
-    /// removes it.
+    /// Renames the directory to a hidden name, which marks it as deleted. The returned job syncs the rename and
+    /// removes the directory.
     fn hide_directory(&mut self) -> StoreResult<DiskJob> {
         let (disk, dir) = (self.disk.clone(), self.paths.dir.clone());
         let mut removal = DiskJob::default();

@@ -1,19 +1,17 @@
 //! Which sequences of a loaded block belong to which subject.
 //!
-//! A hash table holds one entry per subject with its first and last slot, and every slot of the
-//! block links to the next one of the same subject, so that going from message to message of one
-//! subject costs one step each. Removed slots stay linked and are stepped over. The subjects
-//! themselves are read where they stand in the block's bytes, which do not change while they are
-//! loaded.
+//! A hash table holds one entry per subject with its first and last slot, and every slot of the block links to the
+//! next one of the same subject, so that finding a subject's next message takes one step. Removed slots stay linked
+//! and are skipped. Subjects are not copied: they are read from the block's bytes, which do not change while the
+//! block is loaded.
 
 use hashbrown::HashTable;
 
 const END: u32 = u32::MAX;
-/// Slots looked at from the end before the links are followed from the beginning.
+/// Slots that a backward search scans before it falls back to following the links from the start.
 const LOOK_BACK: usize = 64;
 
-/// Where the index finds what it does not hold: the subjects at their places, and which slots are
-/// live.
+/// The block data that the index does not copy: the records' subjects, and which slots are live.
 pub(super) trait Slots {
     /// The subject of the record at this offset of the block.
     fn subject(&self, offset: u32) -> Option<&[u8]>;
@@ -21,7 +19,7 @@ pub(super) trait Slots {
     fn offset(&self, slot: u32) -> Option<u32>;
 }
 
-/// The hash by which all blocks find a subject.
+/// A subject's hash, the same in all blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SubjectHash(u32);
 
@@ -44,7 +42,7 @@ struct Entry {
     named_at: u32,
     first: u32,
     last: u32,
-    /// Where the last search of this subject ended: readers go forward.
+    /// Where the last search for this subject ended. Readers move forward, so the next search resumes here.
     cursor: u32,
     count: u32,
 }
@@ -71,7 +69,7 @@ impl SubjectIndex {
         }
     }
 
-    /// Adds the highest slot so far, whose record is at `offset`.
+    /// Adds a slot above all existing ones, whose record is at `offset`.
     pub fn append(&mut self, slot: u32, subject: &[u8], offset: u32, slots: &impl Slots) {
         if slot == END {
             return;
@@ -105,7 +103,7 @@ impl SubjectIndex {
         }
     }
 
-    /// Takes one message of a subject out; its slot is dead from now on.
+    /// Accounts for the removal of one of a subject's messages.
     pub fn remove(&mut self, subject: &[u8], slots: &impl Slots) {
         let hash = SubjectHash::of(subject);
         let found = self.table.find_entry(hash.spread(), |entry| {
@@ -142,7 +140,7 @@ impl SubjectIndex {
         let entry = Self::entry_mut(&mut self.table, subject, hash, slots)?;
         let next = &self.next;
         let live = |slot: u32| slots.offset(slot).is_some();
-        // Dead slots at the front are passed once.
+        // Drop dead slots at the front, so that they are skipped only once.
         while !live(entry.first) {
             entry.first = *next.get(entry.first as usize)?;
             if entry.first == END {
@@ -193,7 +191,7 @@ impl SubjectIndex {
         if let Some(found) = found
             && to >= entry.last
         {
-            // What is behind it is dead for good, and need not be walked again.
+            // All later slots are dead, so unlink them.
             entry.last = found;
             if let Some(link) = self.next.get_mut(found as usize) {
                 *link = END;

@@ -1,10 +1,9 @@
 //! Counting the subjects of a store while all its blocks are read.
 //!
-//! The subject tree is made for looking up and matching; counting millions of messages in it one by
-//! one, in an order that has nothing to do with its own, is mostly waiting for memory. Messages are
-//! counted in hash tables instead, and each subject goes to the tree once. There are many tables,
-//! and a block's subjects are sorted by table first: a table is small enough to stay near the
-//! processor while it is used, and threads that read different blocks seldom want the same one.
+//! The subject tree is built for lookups and matching; counting millions of messages in it in random order is
+//! dominated by cache misses. So messages are counted in hash tables, and each subject is inserted into the tree
+//! once. There are many tables, and a block's subjects are first grouped by table: each table is small enough to
+//! stay in the CPU cache, and threads that read different blocks rarely contend for one.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -17,7 +16,7 @@ use super::SubjectInfo;
 #[derive(Debug)]
 struct Entry {
     hash: u64,
-    /// Where the subject stands in `names`.
+    /// The subject's offset in `names`.
     start: usize,
     len: usize,
     total: u64,
@@ -49,13 +48,13 @@ impl Default for SubjectTotals {
     }
 }
 
-/// The table of a hash: by bits that the tables do not look at first themselves.
+/// Selects a table by hash bits that the tables themselves do not use first.
 fn table_of(hash: u64) -> usize {
     (hash >> 40) as usize % TABLES
 }
 
 impl SubjectTotals {
-    /// Counts a message of each of these subjects in a block.
+    /// Counts one message in `block` for each of `subjects`.
     pub fn add(&self, subjects: &[&[u8]], block: u32) {
         let hashes: Vec<u64> = subjects.iter().map(|name| self.hasher.hash_one(name)).collect();
         let mut ends = [0usize; TABLES];
@@ -82,7 +81,7 @@ impl SubjectTotals {
         }
     }
 
-    /// Puts what was counted into an empty tree.
+    /// Moves the counts into an empty tree.
     pub fn move_to(self, tree: &mut SubjectTree<SubjectInfo>) {
         let tables: Vec<Table> = self
             .tables
@@ -97,8 +96,8 @@ impl SubjectTotals {
         let common = all().map(|(name, _)| name).reduce(common_start).unwrap_or_default().len();
         let mut entries: Vec<(u64, &[u8], &Entry)> =
             all().map(|(name, entry)| (word_at(name, common), name, entry)).collect();
-        // In the order of the tree each one is put beside the one before it. Most differ in the
-        // word behind what is common to all, so that the names themselves are seldom looked at.
+        // Inserting in sorted order keeps consecutive inserts close together in the tree. Most subjects differ in
+        // the eight bytes after the common prefix, so the sort rarely compares whole subjects.
         entries.sort_unstable_by_key(|(word, name, _)| (*word, *name));
         for (_, name, entry) in entries {
             let info = SubjectInfo {
@@ -119,7 +118,7 @@ fn common_start<'a>(a: &'a [u8], b: &[u8]) -> &'a [u8] {
     a.get(..len).unwrap_or_default()
 }
 
-/// The eight bytes from `at` on, those that are missing as zeros, in an order as their own.
+/// The eight bytes from `at` on, zero-padded, as a big-endian integer that sorts like the bytes.
 fn word_at(name: &[u8], at: usize) -> u64 {
     let rest = name.get(at..).unwrap_or_default();
     let mut word = [0; 8];

@@ -1,16 +1,13 @@
-//! Making what was appended durable (spec 06, section 12), and unlinking what is not needed any more
-//! behind that.
+//! Making appended data durable (spec 06, section 12), and then unlinking the files that are no longer needed.
 //!
-//! A sync has three parts, so that its middle, the only one that waits for the disk, can be done by
-//! another thread while the store goes on: [`FileStore::start_sync`] hands everything to the
-//! operating system and says what is to be synced, the [`DiskJob`] does that,
-//! [`FileStore::end_sync`] takes note and unlinks what was dropped before the start.
-//! [`FileStore::sync_now`] is all of it in one call.
+//! A sync has three phases, so that another thread can run the only blocking one while the store keeps working.
+//! [`FileStore::start_sync`] flushes everything to the operating system and lists what to sync. The [`DiskJob`]
+//! syncs it. [`FileStore::end_sync`] records the result and unlinks the blocks dropped before the start.
+//! [`FileStore::sync_now`] does all three in one call.
 //!
-//! Invariants: one sync at most is under way. What it covers is not marked as unsynced any more,
-//! though it is not durable yet: everything that relies on being so, or replaces or removes files,
-//! settles the sync first ([`FileStore::settle_sync`]). Files of blocks dropped while it is under way
-//! wait for the next one.
+//! Invariants: at most one sync is in progress. The data it covers is no longer marked as unsynced, although it is
+//! not durable yet, so any code that relies on durability, or replaces or removes files, first calls
+//! [`FileStore::settle_sync`]. Files of blocks dropped during a sync wait for the next one.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,7 +17,7 @@ use super::files::disk_error;
 use crate::disk::{DiskJob, remove_file_if_exists};
 use crate::error::StoreResult;
 
-/// A sync that was started.
+/// A sync in progress.
 #[derive(Debug)]
 pub(super) struct UnderWay {
     pub job: Arc<DiskJob>,
@@ -28,11 +25,11 @@ pub(super) struct UnderWay {
     last: u64,
     /// Files to unlink when it is done.
     doomed: Vec<PathBuf>,
-    /// So many index files cannot come back when it is done, the oldest ones.
+    /// How many of the oldest index files can no longer reappear after a crash once this sync is done.
     indexes_gone: usize,
-    /// It gives staged meta files their names.
+    /// Whether it renames staged meta files into place.
     pub changes_meta: bool,
-    /// It is a purge: until it is done, the message directory is not in its place.
+    /// Whether it includes a purge. If so, the message directory is not in place until it is done.
     purges: bool,
 }
 
@@ -43,14 +40,14 @@ impl FileStore {
         if self.start_sync()?.is_some() {
             self.settle_sync()?;
         }
-        // A block dropped whole leaves no tombstones: that it is gone must be durable too.
+        // A dropped block leaves no tombstones, so its unlinking must be durable too.
         self.sync_names()?;
         Ok(self.durable)
     }
 
-    /// Starts making everything appended so far durable. `None` when it is so already; else the
-    /// job is to be run, by whatever thread, and then [`FileStore::end_sync`] called. A sync that is
-    /// under way is given again.
+    /// Starts making everything appended so far durable. Returns `None` if it already is. Otherwise the caller must
+    /// run the job, on any thread, and then call [`FileStore::end_sync`]. If a sync is in progress, returns its
+    /// job.
     pub(super) fn start_sync(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
         self.mark_removed()?;
         self.writable()?;
@@ -74,7 +71,7 @@ impl FileStore {
             self.add_block(&mut job, last);
         }
         for (file, path) in std::mem::take(&mut self.doomed_unsynced) {
-            // A crash may bring the file back; torn, it would look like a loss.
+            // A crash may bring the file back, and a torn file would look like data loss.
             match file {
                 Some(file) => job.sync_file(file, path),
                 None => job.sync_named(self.disk.clone(), path),
@@ -103,13 +100,12 @@ impl FileStore {
         Ok(Some(job))
     }
 
-    /// How many index files are gone or replaced, and could come back before the next sync of names.
+    /// How many removed or replaced index files a crash could bring back before the next directory sync.
     fn replaced_indexes(&self) -> usize {
         self.indexed_tails.len().saturating_sub(usize::from(self.index_on_disk))
     }
 
-    /// Starts a purge: `job` puts a new message directory in the place of the old one. What is
-    /// still to be made durable, or under way, comes before it.
+    /// Starts a purge: `swap` replaces the message directory with a new one. Pending and running sync work runs first.
     pub(super) fn start_purge(&mut self, swap: DiskJob, last: u64) {
         let (mut job, mut changes_meta) = (DiskJob::default(), false);
         if let Some(under_way) = self.under_way.take() {
@@ -129,7 +125,7 @@ impl FileStore {
         });
     }
 
-    /// Sees a purge that is under way to its end: whoever needs a file by its name calls this first.
+    /// Completes a purge in progress. Call this before accessing a message file by path.
     pub(super) fn settle_purge(&mut self) -> StoreResult<()> {
         if self.under_way.as_ref().is_some_and(|under_way| under_way.purges) {
             self.settle_sync()?;
@@ -147,8 +143,8 @@ impl FileStore {
         block.unsynced = false;
     }
 
-    /// Takes note of a sync whose job was run; the last sequence that is durable. Nothing happens
-    /// when none is under way, or when a purge has begun that takes the sync along.
+    /// Records the result of a sync whose job has run, and returns the last durable sequence. Does nothing if no
+    /// sync is in progress, or if an unfinished purge has absorbed the sync.
     pub(super) fn end_sync(&mut self) -> StoreResult<u64> {
         let is_other = |under_way: &UnderWay| under_way.purges && !under_way.job.is_done();
         if !self.under_way.as_ref().is_some_and(is_other) {
@@ -157,8 +153,7 @@ impl FileStore {
         Ok(self.durable)
     }
 
-    /// Sees a sync that is under way to its end, if there is one: runs its job, or waits for the
-    /// thread that does.
+    /// Completes the sync in progress, if any: runs its job, or waits for the thread that is running it.
     pub(super) fn settle_sync(&mut self) -> StoreResult<()> {
         let Some(under_way) = self.under_way.take() else { return Ok(()) };
         if let Err(failure) = under_way.job.run() {
@@ -173,12 +168,12 @@ impl FileStore {
         self.durable = self.durable.max(last);
         self.indexed_tails.drain(..indexes_gone.min(self.indexed_tails.len()));
         self.upkeep.trash |= purges;
-        // Files that stayed open for it are closed once they are not used.
+        // Files kept open for the sync are closed once they are idle.
         self.upkeep.note_cache_use(self.now, self.cache_expire);
         self.unlink(doomed)
     }
 
-    /// Whether something is not durable that [`FileStore::start_sync`] would make so.
+    /// Whether [`FileStore::start_sync`] has anything to make durable.
     pub(super) fn has_unsynced(&self) -> bool {
         self.names_changed
             || !self.first.is_empty()
@@ -188,7 +183,7 @@ impl FileStore {
             || self.blocks.back().is_some_and(|block| block.unsynced || block.pending() > 0)
     }
 
-    /// Makes the names of the message directory durable, if any changed.
+    /// Syncs the message directory if its entries changed.
     pub(super) fn sync_names(&mut self) -> StoreResult<()> {
         if self.names_changed {
             if let Err(error) = self.disk.sync_dir(&self.paths.msgs) {
@@ -201,8 +196,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Unlinks the files of dropped blocks. An index that lists them goes first: with it, a
-    /// missing block would look like a loss.
+    /// Unlinks the files of dropped blocks. Removes the index file first: a block that it lists but that is missing
+    /// would look like data loss.
     pub(super) fn unlink(&mut self, doomed: Vec<PathBuf>) -> StoreResult<()> {
         if doomed.is_empty() {
             return Ok(());

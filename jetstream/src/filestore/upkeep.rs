@@ -1,5 +1,5 @@
-//! What a store does when it is given time: compressing and compacting blocks, dropping cached
-//! blocks, writing the index file, emptying the trash (spec 06, sections 5.4, 5.6, 6 and 18).
+//! Background maintenance: compressing and compacting blocks, dropping cached blocks, writing the index file,
+//! emptying the trash (spec 06, sections 5.4, 5.6, 6 and 18).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,22 +19,22 @@ use crate::time::Timestamp;
 
 /// How often the index file is written while the stream changes.
 const INDEX_INTERVAL: Duration = Duration::from_secs(120);
-/// Subjects, or deletes, beyond which the index file is only written when it must be.
+/// Above this many subjects or deletes, the periodic write of the index file is skipped.
 const MAX_OPTIONAL_ENTRIES: u64 = 1_000_000;
-/// Tombstones for displaced messages that the index file is worth.
+/// The most tombstones for displaced messages that a periodic write of the index file may cost.
 const MAX_BURIED: u64 = 100_000;
-/// An empty last block larger than this is given up for a new one.
+/// An empty last block larger than this is replaced with a new one.
 const IDLE_EMPTY_BLOCK: u64 = 64 << 10;
-/// Files of a purge that are removed at a time.
+/// Purged files removed per maintenance pass.
 const TRASH_BATCH: usize = 64;
 
 /// Sequences that are deleted, but that some blocks may still hold as records.
 #[derive(Default)]
 struct RemovedElsewhere {
-    /// Between live messages.
+    /// Deleted sequences between live messages.
     between: SequenceSet,
-    /// In front of the first one: first and last, ascending. They may span any skipped number, and are
-    /// therefore no members of a set.
+    /// Ranges (first, last) before a block's first live message, ascending. They may span any number of skipped
+    /// sequences, so they are not stored in a set.
     beside: Vec<(u64, u64)>,
 }
 
@@ -46,12 +46,12 @@ impl RemovedElsewhere {
     }
 }
 
-/// Work that waits for time.
+/// Pending maintenance work.
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     /// A block became empty; the block list is to be tidied.
     pub emptied: bool,
-    /// Blocks that hold messages which were to be overwritten, for which there was no room.
+    /// Blocks with erased messages that could not be overwritten for lack of disk space.
     pub erase: BTreeSet<u32>,
     /// Blocks to be compressed.
     pub compress: BTreeSet<u32>,
@@ -59,7 +59,7 @@ pub(super) struct Upkeep {
     pub compact: BTreeSet<u32>,
     /// Some block holds displaced messages without tombstones.
     pub displaced: bool,
-    /// So does some dropped block whose file is not unlinked yet.
+    /// A dropped block whose file is not unlinked yet holds such messages.
     pub doomed_displaced: bool,
     /// A purge left a directory behind.
     pub trash: bool,
@@ -70,7 +70,7 @@ pub(super) struct Upkeep {
 }
 
 impl Upkeep {
-    /// Nothing to do, with the number the first block gets.
+    /// No pending work. `next_block_index` is the number of the first block.
     pub fn new(next_block_index: u32) -> Upkeep {
         Upkeep { next_block_index, ..Upkeep::default() }
     }
@@ -98,7 +98,7 @@ impl Upkeep {
         }
     }
 
-    /// The wall clock was set.
+    /// Shifts the deadlines after a step of the wall clock.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         step.shift_nanos(self.cache_deadline.iter_mut().chain(&mut self.index_deadline));
     }
@@ -125,7 +125,8 @@ impl FileStore {
         [self.upkeep.cache_deadline, index].into_iter().flatten().min()
     }
 
-    /// Does the upkeep that is due. What finds no room for a new file waits: the old ones are there.
+    /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones it: the old files
+    /// are intact.
     pub(super) fn run_upkeep(&mut self, now: Timestamp) -> StoreResult<()> {
         match self.look_after_files(now) {
             Err(error) if error.is_passing() && self.failed.is_none() => Ok(()),
@@ -143,12 +144,13 @@ impl FileStore {
             self.empty_trash();
         }
         match self.retire_empty_last_block() {
-            // Without a new block, the old one goes on.
+            // If no new block can be created, the old one stays in use.
             Err(error) if error.is_passing() && self.failed.is_none() => {}
             retired => retired?,
         }
         if self.upkeep.has_work() {
-            // Rewriting drops bytes of removed messages: what displaced them comes first.
+            // Rewriting drops the records of displaced messages, so the messages that displaced them must be
+            // durable first.
             self.sync_now()?;
         }
         while let Some(index) = self.upkeep.compact.pop_first() {
@@ -229,7 +231,7 @@ impl FileStore {
         self.upkeep.cache_deadline = next;
     }
 
-    /// Removes a part of what a purge left; what fails is tried again when the store is opened.
+    /// Removes one batch of purged files. After an error, the rest is retried when the store is next opened.
     fn empty_trash(&mut self) {
         let trash = self.paths.purged();
         let Ok(entries) = self.disk.list(&trash) else {
@@ -255,8 +257,7 @@ impl FileStore {
         }
     }
 
-    /// A last block without messages keeps its dead bytes until something is appended that does
-    /// not fit; when they are many, a new block takes over.
+    /// Replaces an empty last block that holds many dead bytes. It would otherwise keep them until it fills up.
     fn retire_empty_last_block(&mut self) -> StoreResult<()> {
         let idle = self
             .blocks
@@ -294,7 +295,7 @@ impl FileStore {
         self.load_block(position)?;
         if let Err(error) = self.rewrite_live(position) {
             if let Some(block) = self.blocks.get_mut(position).filter(|_| error.is_passing()) {
-                // It is not tried again before more of the block is dead.
+                // Do not retry until more of the block is dead.
                 block.compacted_at = Some(block.bytes);
             }
             return Err(error);
@@ -302,12 +303,11 @@ impl FileStore {
         self.sync_names()
     }
 
-    /// Rewrites a block without what is dead: only live messages and tombstones that are still
-    /// needed stay.
+    /// Rewrites a block, keeping only live messages and the tombstones that are still needed.
     pub(super) fn rewrite_live(&mut self, position: usize) -> StoreResult<()> {
         let last = self.totals.last;
         if !self.blocks[position].is_live(last.seq) && !self.last_is_told(Some(position)) {
-            // The record that tells the stream's last sequence may be among those that go.
+            // The rewrite may drop the only record of the stream's last sequence.
             self.append_tombstone(last.seq, last.timestamp)?;
             self.sync_now()?;
         }
@@ -331,8 +331,8 @@ impl FileStore {
                     fresh && block.is_live(raw.seq)
                 }
                 RecordKind::Tombstone => {
-                    // Also one below the stream's first sequence: without it, the record it
-                    // is for would be a message again when blocks are all there is.
+                    // Keep it even below the stream's first sequence: without it, recovery from the blocks alone
+                    // would resurrect the message.
                     let needed = raw.seq < first && removed_elsewhere.contains(raw.seq);
                     if needed {
                         prior.add(raw.seq);
@@ -340,7 +340,7 @@ impl FileStore {
                     needed || raw.seq == self.totals.last.seq
                 }
                 RecordKind::Erased => {
-                    // Only the last skip tells where the block ends.
+                    // Keep only the final skip record, which marks where the block ends.
                     let ends = raw.seq == last && !block.is_live(last);
                     trailing_kept |= ends;
                     ends
@@ -372,7 +372,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// Lets a block end with its last live message: deletes behind it are a gap between blocks.
+    /// Moves a block's end back to its last live message; the deleted sequences after it become a gap between blocks.
     fn pull_back_last(&mut self, position: usize) {
         let block = &mut self.blocks[position];
         let mut last = block.last.seq;
@@ -384,7 +384,7 @@ impl FileStore {
         block.last = super::block::Mark { seq: last, timestamp };
     }
 
-    /// What other blocks may still hold as records, though it is deleted.
+    /// The deleted sequences whose records other blocks may still hold.
     fn removed_in_other_blocks(&self, position: usize) -> RemovedElsewhere {
         let mut removed = RemovedElsewhere::default();
         for (_, block) in self.blocks.iter().enumerate().filter(|(at, _)| *at != position) {
@@ -395,7 +395,8 @@ impl FileStore {
             }
         }
         removed.beside.sort_unstable();
-        // Where they overlap, the one that begins last answers for all.
+        // Ranges may overlap. Give each the highest end so far, so that a lookup needs only the last range that
+        // starts at or before the sequence.
         let mut highest = 0;
         for (_, end) in &mut removed.beside {
             highest = highest.max(*end);

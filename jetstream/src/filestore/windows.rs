@@ -1,7 +1,7 @@
-//! The pieces of blocks that readers are in who take one message after the other.
+//! Read windows: cached parts of blocks, for sequential readers.
 //!
-//! Such a reader needs every record once, and there may be hundreds of them, each in another place:
-//! a piece of its block for each costs little memory, and little time when it had to make room.
+//! A sequential reader needs each record once, and there may be hundreds of readers at different positions. One
+//! window per reader takes little memory and is cheap to reload after an eviction.
 
 use bytes::Bytes;
 
@@ -9,23 +9,23 @@ use super::cold::ColdRecord;
 use super::record::{NamedHash, RawRecord, RecordKind, RecordRun};
 use crate::clock::ClockStep;
 
-/// Bytes of a piece, unless the record that is wanted is longer.
+/// A window's size in bytes, unless the requested record is longer.
 pub(super) const WINDOW: u64 = 256 << 10;
-/// Pieces held at a time.
+/// The most windows cached at a time.
 const MOST: usize = 64;
 
-/// A piece of a block with its proved messages.
+/// A part of a block, with its verified messages.
 #[derive(Debug)]
 pub(super) struct Window {
     block: u32,
     bytes: Bytes,
-    /// Sequences, ascending, with the places of their records.
+    /// Sequences, ascending, with the offsets of their records.
     records: Vec<(u64, u32)>,
     used_at: i64,
 }
 
 impl Window {
-    /// Proves the records of a piece, up to the first that cannot be. The piece begins with one.
+    /// Verifies the records in `bytes`, up to the first invalid one. `bytes` must start at a record.
     pub fn new(block: u32, bytes: Vec<u8>, hash: &NamedHash, now: i64) -> Window {
         let (mut records, mut run) = (Vec::new(), RecordRun::default());
         let (mut at, mut previous) = (0, 0);
@@ -45,14 +45,14 @@ impl Window {
         Window { block, bytes: bytes.into(), records, used_at: now }
     }
 
-    /// The messages with their places in the piece.
+    /// The messages' sequences and their offsets in the window.
     pub fn records(&self) -> &[(u64, u32)] {
         &self.records
     }
 
     fn record(&self, seq: u64) -> Option<ColdRecord> {
         let (first, _) = self.records.first()?;
-        // Without gaps, which is the rule, it lies as far behind the first as its number says.
+        // Usually there are no gaps, so the index is the distance from the first sequence.
         let even = usize::try_from(seq.checked_sub(*first)?).ok()?;
         let found = match self.records.get(even) {
             Some(record) if record.0 == seq => record,
@@ -65,12 +65,12 @@ impl Window {
     }
 }
 
-/// The pieces of a store that are held, the one used last first.
+/// A store's cached windows, most recently used first.
 #[derive(Debug, Default)]
 pub(super) struct Windows(Vec<Window>);
 
 impl Windows {
-    /// The record of a live sequence of that block, if a piece has it.
+    /// The record of a live sequence in `block`, if a window holds it.
     pub fn find(&mut self, block: u32, seq: u64, now: i64) -> Option<ColdRecord> {
         let mut windows = self.0.iter().enumerate().filter(|(_, window)| window.block == block);
         let (at, record) = windows.find_map(|(at, window)| Some((at, window.record(seq)?)))?;
@@ -81,7 +81,7 @@ impl Windows {
         Some(record)
     }
 
-    /// Whether a piece of that block ends at most so many sequences before `seq`.
+    /// Whether a window of `block` ends at most `near` sequences before `seq`.
     pub fn ends_before(&self, block: u32, seq: u64, near: u64) -> bool {
         let mut ends = self.0.iter().filter(|w| w.block == block).filter_map(|w| w.records.last());
         ends.any(|(last, _)| seq.checked_sub(*last).is_some_and(|distance| distance <= near))
@@ -92,23 +92,23 @@ impl Windows {
         self.0.insert(0, window);
     }
 
-    /// Forgets those that were not used since a time; the time of the others' oldest use.
+    /// Drops the windows not used after `since`. Returns the oldest last-use time among the rest.
     pub fn expire(&mut self, since: i64) -> Option<i64> {
         self.0.retain(|window| window.used_at > since);
         self.0.iter().map(|window| window.used_at).min()
     }
 
-    /// The wall clock was set.
+    /// Shifts the last-use times after a step of the wall clock.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         step.shift_nanos(self.0.iter_mut().map(|window| &mut window.used_at));
     }
 
-    /// Forgets those of a block whose content becomes another.
+    /// Drops the windows of a block whose content changes.
     pub fn forget(&mut self, block: u32) {
         self.0.retain(|window| window.block != block);
     }
 
-    /// Forgets all.
+    /// Drops all windows.
     pub fn clear(&mut self) {
         self.0.clear();
     }
