@@ -1,22 +1,22 @@
-//! Going from match to match of a filter that few subjects match.
+//! Iterating over the messages of a filter that matches few subjects.
 //!
-//! A cursor holds, for every subject that matched when it was made, the first message not yet
-//! passed; links lead from there to the next one of the same subject. It answers for the messages
-//! there were when it was made: what was stored since may be of subjects it does not know.
+//! For every subject that matched at its creation, a cursor holds the first message not yet passed, and follows the
+//! subject's links from there. It covers only the messages that existed at its creation: later ones may have
+//! subjects that it does not know.
 
 use super::Slots;
 use crate::filter::SubjectFilter;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Messages that are passed to get to where a search starts, before a new cursor is cheaper.
+/// The most messages a cursor skips to reach the start of a search; beyond that, a new cursor is cheaper.
 const MAX_PASSED: usize = 256;
 
 /// The next matches of a filter.
 #[derive(Debug)]
 pub(super) struct MatchCursor {
     filter: SubjectFilter,
-    /// Where the search began for which it was made; it knows nothing before.
+    /// The start of the latest search. The cursor cannot answer for earlier sequences.
     from: u64,
     /// The last sequence when it was made.
     end: u64,
@@ -43,7 +43,7 @@ impl MatchCursor {
         self.from = start;
         for _ in 0..MAX_PASSED {
             let Reverse(first) = *self.next.peek()?;
-            // Of a message that was removed nobody knows what followed it.
+            // A removed message has no link to its successor.
             let slot = slots.get(first)?;
             if first > self.end {
                 return None;

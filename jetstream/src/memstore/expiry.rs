@@ -1,5 +1,4 @@
-//! Limits by time: the stream's `max_age`, messages' own time to live, delete markers, and
-//! schedules (spec 06 §14).
+//! Time limits: the stream's `max_age`, per-message TTLs, delete markers, and schedules (spec 06 §14).
 
 use super::record::Record;
 use super::{MemoryStore, Slots, SubjectState, ttl_of};
@@ -14,14 +13,14 @@ use bytes::Bytes;
 use std::time::Duration;
 use sublist::stree::SubjectTree;
 
-/// Expired messages are looked for at most this often, so that they do not slow down storing.
+/// The minimum interval between expiry passes, so that they do not slow down storing.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);
-/// How soon to look again while removals wait to be applied.
+/// The interval between passes while proposed removals wait to be applied.
 const PROPOSED_INTERVAL: Duration = Duration::from_secs(2);
-/// Messages one pass removes or proposes; what is left is done by the next pass, at once.
+/// The most messages one pass removes or proposes. If more remain, the next pass is due immediately.
 const MAX_PER_PASS: usize = 10_000;
 
-/// The messages of the store, for its schedules.
+/// Gives the schedules access to the store's messages.
 struct Source<'a> {
     slots: &'a Slots,
     subjects: &'a SubjectTree<SubjectState>,
@@ -43,7 +42,7 @@ impl MemoryStore {
         Self::limit(self.config.max_age).map(Duration::from_nanos)
     }
 
-    /// Notes when a stored message expires, and sees to it that someone looks.
+    /// Records when a stored message expires, and arms the expiry deadline.
     pub(super) fn track_expiry(
         &mut self,
         sequence: u64,
@@ -61,7 +60,7 @@ impl MemoryStore {
         }
     }
 
-    /// The first message whose time was decided elsewhere may be old already.
+    /// The first message with a caller-supplied timestamp may already be old, so schedule an early expiry pass.
     pub(super) fn note_replicated(&mut self, timestamp: Timestamp, now: Timestamp) {
         if !self.received_any && self.config.max_age != 0 && timestamp.nanos() > 0 {
             self.received_any = true;
@@ -76,8 +75,8 @@ impl MemoryStore {
         }
     }
 
-    /// Sets the deadline: no later than it was, and no sooner than [`MIN_INTERVAL`].
-    /// `oldest_left` is how long the oldest message still has, when that is known.
+    /// Sets the deadline: no later than it was, and no sooner than [`MIN_INTERVAL`]. `oldest_left` is the time
+    /// until the oldest message expires, if known.
     fn arm_expiry(&mut self, oldest_left: Option<Duration>, now: Timestamp) {
         let next_ttl = self.wheel.as_ref().and_then(TimeWheel::next_expiry);
         let max_age = self.max_age();
@@ -97,8 +96,7 @@ impl MemoryStore {
         self.age_deadline = Some(self.age_deadline.map_or(deadline, |armed| armed.min(deadline)));
     }
 
-    /// Follows a changed configuration: whether messages have their own time to live, whether
-    /// there are schedules, and the deadline.
+    /// Updates the TTL wheel, the schedules and the expiry deadline after a configuration change.
     pub(super) fn update_tracking(&mut self, now: Timestamp) {
         if !self.config.allow_msg_ttl {
             self.wheel = None;
@@ -128,7 +126,7 @@ impl MemoryStore {
         self.arm_expiry(None, now);
     }
 
-    /// Removes what has expired, or asks the stream to.
+    /// Removes expired messages, or asks the stream to remove them.
     pub(super) fn expire(&mut self, now: Timestamp) {
         let mut budget = MAX_PER_PASS;
         let oldest_left = self.expire_by_age(now, &mut budget);
@@ -141,7 +139,7 @@ impl MemoryStore {
         }
     }
 
-    /// Expires by the stream's `max_age`; returns how long the first message that stays has left.
+    /// Expires messages by the stream's `max_age`. Returns the time until the next message expires.
     fn expire_by_age(&mut self, now: Timestamp, budget: &mut usize) -> Option<Duration> {
         let max_age = self.max_age()?;
         let cutoff = now.saturating_sub(max_age);
@@ -161,7 +159,7 @@ impl MemoryStore {
         None
     }
 
-    /// Expires by the messages' own time to live, by ascending sequence.
+    /// Expires messages by their own TTL, in sequence order.
     fn expire_by_ttl(&mut self, now: Timestamp, budget: &mut usize) {
         let Some(wheel) = &self.wheel else { return };
         let mut expired: Vec<(u64, Timestamp)> = wheel.expired(now).collect();
@@ -178,8 +176,8 @@ impl MemoryStore {
         }
     }
 
-    /// Removes an expired message; with delete markers, asks the stream to remove it or to put a
-    /// marker in its place. False when it was asked already.
+    /// Removes an expired message. With delete markers, asks the stream instead to remove it or replace it with a
+    /// marker. Returns false if that request is already pending.
     fn expire_one(&mut self, sequence: u64, now: Timestamp) -> bool {
         let marker_ttl = self.config.subject_delete_marker_ttl;
         if marker_ttl < 1_000_000_000 {
@@ -203,7 +201,7 @@ impl MemoryStore {
         true
     }
 
-    /// Hands out the scheduled messages that are due.
+    /// Emits the scheduled messages that are due.
     pub(super) fn fire_schedules(&mut self, now: Timestamp) {
         let Some(schedules) = &mut self.schedules else { return };
         let mut source = Source { slots: &self.slots, subjects: &self.subjects };

@@ -12,12 +12,11 @@ use crate::store::Lookup;
 use crate::time::Timestamp;
 use crate::types::{SimpleState, StreamSequence};
 
-/// Messages looked at one by one before the subject tree is asked where the next match is.
+/// Messages scanned before a search falls back to the subject tree.
 const SCAN_FIRST: usize = 64;
-/// Subjects the tree is asked about in one search; a filter that matches more is likely to find a
-/// message by scanning.
+/// The most subjects one search visits in the tree. A filter that matches more is likely to find a message by scanning.
 const MAX_SUBJECTS_ASKED: usize = 4096;
-/// Links followed in one search before it goes on by scanning.
+/// The most links one search follows before it falls back to scanning.
 const MAX_STEPS: usize = 1 << 16;
 
 fn subject(slot: &Slot) -> &[u8] {
@@ -53,7 +52,7 @@ impl MemoryStore {
 
     fn next_of_subject(&self, literal: &[u8], start: u64) -> Option<u64> {
         let state = self.subjects.find(literal)?;
-        // A consumer of one subject asks from just behind the message it got last.
+        // A consumer of one subject usually starts right after its previous message.
         if start > state.first
             && let Some(slot) = self.slots.get(start - 1)
             && subject(slot) == literal
@@ -86,7 +85,7 @@ impl MemoryStore {
         if let Some(found) = scan(start, SCAN_FIRST) {
             return Some(found);
         }
-        // The tree tells where the next message of each subject is, or that there is none.
+        // Use the tree to find each matching subject's next message, if any.
         let (mut firsts, mut asked, mut steps) = (Vec::new(), 0, 0);
         let complete = filter.visit(&self.subjects, |_, state| {
             asked += 1;
@@ -105,8 +104,8 @@ impl MemoryStore {
         found
     }
 
-    /// The first message of a subject at or after `start`, which its last one is, and how many
-    /// links were followed from the nearer end to find it.
+    /// Returns a subject's first message at or after `start`, and the number of links followed from the nearer end.
+    /// The subject's last message must be at or after `start`.
     fn next_linked(&self, state: &SubjectState, start: u64) -> (u64, usize) {
         let mut steps = 0;
         if start.saturating_sub(state.first) < state.last - start {
@@ -167,7 +166,7 @@ impl MemoryStore {
         self.message(sequence)
     }
 
-    /// One past the last sequence when no message is that young.
+    /// The first sequence stored at or after `time`; one past the last sequence if there is none.
     pub(super) fn first_at_or_after(&self, time: Timestamp) -> u64 {
         let end = self.last.saturating_add(1);
         let (mut low, mut high, mut found) = (self.first, end, end);
@@ -185,7 +184,7 @@ impl MemoryStore {
         found
     }
 
-    /// Count and ends of the matching messages from `start` on.
+    /// The count, first and last sequence of the matching messages from `start` on.
     pub(super) fn state_from(&self, start: u64, filter: &SubjectFilter) -> SimpleState {
         let start = start.max(self.first);
         if start > self.last {
@@ -269,7 +268,7 @@ impl MemoryStore {
         let max_sequence = if max_sequence == 0 { self.last } else { max_sequence };
         let allowed = if max_allowed == 0 { usize::MAX } else { max_allowed };
         let mut found: Vec<StreamSequence> = Vec::new();
-        // Filters may be many, and match the same subjects.
+        // There may be many filters, and they may overlap.
         let Some(filter) = SubjectFilter::union_of(filters) else { return Ok(found) };
         let all = filter.visit(&self.subjects, |_, state| {
             steps::count(1);

@@ -1,9 +1,8 @@
-//! The memory store: messages of one stream, gone when the server is.
+//! The memory store: one stream's messages, lost when the server stops.
 //!
-//! Spec 06 §13 to §15 with the differences of §17. Messages lie in [`slots::Slots`] by sequence;
-//! those of one subject are linked to each other in both directions, and a subject tree knows both
-//! ends and the count. So limits per subject, lookups by subject and counts follow links instead
-//! of scanning, and what is deleted need not be remembered: it is what is missing.
+//! Spec 06 §13 to §15 with the differences of §17. [`slots::Slots`] holds the messages by sequence. Each subject's
+//! messages form a doubly linked list, and a subject tree holds its ends and count. Per-subject limits, lookups and
+//! counts therefore follow links instead of scanning. Deleted sequences are not recorded: they are simply absent.
 //!
 //! Invariants ([`MemoryStore::check_invariants`]): the links of a subject visit its messages in
 //! ascending order, and the tree's entry names the first, the last and their number; `bytes` is
@@ -47,7 +46,7 @@ use std::sync::Arc;
 use subjects::SubjectState;
 use sublist::stree::SubjectTree;
 
-/// A gap of at least this many sequences is told to replicas as a run, not as members of a set.
+/// A gap of at least this many sequences is encoded for replicas as a range, not as members of a set.
 const MIN_RUN: u64 = 1 << 16;
 
 /// A message store in memory.
@@ -65,22 +64,22 @@ pub struct MemoryStore {
     last_time: Timestamp,
     consumers: u64,
     sources: SourcePositions,
-    /// Expiries of messages, when the stream allows messages their own.
+    /// Per-message expiry times, if the stream allows message TTLs.
     wheel: Option<TimeWheel>,
     schedules: Option<Schedules>,
     markers: MarkerProposals,
     /// When to look for expired messages next.
     age_deadline: Option<Timestamp>,
-    /// Whether a message was stored whose time was decided elsewhere.
+    /// Whether a message with a caller-supplied timestamp (a replicated one, for example) was stored.
     received_any: bool,
     effects: VecDeque<StoreEffect>,
     scratch: Vec<u8>,
-    /// Where the last search for few subjects got to.
+    /// The position of the last search with a filter that matches few subjects.
     cursor: Option<MatchCursor>,
     closed: bool,
 }
 
-/// The messages as they were; each is let go when it is read.
+/// A point-in-time copy of the messages. Each is released once it is read.
 struct FrozenRecords(std::vec::IntoIter<(u64, Arc<[u8]>)>);
 
 impl FrozenMessages for FrozenRecords {
@@ -89,7 +88,7 @@ impl FrozenMessages for FrozenRecords {
     }
 }
 
-/// A message that was taken out.
+/// A removed message.
 struct Removed {
     record: Arc<[u8]>,
     bytes: u64,
@@ -128,7 +127,7 @@ impl MemoryStore {
         Ok(store)
     }
 
-    /// Bytes of heap memory the store holds for `n` messages beside the messages' own records.
+    /// Heap bytes of the store's indexes, excluding the message records.
     pub fn index_heap_bytes(&self) -> usize {
         self.slots.heap_bytes() + self.subjects.heap_bytes()
     }
@@ -146,7 +145,7 @@ impl MemoryStore {
         Self::limit(self.config.max_msgs_per_subject)
     }
 
-    /// The sequence the next message gets, given the one it was told to get.
+    /// The next message's sequence. Fails if `given` is neither that sequence nor zero.
     fn next_sequence(&self, given: StreamSequence) -> StoreResult<u64> {
         let next = self.last.saturating_add(1);
         if given.get() != next && !given.is_zero() {
@@ -155,7 +154,7 @@ impl MemoryStore {
         if next > MAX_SEQUENCE { Err(StoreError::SequencesExhausted) } else { Ok(next) }
     }
 
-    /// Whether a full stream that discards new messages takes this one (spec 06 §13.1).
+    /// Checks whether a stream that discards new messages has room for this one (spec 06 §13.1).
     fn check_discard_new(&self, message: &NewMessage<'_>, bytes: u64) -> StoreResult<()> {
         if self.config.discard != DiscardPolicy::New {
             return Ok(());
@@ -178,7 +177,7 @@ impl MemoryStore {
         let over_bytes = Self::limit(self.config.max_bytes)
             .is_some_and(|limit| self.bytes.saturating_add(bytes) > limit);
         if over_bytes {
-            // The oldest message of the subject goes: that must make enough room.
+            // The subject's oldest message will be removed, and that must free enough room.
             let freed = full
                 .and_then(|subject| self.slots.get(subject.first))
                 .map(|slot| Record(&slot.record).accounted_size());
@@ -223,7 +222,7 @@ impl MemoryStore {
         self.effects.push_back(StoreEffect::Added { sequence: sequence.into(), bytes });
 
         if let (Some((_, state)), Some(limit)) = (linked, self.max_per_subject()) {
-            // The first message of the subject, the one behind it, and so on.
+            // Remove the subject's oldest messages, following its links.
             let mut first = state.first;
             for _ in limit..state.messages {
                 let next = self.slots.get(first).map_or(0, |slot| slot.next);
@@ -273,8 +272,7 @@ impl MemoryStore {
         true
     }
 
-    /// Reports all there is as one change, in place of how it came about: for a store that was filled
-    /// before anybody used it.
+    /// Replaces the queued effects with a single usage report. For a store that was filled before it went into use.
     pub fn report_anew(&mut self) {
         self.effects.clear();
         let bytes = i64::try_from(self.bytes).unwrap_or(i64::MAX);
@@ -287,7 +285,7 @@ impl MemoryStore {
         }
     }
 
-    /// Takes a message out of everything that knows of it.
+    /// Removes a message from all indexes and totals, without reporting it.
     fn take_out(&mut self, sequence: u64) -> Option<Removed> {
         let slot = self.slots.remove(sequence)?;
         let record = Record(&slot.record);
@@ -339,7 +337,7 @@ impl MemoryStore {
         }
     }
 
-    /// What is missing between the first and the last sequence.
+    /// The ranges of absent sequences between the first and the last.
     fn gaps(&self) -> impl Iterator<Item = std::ops::RangeInclusive<u64>> + '_ {
         let mut expected = self.first;
         let end = self.last.saturating_add(1);
@@ -592,7 +590,7 @@ impl Store for MemoryStore {
             subject: Bytes::copy_from_slice(Record(&removed.record).subject()),
             bytes: removed.bytes,
         });
-        // A reader may still hold the message; then its bytes go with the last one.
+        // If a reader still holds the message, its bytes are not overwritten, only freed with the last reference.
         if let Some(bytes) = Arc::get_mut(&mut removed.record) {
             random.fill(bytes);
         }
@@ -658,7 +656,7 @@ impl Store for MemoryStore {
             .take_while(|gone| *gone > sequence)
             .collect();
         let (messages, bytes) = self.take_out_all(&gone);
-        // Sequences it knows will be given out again.
+        // The sequences that the cursor holds will be reused.
         self.cursor = None;
         self.last = sequence;
         if self.slots.is_empty() {
@@ -675,7 +673,7 @@ impl Store for MemoryStore {
             if first > self.last {
                 continue;
             }
-            // Only what is held is looked at, so that a long run costs nothing.
+            // Visit only the stored messages, so that a long range is cheap.
             let gone: Vec<u64> = match block {
                 DeleteBlock::Range { .. } => self
                     .slots
@@ -833,7 +831,7 @@ impl Store for MemoryStore {
 }
 
 impl MemoryStore {
-    /// Lets `last` be the last sequence, with nothing stored up to it.
+    /// Advances the last sequence to `last` without storing anything.
     fn skip_to(&mut self, last: u64, now: Timestamp) {
         self.last = last;
         if self.last_time.is_zero() {
@@ -844,7 +842,7 @@ impl MemoryStore {
         }
     }
 
-    /// Takes messages out without reporting them one by one; returns their number and bytes.
+    /// Removes messages without reporting each one. Returns their count and bytes.
     fn take_out_all(&mut self, sequences: &[u64]) -> (u64, u64) {
         sequences
             .iter()
@@ -875,8 +873,8 @@ impl MemoryStore {
     }
 }
 
-/// A time to live that cannot be read counts as none: the stream refused it when it came, or did
-/// not look because it did not allow any.
+/// A header's TTL. An invalid TTL counts as none: the stream either rejected it on publish, or ignored it because
+/// TTLs were not allowed.
 fn ttl_of(header: &[u8]) -> MessageTtl {
     MessageTtl::of_header(header).unwrap_or(MessageTtl::Unset)
 }

@@ -17,9 +17,9 @@ use bytes::Bytes;
 use std::sync::Arc;
 
 const FIXED_LEN: usize = 14;
-/// Scratch memory kept between messages; larger ones get theirs for themselves.
+/// The most scratch memory kept between messages, in bytes.
 const MAX_SCRATCH: usize = 64 * 1024;
-/// What the memory store accounts for a message beside its parts (spec 06 §17).
+/// Bytes accounted per message in addition to its subject, header and payload (spec 06 §17).
 const ACCOUNTED_OVERHEAD: u64 = 16;
 
 /// Bytes accounted for a message.

@@ -1,9 +1,9 @@
 //! The messages of a memory store, by sequence.
 //!
-//! Sequences come in ascending order and go in any. They are held in chunks of 64: a bitmap tells
-//! which are there, and a packed vector holds one [`Slot`] for each. Chunks lie in a ring ordered
-//! by their number, so that the usual gapless stream is indexed directly, while a stream with few
-//! survivors pays only for those. Gaps of any length cost nothing.
+//! Sequences are added in ascending order and removed in any order. They are held in chunks of 64: a bitmap marks
+//! those present, and a packed vector holds one [`Slot`] for each. The chunks form a ring ordered by chunk number,
+//! so the usual gapless stream is indexed directly, while a sparse stream pays only for its remaining messages.
+//! Gaps of any length cost nothing.
 //!
 //! Invariants: chunk numbers strictly ascend; each chunk has as many slots as bits; the first and
 //! last chunk are not empty; `holes` counts the empty ones between.
@@ -11,10 +11,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Sequences of one chunk.
+/// Sequences per chunk.
 const SPAN: u64 = 64;
 
-/// One message and its place among those of its subject.
+/// One message, with links to its neighbours on the same subject.
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
     /// The encoded message, see `record`.
@@ -44,7 +44,7 @@ impl Chunk {
 #[derive(Debug, Default)]
 pub(super) struct Slots {
     chunks: VecDeque<Chunk>,
-    /// Empty chunks that were not yet taken out of the ring.
+    /// The number of empty chunks still in the ring.
     holes: usize,
     len: u64,
 }
@@ -69,7 +69,7 @@ impl Slots {
         if number <= front.number {
             return 0;
         }
-        // Numbers strictly ascend, so a chunk lies at most as far from the front as its number.
+        // Chunk numbers strictly ascend, so a chunk's index is at most its number minus the first chunk's.
         let farthest = usize::try_from(number - front.number).unwrap_or(usize::MAX);
         if self.chunks.get(farthest).is_some_and(|chunk| chunk.number == number) {
             return farthest;
@@ -100,13 +100,13 @@ impl Slots {
         self.chunks.get(index)?.slots.get(rank)
     }
 
-    /// The slot of a sequence, to be changed.
+    /// The slot of a sequence, mutably.
     pub(super) fn get_mut(&mut self, sequence: u64) -> Option<&mut Slot> {
         let (index, rank) = self.locate(sequence)?;
         self.chunks.get_mut(index)?.slots.get_mut(rank)
     }
 
-    /// Adds a message above all others.
+    /// Appends a message. `sequence` must be above all stored ones.
     pub(super) fn push(&mut self, sequence: u64, slot: Slot) {
         let (number, bit) = split(sequence);
         match self.chunks.back_mut() {
@@ -123,7 +123,7 @@ impl Slots {
         self.len += 1;
     }
 
-    /// Takes a message out.
+    /// Removes a message.
     pub(super) fn remove(&mut self, sequence: u64) -> Option<Slot> {
         let (index, rank) = self.locate(sequence)?;
         let chunk = self.chunks.get_mut(index)?;
@@ -216,7 +216,7 @@ impl Slots {
             Some(chunk) if chunk.number == number => chunk.rank(bit) as u64,
             _ => 0,
         };
-        // The shorter side is counted.
+        // Count the shorter side.
         if start * 2 > self.chunks.len() {
             let upper: usize = self.chunks.range(start..).map(|chunk| chunk.slots.len()).sum();
             upper as u64 - partial
@@ -226,7 +226,7 @@ impl Slots {
         }
     }
 
-    /// Bytes of heap memory beside the records.
+    /// Heap bytes, excluding the records.
     pub(super) fn heap_bytes(&self) -> usize {
         self.chunks.capacity() * size_of::<Chunk>()
             + self

@@ -1,4 +1,4 @@
-//! The messages of each subject: who comes first and last, and the links between them.
+//! Each subject's messages as a doubly linked list: its first and last message, and the links between them.
 
 use super::MemoryStore;
 use super::record::Record;
@@ -12,9 +12,8 @@ pub(super) struct SubjectState {
 }
 
 impl MemoryStore {
-    /// Appends `sequence` to the messages of a subject; returns the one before it and what the
-    /// subject has now, or `None` when it is the first. A message without a subject, or with one
-    /// the tree refuses, stays unlinked.
+    /// Appends `sequence` to a subject's list. Returns the previous sequence and the subject's new state, or `None`
+    /// if this is its first message. A message with an empty subject, or one that the tree rejects, stays unlinked.
     pub(super) fn link_last(
         &mut self,
         subject: &[u8],
@@ -37,7 +36,7 @@ impl MemoryStore {
         Some((previous, state))
     }
 
-    /// Takes `sequence`, which lay between `previous` and `next`, out of a subject's messages.
+    /// Removes `sequence`, whose neighbours were `previous` and `next`, from a subject's list.
     pub(super) fn unlink(&mut self, sequence: u64, subject: &[u8], previous: u64, next: u64) {
         if let Some(slot) = self.slots.get_mut(previous) {
             slot.next = next;
