@@ -1,12 +1,12 @@
-//! Work on the disk that needs nothing of the engine that wants it: syncs, replacing small files,
-//! moving and removing directories. Whoever runs it, its owner takes note of the outcome.
+//! Disk work that needs no access to the engine that requested it: syncs, replacing small files, renaming and
+//! removing directories. Any thread may run a job; its owner then collects the result.
 //!
-//! A job is run once. Who comes while it is being run waits for it: so an owner that cannot go on
-//! without it calls [`DiskJob::run`] itself, whether or not another thread has begun.
+//! A job runs once. A second caller blocks until the first finishes, so an owner that needs the result calls
+//! [`DiskJob::run`] itself, whether or not another thread has started the job.
 //!
-//! A step that only lacked something for a moment, such as a descriptor or room on the disk, ends the
-//! job too, but its owner may have the rest done later: [`DiskJob::try_again`]. A file whose sync failed
-//! is never synced again: the system may have dropped what it had not written.
+//! A transient error, such as a lack of descriptors or disk space, also stops the job, but the owner can resume it
+//! later with [`DiskJob::try_again`]. A failed file sync is never retried: the operating system may have dropped
+//! the unwritten data.
 
 use super::{
     DiskFile, Durability, OpenMode, SharedDisk, is_exhausted, is_full, lacks_descriptor,
@@ -16,7 +16,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// One thing to do.
+/// One operation of a job.
 #[derive(Debug)]
 enum Step {
     SyncFile(Arc<dyn DiskFile>, PathBuf),
@@ -55,20 +55,20 @@ impl Step {
         })
     }
 
-    /// Whether the step may be done again after that error.
+    /// Whether the step may be retried after `error`.
     fn can_be_repeated(&self, error: &io::Error) -> bool {
         match self {
-            // Only opening a file or directory takes a descriptor.
+            // A descriptor error comes from the open, so the sync itself has not failed.
             Step::SyncFile(..) | Step::SyncNamed(..) | Step::SyncDir(..) => lacks_descriptor(error),
             _ => is_full(error) || is_exhausted(error),
         }
     }
 }
 
-/// What went wrong.
+/// The error that stopped a job.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JobError {
-    /// With which file or directory.
+    /// The file or directory of the failed step.
     pub path: PathBuf,
     kind: io::ErrorKind,
     code: Option<i32>,
@@ -91,16 +91,16 @@ impl JobError {
 enum State {
     Waiting(Vec<Step>),
     Done(Result<(), JobError>),
-    /// The first of these steps failed, and may be repeated.
+    /// The first of these steps failed and may be retried.
     Stuck(Vec<Step>, JobError),
 }
 
-/// See the module.
+/// A list of disk operations that runs once, in order, on any thread.
 #[derive(Debug)]
 pub struct DiskJob(Mutex<State>);
 
 impl Default for DiskJob {
-    /// Nothing to do.
+    /// An empty job.
     fn default() -> Self {
         DiskJob(Mutex::new(State::Waiting(Vec::new())))
     }
@@ -118,12 +118,12 @@ impl DiskJob {
         self.add(Step::SyncFile(file, path));
     }
 
-    /// Adds a sync of a file that need not stay open until then.
+    /// Adds a sync of a file by path, so that the file need not stay open until the job runs.
     pub fn sync_named(&mut self, disk: SharedDisk, path: PathBuf) {
         self.add(Step::SyncNamed(disk, path));
     }
 
-    /// Adds a sync of a directory's names.
+    /// Adds a sync of a directory.
     pub fn sync_dir(&mut self, disk: SharedDisk, path: PathBuf) {
         self.add(Step::SyncDir(disk, path));
     }
@@ -149,7 +149,7 @@ impl DiskJob {
         self.add(Step::ReplaceTogether(disk, dir, files));
     }
 
-    /// Adds the rest of it for files that [`super::stage_together`] has written.
+    /// Adds the syncs and renames that put files written by [`super::stage_together`] in place.
     pub fn name_together(&mut self, disk: SharedDisk, dir: PathBuf, paths: Vec<PathBuf>) {
         for path in &paths {
             self.sync_named(disk.clone(), staging_path(path));
@@ -160,44 +160,44 @@ impl DiskJob {
         self.sync_dir(disk, dir);
     }
 
-    /// Adds a new name for a file or directory.
+    /// Adds a rename of a file or directory.
     pub fn rename(&mut self, disk: SharedDisk, from: PathBuf, to: PathBuf) {
         self.add(Step::Rename(disk, from, to));
     }
 
-    /// Adds the removal of a directory with all that is in it, if it is there.
+    /// Adds the recursive removal of a directory, if it exists.
     pub fn remove_dir(&mut self, disk: SharedDisk, path: PathBuf) {
         self.add(Step::RemoveDir(disk, path));
     }
 
-    /// Has another job done, if it is not, before what is added next.
+    /// Adds a step that runs `job`, unless it has already run.
     pub fn after(&mut self, job: Arc<DiskJob>) {
         self.add(Step::After(job));
     }
 
-    /// Whether there is nothing to do. To be asked while the job is put together.
+    /// Whether the job has no steps. Meaningful only before the job runs.
     pub fn is_empty(&self) -> bool {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         matches!(&*state, State::Waiting(steps) if steps.is_empty())
     }
 
-    /// Has nothing done that nobody has begun; waits for the thread that has.
+    /// Cancels the job if it has not started; otherwise waits for the thread that is running it.
     pub fn abandon(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = State::Done(Ok(()));
     }
 
-    /// Whether it was run, to its end or to an error. False while a thread is at it.
+    /// Whether the job has finished or failed. False while a thread is running it.
     pub fn is_done(&self) -> bool {
         self.0.try_lock().is_ok_and(|state| !matches!(&*state, State::Waiting(_)))
     }
 
-    /// Does everything, in order, up to the first error; or waits for the thread that does; or
-    /// says what came of it.
+    /// Runs the steps in order, up to the first error. If another thread is running the job, waits for it. If the
+    /// job has already run, returns its result.
     ///
     /// # Errors
     /// The first error.
     pub fn run(&self) -> Result<(), JobError> {
-        // A thread that panicked in here was in a call of the disk: the steps are whole.
+        // Poisoning is harmless: a panic here comes from a disk call and leaves the steps intact.
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let steps = match &mut *state {
             State::Done(result) => return result.clone(),
@@ -222,7 +222,7 @@ impl DiskJob {
         result
     }
 
-    /// Has the next [`DiskJob::run`] go on with the step that failed, if that can be repeated.
+    /// Makes the next [`DiskJob::run`] resume at the failed step, if that step can be retried.
     pub fn try_again(&self) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let State::Stuck(steps, _) = &mut *state {

@@ -1,14 +1,14 @@
-//! All access to files goes through [`Disk`]: the stores never name `std::fs`.
+//! All access to files goes through [`Disk`]: the stores never use `std::fs`.
 //!
-//! [`RealDisk`] is the operating system's file system; [`SimDisk`] is a deterministic model of one
-//! that loses unsynced writes, tears them, flips bits, truncates, fills up, and fails or crashes
-//! at a chosen call. A store that survives the second may be trusted with the first.
+//! [`RealDisk`] is the operating system's file system; [`SimDisk`] is a deterministic model of one that loses
+//! unsynced writes, tears them, flips bits, truncates, fills up, and fails or crashes at a chosen call. Crash tests
+//! run the stores on the model.
 //!
-//! What the callers rely on, and no more:
+//! Callers rely on these guarantees only:
 //! * bytes written are durable after [`DiskFile::sync_data`] returned, not before;
-//! * a name made, renamed or removed is durable after [`Disk::sync_dir`] of its directory
+//! * a directory entry that was created, renamed or removed is durable after [`Disk::sync_dir`] of its directory
 //!   returned, not before;
-//! * a rename inside one directory is atomic: after a crash either name state is found.
+//! * a rename within one directory is atomic: after a crash, the file has either its old or its new name.
 
 mod job;
 mod real;
@@ -32,9 +32,9 @@ pub enum OpenMode {
     Read,
     /// An existing file, for reading and writing.
     ReadWrite,
-    /// For reading and writing; made (mode 0600) when it is not there.
+    /// For reading and writing; created (mode 0600) if missing.
     Create,
-    /// As [`OpenMode::Create`], and emptied when it is there.
+    /// As [`OpenMode::Create`], but truncated if it exists.
     CreateTruncate,
 }
 
@@ -47,7 +47,7 @@ pub enum Durability {
     Lazy,
 }
 
-/// One name of a directory.
+/// A directory entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DirEntry {
     /// The last component of the path; names that are not UTF-8 are left out of listings, since
@@ -57,7 +57,7 @@ pub struct DirEntry {
     pub is_dir: bool,
 }
 
-/// What is known of a path without opening it.
+/// The length and kind of a file or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Metadata {
     /// Length in bytes; 0 for directories.
@@ -74,13 +74,13 @@ pub trait DiskFile: Debug + Send + Sync {
     /// Writes all of `data` at `offset`; on an error any part may have been written.
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Cuts the file, or extends it with zeros, to `len` bytes.
+    /// Truncates the file, or extends it with zeros, to `len` bytes.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
     /// The current length in bytes.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether the file holds no byte.
+    /// Whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
@@ -88,39 +88,38 @@ pub trait DiskFile: Debug + Send + Sync {
     /// Makes content and length durable (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Keeps room on the disk for `len` bytes from `offset` on, also behind the end of the file, whose
-    /// length stays. Fails when there is none. Where the file system cannot keep any, nothing happens.
+    /// Reserves disk space for `len` bytes from `offset` on, even beyond the end of the file, without changing its
+    /// length. Fails if the disk is full. Does nothing if the file system does not support it.
     fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
         let _ = (offset, len);
         Ok(())
     }
 
-    /// Whether the file may stay open while nobody uses it. Not where the process has few descriptors
-    /// left.
+    /// Whether the file may stay open while idle. False when the process is short of file descriptors.
     fn may_stay_open(&self) -> bool {
         true
     }
 }
 
-/// A file system, as far as a store needs one.
+/// The file system operations that a store needs.
 pub trait Disk: Debug + Send + Sync {
-    /// Opens or makes a file.
+    /// Opens or creates a file.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>>;
 
-    /// Makes a directory (mode 0700) and those above it; nothing happens when it is there.
+    /// Creates a directory (mode 0700) and its parents, unless it exists.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
 
-    /// The names of a directory, sorted.
+    /// The entries of a directory, sorted by name.
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>>;
 
     /// Length and kind of a path.
     fn metadata(&self, path: &Path) -> io::Result<Metadata>;
 
-    /// Gives a file or directory another name, replacing a file that had it.
+    /// Renames a file or directory, replacing a file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Gives a file a second name, under which it stays when the first one is removed or given to another
-    /// file. Not every file system can.
+    /// Creates a hard link, which keeps the content when `from` is removed or replaced. Not every file system
+    /// supports this.
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file.
@@ -129,10 +128,10 @@ pub trait Disk: Debug + Send + Sync {
     /// Removes a directory with everything below it.
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names of a directory durable.
+    /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Bytes that can still be written where `path` is, if that is known.
+    /// The free space in bytes on the file system of `path`, if known.
     fn free_bytes(&self, path: &Path) -> Option<u64> {
         let _ = path;
         None
@@ -149,8 +148,7 @@ pub trait Disk: Debug + Send + Sync {
         Ok(data)
     }
 
-    /// Tells that all of a file will be read soon. Only a hint: what comes of it, an error
-    /// included, does not show.
+    /// Hints that the whole file will be read soon. Errors are ignored.
     fn read_ahead(&self, path: &Path) {
         let _ = path;
     }
@@ -169,7 +167,7 @@ pub trait Disk: Debug + Send + Sync {
             self.rename(&staged, path)
         })();
         if let Err(error) = written {
-            // What could not be staged is of no use; that it is in the way is no second error.
+            // The staged file is useless now. Report the original error even if removing it fails too.
             let _ = self.remove_file(&staged);
             return Err(error);
         }
@@ -181,31 +179,31 @@ pub trait Disk: Debug + Send + Sync {
         Ok(())
     }
 
-    /// Whether something has this name.
+    /// Whether a file or directory exists at `path`.
     fn exists(&self, path: &Path) -> bool {
         self.metadata(path).is_ok()
     }
 }
 
-/// Whether a call failed because there was no room on the disk.
+/// Whether the error means that the disk is full or the quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Whether a call failed for want of a descriptor.
+/// Whether the error means that no file descriptor was available.
 fn lacks_descriptor(error: &io::Error) -> bool {
     let found = error.raw_os_error().map(Errno::from_raw);
     matches!(found, Some(Errno::EMFILE | Errno::ENFILE))
 }
 
-/// Whether a call failed for something other than room on the disk that the process or the machine
-/// lacked at that moment. The same call may succeed soon.
+/// Whether the error is a transient shortage other than disk space (descriptors, memory) or an interruption. A
+/// retry may succeed.
 pub fn is_exhausted(error: &io::Error) -> bool {
     let found = error.raw_os_error().map(Errno::from_raw);
     lacks_descriptor(error) || matches!(found, Some(Errno::EINTR | Errno::EAGAIN | Errno::ENOMEM))
 }
 
-/// A disk as the stores hold it.
+/// A shared handle to a disk.
 pub type SharedDisk = Arc<dyn Disk>;
 
 /// The name under which the replacement of `path` is staged (spec 06, section 2).
@@ -215,9 +213,8 @@ pub fn staging_path(path: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Replaces small files of one directory that belong together, durably. They get their names one
-/// right after the other, when the contents of all are durable: that is as close as a disk comes to
-/// replacing them at once.
+/// Durably replaces several related small files in one directory. They are renamed back to back once all their
+/// contents are durable, which is as close to atomic as a file system allows.
 pub fn replace_together(
     disk: &dyn Disk,
     dir: &Path,
@@ -228,7 +225,7 @@ pub fn replace_together(
     name_together(disk, dir, &paths)
 }
 
-/// The part of [`replace_together`] that waits for no disk: writes the files under other names.
+/// The first phase of [`replace_together`]: writes the files under their staging names, without syncing.
 pub fn stage_together(disk: &dyn Disk, files: &[(PathBuf, Vec<u8>)]) -> io::Result<()> {
     let staged =
         files.iter().try_for_each(|(path, content)| write_new(disk, &staging_path(path), content));
@@ -251,12 +248,12 @@ fn name_together(disk: &dyn Disk, dir: &Path, paths: &[PathBuf]) -> io::Result<(
     disk.sync_dir(dir)
 }
 
-/// Makes a small file whose name is new to its directory; content and name are not durable yet.
+/// Creates a small file. Neither its content nor its directory entry is synced.
 pub fn write_new(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
     disk.open(path, OpenMode::CreateTruncate)?.write_at(content, 0)
 }
 
-/// Fills `buf` from `offset` on, as far as the file goes; the number of bytes read.
+/// Fills `buf` from `offset` on, up to the end of the file. Returns the number of bytes read.
 pub fn read_full_at(file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut done = 0usize;
     while let Some(rest) = buf.get_mut(done..).filter(|rest| !rest.is_empty()) {
@@ -271,7 +268,7 @@ pub fn read_full_at(file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> io::Res
     Ok(done)
 }
 
-/// Removes a file; one that is not there is no error.
+/// Removes a file. Returns false if it did not exist.
 pub fn remove_file_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     match disk.remove_file(path) {
         Ok(()) => Ok(true),
@@ -280,7 +277,7 @@ pub fn remove_file_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Removes a directory with its content; one that is not there is no error.
+/// Removes a directory with its content. Returns false if it did not exist.
 pub fn remove_dir_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     match disk.remove_dir_all(path) {
         Ok(()) => Ok(true),

@@ -1,11 +1,10 @@
 //! A deterministic model of a file system that behaves as badly as a real one may.
 //!
-//! Content and names have two states each: what a running process sees, and what a power loss
-//! would leave. Writes wait, in order, until the file is synced; creations, renames and removals
-//! wait until their directory is synced. [`SimDisk::power_loss`] keeps a part of what waits,
-//! chosen by the seed: of every file some of the unsynced writes, the last of them possibly torn,
-//! and of every directory a prefix of its unsynced changes. Nothing here uses a clock or a hash
-//! map's order, so one seed is one run.
+//! File contents and directory entries each have two states: what a running process sees, and what a power loss
+//! would leave. Writes stay pending, in order, until the file is synced; creations, renames and removals stay
+//! pending until their directory is synced. [`SimDisk::power_loss`] keeps a part of the pending changes, chosen by
+//! the seed: for each file some of the unsynced writes, possibly torn, and for each directory a prefix of its
+//! unsynced changes. Nothing here depends on a clock or on hash map order, so a seed reproduces its run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,23 +16,22 @@ use nix::errno::Errno;
 use super::{DirEntry, Disk, DiskFile, Metadata, OpenMode};
 use crate::steps;
 
-/// What a call of the disk costs a turn: one that changes something may wait for the journal.
+/// The steps that a disk call counts towards a turn. A mutating call costs more, because it may wait for the journal.
 const STEPS_OF_A_CHANGE: usize = 5_000;
 const STEPS_OF_A_READ: usize = 500;
 
-/// What happens at a chosen call.
+/// A fault to inject at a chosen call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// This call fails with an input/output error; a write may have been done in part.
+    /// This call fails with an I/O error; a write may be partly done.
     Fail,
-    /// This call and all later changing calls fail with an input/output error.
+    /// This call and all later mutating calls fail with an I/O error.
     FailFromNow,
-    /// The power goes: this call may be done in part, and every call after it fails until
-    /// [`SimDisk::power_loss`].
+    /// The power fails: this call may be partly done, and every later call fails until [`SimDisk::power_loss`].
     Crash,
 }
 
-/// How many syncs were asked for.
+/// Counts of sync and write calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SyncCounts {
     /// Calls of [`DiskFile::sync_data`].
@@ -55,7 +53,7 @@ struct Inode {
     current: Vec<u8>,
     durable: Vec<u8>,
     pending: Vec<Pending>,
-    /// Up to here there is room for it.
+    /// Disk space is reserved up to this offset.
     kept: usize,
 }
 
@@ -123,9 +121,9 @@ struct State {
     failing: bool,
     crashed: bool,
     capacity: Option<u64>,
-    /// Whether files can keep room behind their end, and the free room is told.
+    /// Whether the disk supports reserving space and reports its free space.
     tells_room: bool,
-    /// How many files may be open at a time, and how many are.
+    /// The limit on open files, if any.
     descriptors: Option<usize>,
     open: usize,
     read_only: bool,
@@ -133,7 +131,7 @@ struct State {
     generation: u64,
 }
 
-/// The simulated file system; clones are views of the same one.
+/// The simulated file system. Clones share its state.
 #[derive(Debug, Clone)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
@@ -156,7 +154,7 @@ impl Drop for SimFile {
 }
 
 fn locked(state: &Arc<Mutex<State>>) -> MutexGuard<'_, State> {
-    // A panic in a test thread must not hide behind a second one here.
+    // Ignore poisoning, so that a second panic here does not hide a test thread's panic.
     state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
@@ -208,10 +206,10 @@ fn apply_name(names: &mut Names, change: &NameChange) {
     }
 }
 
-/// What a changing call is allowed to do.
+/// How much of a mutating call takes effect.
 enum Permit {
     Whole,
-    /// Do this share (of 256) of it, then fail with the error.
+    /// Do this fraction (in 256ths), then fail with the error.
     Part(u64, io::Error),
 }
 
@@ -229,7 +227,7 @@ impl State {
         if bound == 0 { 0 } else { (self.random() % bound as u64) as usize }
     }
 
-    /// Counts a call that changes something and says how far it may go.
+    /// Counts a mutating call and decides how much of it takes effect.
     fn change(&mut self) -> io::Result<Permit> {
         if self.crashed {
             return Err(io_error("simulated power loss"));
@@ -288,7 +286,7 @@ impl State {
     }
 
     fn used(&self) -> u64 {
-        // A file with two names takes its room once.
+        // A hard-linked file counts once.
         let mut counted = BTreeSet::new();
         let files = self.names.values().filter_map(|node| match node {
             Node::File(inode) if counted.insert(*inode) => Some(&self.inodes[*inode]),
@@ -297,7 +295,7 @@ impl State {
         files.map(|inode| inode.room() as u64).sum()
     }
 
-    /// Whether a new file or directory can be made, which needs some room for itself.
+    /// Checks that a file or directory can be created, which needs write permission and some free space.
     fn may_add_name(&self) -> io::Result<()> {
         if self.read_only {
             return Err(io::Error::from(io::ErrorKind::PermissionDenied));
@@ -327,43 +325,42 @@ impl State {
 }
 
 impl SimDisk {
-    /// An empty disk; `seed` decides everything that is left to chance.
+    /// An empty disk; `seed` determines all random choices.
     pub fn new(seed: u64) -> SimDisk {
         let state = State { seed, ..State::default() };
         SimDisk { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Lets `fault` happen at the `call`-th changing call from the start (0 is the first).
+    /// Injects `fault` at mutating call number `call`, counted from 0.
     pub fn set_fault(&self, call: u64, fault: Fault) {
         locked(&self.state).fault = Some((call, fault));
     }
 
-    /// Takes back faults that have not happened, and ends [`Fault::FailFromNow`].
+    /// Cancels a pending fault, and ends [`Fault::FailFromNow`].
     pub fn clear_faults(&self) {
         let mut state = locked(&self.state);
         state.fault = None;
         state.failing = false;
     }
 
-    /// Bytes that all files take.
+    /// The bytes used by all files.
     pub fn used(&self) -> u64 {
         locked(&self.state).used()
     }
 
-    /// Limits what all files together may hold; writes beyond it fail as on a full disk.
+    /// Limits the total size of all files; writes beyond it fail as on a full disk.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         locked(&self.state).capacity = bytes;
     }
 
-    /// Leaves room for nothing: no write can make a file longer, and none can be made, until
-    /// something is removed.
+    /// Makes the disk full: no file can grow or be created until something is removed.
     pub fn fill_up(&self) {
         let mut state = locked(&self.state);
         state.capacity = Some(state.used());
     }
 
-    /// Whether files can keep room behind their end, and the free room is told: most file systems do
-    /// both, some neither, and quotas are not told.
+    /// Sets whether the disk supports reserving space and reports its free space. Most file systems do both and
+    /// some do neither; quotas are never reported.
     pub fn set_tells_room(&self, tells_room: bool) {
         locked(&self.state).tells_room = tells_room;
     }
@@ -378,12 +375,12 @@ impl SimDisk {
         locked(&self.state).open
     }
 
-    /// Takes or gives back the permission to make files and directories.
+    /// Forbids or allows creating files and directories.
     pub fn set_read_only(&self, read_only: bool) {
         locked(&self.state).read_only = read_only;
     }
 
-    /// How many changing calls there have been.
+    /// The number of mutating calls so far.
     pub fn calls(&self) -> u64 {
         locked(&self.state).calls
     }
@@ -403,15 +400,14 @@ impl SimDisk {
         locked(&self.state).counts
     }
 
-    /// Cuts the power and turns it on again: only what was synced is sure to be there. Files open
-    /// before it are of no use after it.
+    /// Simulates a power loss and restart: only synced data is sure to survive. Files opened before it become unusable.
     pub fn power_loss(&self) {
         let mut state = locked(&self.state);
         let state = &mut *state;
         for index in 0..state.inodes.len() {
             let pending = std::mem::take(&mut state.inodes[index].pending);
             let mut content = std::mem::take(&mut state.inodes[index].durable);
-            // Either the disk kept the order of the writes, or each went its own way.
+            // The disk either preserves write order, or keeps each write independently.
             let ordered = state.random().is_multiple_of(2);
             let keep = state.below(pending.len() + 1);
             for (number, change) in pending.iter().enumerate() {
@@ -448,7 +444,7 @@ impl SimDisk {
                 apply_name(&mut state.durable_names, change);
             }
         }
-        // A name below a directory that did not survive is out of reach.
+        // Entries below a directory that did not survive are unreachable.
         let dirs: Vec<PathBuf> = state
             .durable_names
             .iter()
@@ -479,7 +475,8 @@ impl SimDisk {
         state.durable_names = state.names.clone();
     }
 
-    /// Inverts one bit of a file, both seen and durable; whether the file has that byte.
+    /// Flips one bit of a file, in both the visible and the durable content. Returns false if the file has no such
+    /// byte.
     pub fn flip_bit(&self, path: &Path, offset: usize, bit: u8) -> bool {
         let mut state = locked(&self.state);
         let Some(Node::File(inode)) = state.names.get(path).copied() else { return false };
@@ -493,7 +490,7 @@ impl SimDisk {
         true
     }
 
-    /// An independent copy of the disk as it is seen now, everything durable, without faults.
+    /// An independent copy of the disk's visible state, with everything durable and no faults.
     pub fn fork(&self, seed: u64) -> SimDisk {
         let state = locked(&self.state);
         let copy = State {
@@ -776,7 +773,7 @@ impl Disk for SimDisk {
             if change.dir() == dir {
                 apply_name(&mut state.durable_names, &change);
                 if let NameChange::Rename(from, to) = &change {
-                    // What waits in a directory that is renamed goes along with it.
+                    // Pending changes inside a renamed directory move with it.
                     state.journal.iter_mut().for_each(|waiting| waiting.moved(from, to));
                 }
             } else {
