@@ -1,7 +1,7 @@
-//! Numbered slots in chunks: growing moves nothing but the list of chunks, so that adding one
-//! to millions costs no more than adding one to few, and wastes at most one chunk.
+//! Numbered slots in chunks. Growing reallocates only the list of chunks, so a push costs the same at any size, and
+//! at most one chunk is wasted.
 
-/// Things by number, from zero on. Numbers are given out once and never taken back.
+/// Items indexed from zero. Items are never removed.
 #[derive(Debug)]
 pub(crate) struct Arena<T> {
     chunks: Vec<Vec<T>>,
@@ -26,7 +26,7 @@ impl<T> Arena<T> {
         self.chunks.is_empty()
     }
 
-    /// Adds an item; its number is the length before.
+    /// Appends an item; its index is the previous length.
     pub(crate) fn push(&mut self, item: T) {
         match self.chunks.last_mut() {
             Some(last) if last.len() < CHUNK => last.push(item),

@@ -1,12 +1,11 @@
 //! The shared result cache: published subject to match result, negative results included.
 //!
-//! It is split into shards so that hits of different subjects do not meet; a hit takes one
-//! shard's lock for reading. The shards also hold the match counters, for the same reason.
+//! It is sharded so that hits on different subjects do not contend; a hit takes one shard's read lock. The shards
+//! also hold the match counters, for the same reason.
 //!
-//! The cache does not know when it is out of date. The sublist stores results only under the
-//! lock of its trie, and corrects or drops entries under that lock held for writing, before
-//! the change's generation is published. So a shard's lock may be taken under the trie's
-//! lock; nothing is ever taken under a shard's lock.
+//! The cache does not detect stale entries itself. The sublist stores results only while it holds the trie's lock,
+//! and updates or drops entries under the trie's write lock, before it publishes the change's generation. Lock
+//! order: a shard's lock may be taken under the trie's lock; no lock is taken under a shard's lock.
 //!
 //! Implements the cache rules and statistics of spec 01 §14.
 
@@ -26,14 +25,14 @@ pub const CACHE_SWEEP: usize = 256;
 
 const SHARDS: usize = 16;
 
-/// A cached result wider than this that somebody still uses is dropped rather than copied
-/// when a subscription is added: otherwise n subscribers to one subject cost n² copies.
+/// When a subscription is added, a larger cached result that is still in use is dropped rather than copied:
+/// otherwise n subscribers to one subject cost n² copies.
 const COPY_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub(crate) struct ResultCache<S> {
     enabled: AtomicBool,
-    /// Made when the cache is first enabled: most sublists of permissions never are.
+    /// Allocated when the cache is first enabled; most permission sublists never enable it.
     shards: OnceLock<Box<[Shard<S>]>>,
     entries: AtomicUsize,
     reducing: AtomicBool,
@@ -41,7 +40,7 @@ pub(crate) struct ResultCache<S> {
     unsharded_misses: AtomicU64,
 }
 
-/// On cache lines of its own, lest counting in one shard slow down its neighbours.
+/// Aligned to its own cache lines, to avoid false sharing between the shards' counters.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Shard<S> {
@@ -49,7 +48,7 @@ struct Shard<S> {
     /// Matches answered from the cache. One counter per kind of event, so that each event
     /// counts once.
     match_hits: AtomicU64,
-    /// Matches not answered from the cache, or past it.
+    /// Matches that missed or bypassed the cache.
     misses: AtomicU64,
     /// Interest queries answered from the cache.
     interest_hits: AtomicU64,
@@ -89,7 +88,7 @@ impl<S: Subscriber> ResultCache<S> {
         self.enabled.load(Ordering::Acquire)
     }
 
-    /// To be called under the trie's lock held for writing, as all methods that say "change".
+    /// The caller must hold the trie's write lock, as for all methods marked "Change".
     pub(crate) fn set_enabled(&self, enabled: bool) {
         if enabled {
             self.shards.get_or_init(|| (0..SHARDS).map(|_| Shard::new()).collect());
@@ -115,7 +114,7 @@ impl<S: Subscriber> ResultCache<S> {
         self.look_up(hash, subject, |shard| &shard.match_hits, Arc::clone)
     }
 
-    /// Looks at a cached result to answer an interest query, counted as a hit only.
+    /// Reads a cached result for an interest query. Counts as a hit, but not as a match.
     pub(crate) fn peek<R>(
         &self,
         hash: u64,
@@ -144,8 +143,8 @@ impl<S: Subscriber> ResultCache<S> {
         Some(seen)
     }
 
-    /// Stores a result that was found under the trie's lock, which must still be held. Tells
-    /// whether the cache ought to be reduced, which does not need that lock.
+    /// Stores a result found under the trie's lock, which the caller must still hold. Returns whether the cache
+    /// should be reduced, which does not need that lock.
     pub(crate) fn store(&self, hash: u64, subject: &[u8], result: &Arc<Matches<S>>) -> bool {
         if !self.enabled() {
             return false;
@@ -161,7 +160,7 @@ impl<S: Subscriber> ResultCache<S> {
         self.len() > CACHE_MAX
     }
 
-    /// Drops entries, whichever the tables' order offers first, down to the lower mark.
+    /// Drops arbitrary entries until at most `CACHE_SWEEP` remain.
     pub(crate) fn reduce(&self) {
         if self.reducing.swap(true, Ordering::Acquire) {
             return;
@@ -178,7 +177,7 @@ impl<S: Subscriber> ResultCache<S> {
         self.reducing.store(false, Ordering::Release);
     }
 
-    /// Change: a subscription was added. Entries it matches get it appended.
+    /// Change: appends a new subscription to the entries that it matches.
     pub(crate) fn add(&self, hash: u64, subscriber: &S, literal: bool) {
         self.for_affected(hash, subscriber.subject(), literal, |entry| {
             if entry.result.slots() > COPY_MAX && Arc::get_mut(&mut entry.result).is_none() {
@@ -189,12 +188,12 @@ impl<S: Subscriber> ResultCache<S> {
         });
     }
 
-    /// Change: a subscription to this subject was removed or changed its weight.
+    /// Change: drops the entries affected by a subscription to `subject` that was removed or changed its weight.
     pub(crate) fn invalidate(&self, hash: u64, subject: &[u8], literal: bool) {
         self.for_affected(hash, subject, literal, |_| false);
     }
 
-    /// Change: anything may have happened.
+    /// Change: drops all entries.
     pub(crate) fn clear(&self) {
         if self.len() == 0 {
             return;
@@ -232,7 +231,7 @@ impl<S: Subscriber> ResultCache<S> {
         }
     }
 
-    /// Lets `keep` change the entries whose subject the filter matches, or drop them.
+    /// Calls `keep` on each entry whose subject matches `filter`. It may modify the entry, or return false to drop it.
     fn for_affected(
         &self,
         hash: u64,
@@ -277,7 +276,7 @@ impl<S: Subscriber> ResultCache<S> {
     }
 
     fn shard(&self, hash: u64) -> Option<&Shard<S>> {
-        // The tables use the lowest and the highest bits; these are neither.
+        // Use the middle bits: the tables use the lowest and the highest.
         self.shards().get((hash >> 40) as usize % SHARDS)
     }
 }
@@ -293,7 +292,7 @@ impl<S> Shard<S> {
     }
 }
 
-/// The bytes of a filter before its first `*` or `>`: what it matches starts with them.
+/// The bytes of a filter before its first `*` or `>`. Every matching subject starts with them.
 fn literal_prefix(filter: &[u8]) -> &[u8] {
     filter.split(|b| matches!(b, b'*' | b'>')).next().unwrap_or_default()
 }

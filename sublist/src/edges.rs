@@ -1,8 +1,8 @@
-//! The table of edges of the trie: which node hangs below a parent under a literal token.
+//! The trie's edge table: maps a parent node and a literal token to the child node.
 //!
-//! Open addressing with linear probing over eight-byte slots: a probe, found or not, mostly
-//! touches one cache line, which is what a match over many subscriptions pays for. Parent and
-//! token are not kept here; the caller compares them in the node whose edge hash is equal.
+//! Open addressing with linear probing over eight-byte slots: a probe, hit or miss, usually touches one cache line,
+//! and cache misses dominate a match over many subscriptions. The table stores neither parent nor token; the caller
+//! compares them in each node with an equal edge hash.
 
 /// Invariants: the number of slots is a power of two or zero, at most three quarters are
 /// taken, and between an edge's home slot and its slot none is free.
@@ -12,7 +12,7 @@ pub(crate) struct Edges {
     len: usize,
 }
 
-/// Node zero is the root, which nothing leads to: it marks a free slot.
+/// Node zero marks a free slot: it is the root, to which no edge leads.
 #[derive(Clone, Copy, Debug, Default)]
 struct Slot {
     hash: u32,
@@ -33,7 +33,7 @@ impl Edges {
         self.len
     }
 
-    /// The first edge of that hash whose node is the right one.
+    /// The first node with this edge hash that `is_it` accepts.
     pub(crate) fn find(&self, hash: u32, is_it: impl Fn(u32) -> bool) -> Option<u32> {
         self.probe(hash)
             .find(|(_, slot)| slot.hash == hash && is_it(slot.node))
@@ -56,8 +56,7 @@ impl Edges {
             return false;
         };
         self.len = self.len.saturating_sub(1);
-        // Whatever follows without a gap and may stand in the hole moves there, so that no
-        // probe ends early.
+        // Shift later entries of the cluster back into the hole where possible, so that no probe ends early.
         let mask = self.mask();
         let mut at = hole;
         loop {
@@ -94,8 +93,7 @@ impl Edges {
         }
     }
 
-    /// The taken slots from the home of a hash on, up to the next free one. A free slot
-    /// always comes: a quarter of them is.
+    /// The occupied slots from a hash's home slot up to the next free one. At least a quarter of the slots are free.
     fn probe(&self, hash: u32) -> impl Iterator<Item = (usize, Slot)> {
         let mask = self.mask();
         let home = hash as usize & mask;

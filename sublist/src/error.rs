@@ -1,12 +1,12 @@
-//! What can go wrong with a sublist.
+//! Sublist errors.
 
 use std::fmt;
 
 /// Why a sublist refused a call. The texts are those of spec 01 §14.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SublistError {
-    /// The subject has an empty token or an early `>`, or a notification was asked for with a
-    /// wildcard. The caller's fault.
+    /// The subject has an empty token or a `>` before the end, or a notification was requested for a wildcard
+    /// subject. The caller's fault.
     InvalidSubject,
     /// The subscription to be removed is not there.
     NotFound,

@@ -1,12 +1,12 @@
-//! The generic subject list: values kept under subjects with wildcards, and the questions stores and
-//! consumers ask of them (spec 01 §14, generic sublist; spec 06, subject tree rules).
+//! The generic subject list: values kept under subjects with wildcards, and the queries that stores and consumers
+//! run on them (spec 01 §14, generic sublist; spec 06, subject tree rules).
 //!
-//! Unlike the subscription trie it has no queue groups, cache, statistics or notifications, and no
-//! lock of its own: whoever shares a list puts it behind a lock.
+//! Unlike the subscription trie it has no queue groups, cache, statistics or notifications, and no lock of its own:
+//! a caller that shares a list must lock it.
 //!
-//! Matching follows all nodes that are possible at a token at once instead of one after the other,
-//! and nodes lie in a table: neither the time nor the stack depends on how wildcards are nested,
-//! although the lists are filled with filters from API requests.
+//! Matching advances all candidate nodes together, token by token, without backtracking, and the nodes live in a
+//! table. So neither time nor stack depth depends on how wildcards are nested, which matters because the filters
+//! come from API requests.
 //!
 //! Invariant: every node but the root holds a value or leads to one that does, so that a node means
 //! interest. An insert that fails leaves no trace.
@@ -23,7 +23,7 @@ use crate::subject::{self, FULL_WILDCARD, PARTIAL_WILDCARD};
 const FULL: &[u8] = &[FULL_WILDCARD];
 const PARTIAL: &[u8] = &[PARTIAL_WILDCARD];
 
-/// Why a subject list refused.
+/// Why a subject list rejected a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GenericSublistError {
     /// The subject has an empty token, or one after `>`.
@@ -56,10 +56,10 @@ pub struct GenericSublist<T> {
 
 type NodeId = usize;
 
-/// Nodes that a subject read so far has led to.
+/// The nodes reached by the tokens read so far.
 type Active = SmallVec<[NodeId; 4]>;
 
-/// What follows a token, and the values of the subject that ends with it.
+/// A token's children, and the values of the subject that ends with it.
 #[derive(Clone, Debug)]
 struct Node<T> {
     values: BTreeSet<T>,
@@ -107,7 +107,7 @@ impl<T> Node<T> {
         self.literals.len() + usize::from(self.partial.is_some()) + usize::from(self.full.is_some())
     }
 
-    /// Whether some token that starts with `start` leads on.
+    /// Whether a token that starts with `start` can match a child.
     fn leads_on_from(&self, start: &[u8]) -> bool {
         let from = (Bound::Included(start), Bound::Unbounded);
         self.partial.is_some()
@@ -134,8 +134,8 @@ impl<T: Ord> GenericSublist<T> {
         Self::default()
     }
 
-    /// Successful inserts less successful removes. A value that is inserted twice under one subject
-    /// counts twice although it is kept once, as in the reference.
+    /// Successful inserts minus successful removes. A value that is inserted twice under one subject counts twice
+    /// although it is kept once, as in the reference.
     pub fn count(&self) -> usize {
         self.count
     }
@@ -170,7 +170,7 @@ impl<T: Ord> GenericSublist<T> {
         Ok(())
     }
 
-    /// Takes `value` away from `subject`.
+    /// Removes `value` from `subject`.
     pub fn remove(&mut self, subject: &[u8], value: &T) -> Result<(), GenericSublistError> {
         check_subject(subject)?;
         let mut path: SmallVec<[(NodeId, &[u8]); 16]> = SmallVec::new();
@@ -206,7 +206,7 @@ impl<T: Ord> GenericSublist<T> {
         Ok(())
     }
 
-    /// Whether there are values under this very subject.
+    /// Whether there are values under exactly this subject.
     pub fn has_subject(&self, subject: &[u8]) -> bool {
         let mut tokens = subject::tokens(subject);
         let end = tokens.try_fold(self.root, |at, token| self.nodes[at].child(token));
@@ -222,15 +222,15 @@ impl<T: Ord> GenericSublist<T> {
         });
     }
 
-    /// Calls `visit` for the values whose subjects have a literal subject in common with the given
-    /// one, which may have wildcards too, until it returns false; returns whether it never did.
+    /// Calls `visit` for each value whose subject overlaps `subject`, which may have wildcards too. Stops and
+    /// returns false as soon as `visit` returns false.
     pub fn overlapping_until(&self, subject: &[u8], visit: impl FnMut(&T) -> bool) -> bool {
         let mut all = usize::MAX;
         self.overlapping_within(subject, &mut all, visit).unwrap_or(true)
     }
 
-    /// The same, looking at no more nodes than `left`, which is lowered by those it looks at; `None` if
-    /// there are more. A subject may lead to all nodes, and so may each of many subjects.
+    /// Like `overlapping_until`, but visits at most `left` nodes and subtracts them from `left`. Returns `None` if
+    /// that budget runs out. The budget matters because each of many subjects may reach every node.
     pub fn overlapping_within(
         &self,
         subject: &[u8],
@@ -266,7 +266,7 @@ impl<T: Ord> GenericSublist<T> {
         Some(active.iter().all(|id| self.nodes[*id].values.iter().all(&mut visit)))
     }
 
-    /// The same for the values of all nodes below one.
+    /// Calls `visit` for the values of all nodes below `id`, within the budget `left`.
     fn below(
         &self,
         id: NodeId,
@@ -322,15 +322,14 @@ impl<T: Ord> GenericSublist<T> {
         (node.fanout() == 0).then_some(&*node.subject)
     }
 
-    /// Whether a subject that starts with the tokens of `prefix` may find interest: with the prefix
-    /// itself, or further down.
+    /// Whether there may be interest in `prefix` itself or in a subject that starts with its tokens.
     pub fn has_interest_starting_in(&self, prefix: &[u8]) -> bool {
         let mut interest = Interest::start(self);
         subject::tokens(prefix).all(|token| interest.read_token(self, token))
     }
 
-    /// Calls `visit` for every node with values whose subject matches, until it returns false;
-    /// returns whether it was never so.
+    /// Calls `visit` for every node with values whose subject matches. Stops and returns false as soon as `visit`
+    /// returns false.
     fn match_until(&self, subject: &[u8], mut visit: impl FnMut(&Node<T>) -> bool) -> bool {
         if subject::tokens(subject).any(<[u8]>::is_empty) {
             return true;
@@ -362,11 +361,11 @@ impl<T: Ord> GenericSublist<T> {
         true
     }
 
-    /// Checks what the structure relies on.
+    /// Checks the structure's invariants.
     ///
     /// # Panics
     ///
-    /// Panics where an invariant does not hold, which would be a defect of this module.
+    /// If an invariant does not hold, which would be a bug in this module.
     pub fn check_invariants(&self) {
         let mut reached = 0;
         let mut pending = vec![self.root];
@@ -384,7 +383,7 @@ impl<T: Ord> GenericSublist<T> {
     }
 }
 
-/// How far the tokens read so far lead into a list; for walking a subject tree beside it.
+/// The match state in a list after the tokens read so far. Used to walk a subject tree and the list together.
 #[derive(Clone, Debug)]
 pub(crate) struct Interest {
     active: Active,

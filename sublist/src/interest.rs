@@ -1,8 +1,8 @@
 //! All subscriptions of one subject: plain ones and queue groups.
 //!
-//! Most subjects have one subscription, which is kept inline; a second one moves both into a
-//! boxed set, and the last but one to leave moves the survivor back. Every operation is
-//! O(1) in the number of subscriptions, except building a result.
+//! Most subjects have one subscription, which is stored inline. A second one moves both into a boxed set; when only
+//! one remains, it moves back inline. Every operation is O(1) in the number of subscriptions, except building a
+//! result.
 
 use ahash::RandomState;
 use hashbrown::HashTable;
@@ -40,7 +40,7 @@ struct Positions {
     table: HashTable<(u64, usize)>,
 }
 
-/// Vectors up to this length are searched one by one, longer ones through an index.
+/// Vectors up to this length are searched linearly, longer ones through an index.
 const LENGTH_WITHOUT_INDEX: usize = 32;
 
 /// What adding a subscription did.
@@ -48,9 +48,9 @@ const LENGTH_WITHOUT_INDEX: usize = 32;
 pub(crate) enum Added {
     /// The first plain subscription, or the first of its queue group.
     First,
-    /// One more beside others.
+    /// Not the first of its kind.
     Further,
-    /// It was there already; nothing changed.
+    /// It was already present; nothing changed.
     Duplicate,
 }
 
@@ -59,7 +59,7 @@ pub(crate) enum Added {
 pub(crate) enum Removed {
     /// It was the last plain subscription, or the last of its queue group.
     Last,
-    /// Others like it remain.
+    /// Other plain subscriptions, or other members of its queue group, remain.
     OthersRemain,
     /// It was not there; nothing changed.
     NotFound,
@@ -91,8 +91,8 @@ impl<S: Subscriber> Interest<S> {
         }
     }
 
-    /// Removes a subscription other than the only one, which the owner of this interest
-    /// removes with the interest itself: see [`Interest::is_only`].
+    /// Removes one of several subscriptions. To remove the only one, the caller drops the whole interest: see
+    /// [`Interest::is_only`].
     pub(crate) fn remove(&mut self, subscriber: &S) -> Removed {
         let Interest::Many(many) = self else { return Removed::NotFound };
         let removed = many.remove(subscriber);
@@ -220,7 +220,7 @@ impl<S: Subscriber> Many<S> {
         removed
     }
 
-    /// The subscription that is left alone, if so.
+    /// The remaining subscription, if there is exactly one.
     fn only(&self) -> Option<S> {
         let mut all = self.iter();
         let first = all.next()?;

@@ -1,11 +1,10 @@
-//! The sublist: who is interested in which subject, for one account or one permission list.
+//! The sublist: the subscriptions of one account or one permission list, indexed by subject.
 //!
-//! Shared by all threads. Subscriptions to literal subjects are in a hash table, those with
-//! wildcards in a trie; both under one lock that matches take for reading and changes for
-//! writing. In front of them stands the shared result cache, see [`crate::cache`] for how it
-//! is kept true. Callers keep caches of their own for as long as the generation stays: a
-//! change raises it only after the change is visible, so a caller who reads the generation
-//! *before* matching never keeps an outdated result under a current generation.
+//! Shared by all threads. Literal subscriptions are in a hash table, wildcard ones in a trie. One lock guards both:
+//! matches take it for reading, changes for writing. The shared result cache sits in front of them; see
+//! [`crate::cache`] for how it stays consistent. Callers may cache results themselves while the generation is
+//! unchanged. A change increments the generation only after it is visible, so a caller that reads the generation
+//! *before* matching never caches a stale result under the current generation.
 //!
 //! Implements spec 01 §14; the trie's own rules are in [`crate::trie`].
 
@@ -36,12 +35,12 @@ pub struct Sublist<S> {
     empty: Arc<Matches<S>>,
 }
 
-/// The hash of a subject in one sublist; means nothing in another one.
+/// A subject's hash, valid only for the sublist that computed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubjectHash(u64);
 
 impl SubjectHash {
-    /// As a number whose bits are evenly distributed, and unknown to peers.
+    /// The hash as an integer. Its bits are evenly distributed, and peers cannot predict them.
     pub fn bits(self) -> u64 {
         self.0
     }
@@ -56,18 +55,18 @@ struct Index<S> {
     removes: u64,
 }
 
-/// Places looked at in one go by a scan, so that changes wait for a fraction of a millisecond.
+/// Slots that a scan visits per lock acquisition, so that writers wait for only a fraction of a millisecond.
 const SCAN_STEP: usize = 1024;
 
-/// How often a scan begins anew when places changed under it.
+/// How often an incremental scan is tried before it falls back to holding the lock throughout.
 const SCAN_ATTEMPTS: usize = 4;
 
-/// Subscriptions removed in one go by a batch, so that matches wait for microseconds and not
-/// for the whole batch.
+/// Subscriptions that a batch adds or removes per lock acquisition, so that matches wait for microseconds, not for
+/// the whole batch.
 const BATCH_STEP: usize = 256;
 
 impl<S: Subscriber> Sublist<S> {
-    /// An empty sublist with or without result cache. Without it costs no memory to speak of.
+    /// An empty sublist, with or without a result cache. Without the cache it uses almost no memory.
     pub fn new(cache_enabled: bool) -> Self {
         Self {
             index: RwLock::new(Index {
@@ -100,7 +99,7 @@ impl<S: Subscriber> Sublist<S> {
         self.cache.enabled()
     }
 
-    /// Switches the result cache; switching it off drops what it holds.
+    /// Enables or disables the result cache. Disabling it drops its entries.
     pub fn set_cache_enabled(&self, enabled: bool) {
         let _index = self.index.write();
         self.cache.set_enabled(enabled);
@@ -118,8 +117,8 @@ impl<S: Subscriber> Sublist<S> {
         Ok(())
     }
 
-    /// Adds many subscriptions, as when another server tells of its own. Returns the places of
-    /// those that cannot be added, in order.
+    /// Adds many subscriptions, as when another server sends its interest. Returns the indexes of those that could
+    /// not be added, in order.
     pub fn insert_batch(&self, subscribers: &[S]) -> Vec<usize> {
         let mut refused = Vec::new();
         for (step, some) in subscribers.chunks(BATCH_STEP).enumerate() {
@@ -180,8 +179,7 @@ impl<S: Subscriber> Sublist<S> {
         outcome
     }
 
-    /// To be called after the weight of a remote queue subscription changed, so that results
-    /// are built anew with it.
+    /// Call this after a remote queue subscription's weight changes, so that cached results are rebuilt.
     pub fn update_remote_queue_sub(&self, subscriber: &S) {
         let subject = subscriber.subject();
         let literal = !subject_has_wildcard(subject);
@@ -190,14 +188,13 @@ impl<S: Subscriber> Sublist<S> {
         self.generation.fetch_add(1, Ordering::Release);
     }
 
-    /// The subscriptions that match a published subject, through the result cache. Every token
-    /// of the subject stands for itself; a subject with an empty token matches nothing.
+    /// The subscriptions that match a published subject, through the result cache. Every token of the subject is
+    /// treated as a literal; a subject with an empty token matches nothing.
     pub fn match_subject(&self, subject: &[u8]) -> Arc<Matches<S>> {
         self.match_hashed(self.subject_hash(subject), subject)
     }
 
-    /// The hash of a subject in this sublist, for callers who keep a cache of their own and would
-    /// hash the subject again.
+    /// A subject's hash in this sublist, so that a caller with its own cache hashes the subject only once.
     pub fn subject_hash(&self, subject: &[u8]) -> SubjectHash {
         SubjectHash(self.hash(subject))
     }
@@ -210,7 +207,7 @@ impl<S: Subscriber> Sublist<S> {
             return cached;
         }
         self.cache.count_miss(hash);
-        // Also what such a subject would cost: the cache must not fill with invalid ones.
+        // Keep invalid subjects out of the cache.
         if !has_no_empty_token(subject) {
             return Arc::clone(&self.empty);
         }
@@ -226,8 +223,8 @@ impl<S: Subscriber> Sublist<S> {
         result
     }
 
-    /// Like [`Sublist::match_subject`], into a buffer of the caller and past the result cache:
-    /// for callers who keep a cache of their own. Allocates nothing once the buffer has grown.
+    /// Like [`Sublist::match_subject`], but writes into the caller's buffer and bypasses the result cache: for
+    /// callers with their own cache. Allocates nothing once the buffer has grown.
     pub fn match_into(&self, subject: &[u8], matches: &mut Matches<S>) {
         self.match_hashed_into(self.subject_hash(subject), subject, matches);
     }
@@ -277,11 +274,10 @@ impl<S: Subscriber> Sublist<S> {
         counts
     }
 
-    /// The subscriptions whose subject has a literal subject in common with the given one,
-    /// which may hold wildcards: all it covers, and wildcard ones that reach into it.
+    /// The subscriptions whose subject overlaps `subject`, which may have wildcards: some literal subject matches both.
     ///
-    /// Looks at every subscription when the subject has wildcards: for small sublists, such
-    /// as those of permissions.
+    /// Scans every subscription if `subject` has wildcards, so use it only on small sublists, such as those of
+    /// permissions.
     pub fn reverse_match(&self, subject: &[u8]) -> Matches<S> {
         let mut matches = Matches::new();
         let index = self.index.read();
@@ -332,8 +328,8 @@ impl<S: Subscriber> Sublist<S> {
         self.filtered(|_| true)
     }
 
-    /// The subscriptions that `select` accepts, in no particular order. `select` is called
-    /// with the sublist held: it must not call it.
+    /// The subscriptions that `select` accepts, in no particular order. `select` runs under the sublist's lock and
+    /// must not call the sublist.
     pub fn filtered(&self, mut select: impl FnMut(&S) -> bool) -> Vec<S> {
         let mut selected = Vec::new();
         let index = self.index.read();
@@ -347,10 +343,10 @@ impl<S: Subscriber> Sublist<S> {
         selected
     }
 
-    /// Shows every subscription to `see`, in no particular order, and returns what it gathered in
-    /// the state that `begin` made. The sublist is held for a short time only, again and again:
-    /// what comes or goes meanwhile may be seen or not, all else is seen exactly once. When the
-    /// sublist is rebuilt meanwhile, all begins anew, and `see` must not call the sublist.
+    /// Calls `see` for every subscription, in no particular order, and returns the state that `begin` created and
+    /// `see` updated. The lock is held only in short steps: a subscription added or removed meanwhile may or may
+    /// not be visited, and every other one is visited exactly once. If the table is rehashed meanwhile, the scan
+    /// restarts with a new state. `see` must not call the sublist.
     pub fn scan<T>(&self, begin: impl Fn() -> T, mut see: impl FnMut(&mut T, &S)) -> T {
         for _ in 0..SCAN_ATTEMPTS {
             if let Some(gathered) = self.scan_in_steps(begin(), &mut see) {
@@ -396,9 +392,8 @@ impl<S: Subscriber> Sublist<S> {
         }
     }
 
-    /// Tells the listener whether there is a plain subscription to exactly this subject, now
-    /// and at every change. Fails on a subject with wildcards and when the listener is
-    /// registered for it already.
+    /// Notifies the listener of whether there is a plain subscription to exactly this subject, now and at every
+    /// change. Fails on a subject with wildcards and when the listener is registered for it already.
     pub fn register_notification(
         &self,
         subject: &[u8],
@@ -417,12 +412,12 @@ impl<S: Subscriber> Sublist<S> {
         self.register(subject, Some(queue), listener)
     }
 
-    /// Ends a notification; false when there was none.
+    /// Unregisters a listener. Returns false if it was not registered.
     pub fn clear_notification(&self, subject: &[u8], listener: &Arc<dyn InterestListener>) -> bool {
         self.index.write().watches.clear(subject, None, listener)
     }
 
-    /// Ends a notification for a queue group; false when there was none.
+    /// Unregisters a queue group's listener. Returns false if it was not registered.
     pub fn clear_queue_notification(
         &self,
         subject: &[u8],

@@ -1,8 +1,7 @@
 //! Subscriptions to subjects without wildcards: one hash table keyed by the whole subject.
 //!
-//! Most subscriptions are of this kind. Keeping them out of the trie makes matching them one
-//! probe whatever the number of tokens, and spares storing the subject: an entry compares
-//! with the subject of the subscription it holds.
+//! Most subscriptions are of this kind. Keeping them out of the trie makes matching them one probe whatever the
+//! number of tokens, and avoids storing the subject: an entry uses the subject of the subscription it holds.
 
 use hashbrown::HashTable;
 use std::ops::Range;
@@ -14,7 +13,7 @@ use crate::subscription::Subscriber;
 #[derive(Debug)]
 pub(crate) struct Literals<S> {
     table: HashTable<Entry<S>>,
-    /// How often the entries may have changed their places.
+    /// How often the table may have been rehashed.
     moves: u64,
 }
 
@@ -77,17 +76,17 @@ impl<S: Subscriber> Literals<S> {
         self.table.iter().map(|e| &e.interest)
     }
 
-    /// Changes whenever an entry may be at another place than before.
+    /// A counter that changes whenever entries may have moved to other buckets.
     pub(crate) fn moves(&self) -> u64 {
         self.moves
     }
 
-    /// The number of places.
+    /// The number of buckets.
     pub(crate) fn places(&self) -> usize {
         self.table.num_buckets()
     }
 
-    /// What is at some of the places.
+    /// The interests in the given buckets.
     pub(crate) fn at(&self, places: Range<usize>) -> impl Iterator<Item = &Interest<S>> {
         places.filter_map(|place| self.table.get_bucket(place)).map(|e| &e.interest)
     }

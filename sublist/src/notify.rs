@@ -1,5 +1,5 @@
-//! Notifications of interest in an exact subject, as the system asks for when it waits for a
-//! subscriber to come or to go. Implements the interest notifications of spec 01 §14.
+//! Notifications of interest in an exact subject, used by internal code that waits for a subscriber to appear or
+//! leave. Implements the interest notifications of spec 01 §14.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,38 +9,37 @@ use ahash::RandomState;
 
 use crate::error::SublistError;
 
-/// Told when the interest in a subject appears or vanishes.
+/// Notified when the interest in a subject appears or disappears.
 ///
-/// Calls come in the order of the changes, from the thread that makes the change and while it
-/// holds the sublist: an implementation must neither block nor call the sublist, but note the
-/// value or queue it.
+/// Calls arrive in the order of the changes, on the thread that makes the change and under the sublist's lock. An
+/// implementation must neither block nor call the sublist; it should only record or queue the value.
 pub trait InterestListener: Send + Sync {
-    /// Interest is there (true) or gone (false).
+    /// Called with true when there is interest, with false when there is none.
     fn interest_changed(&self, has_interest: bool);
 }
 
-/// A bounded channel: what finds it full is dropped.
+/// A bounded channel. A notification is dropped if the channel is full.
 impl InterestListener for SyncSender<bool> {
     fn interest_changed(&self, has_interest: bool) {
-        // Whoever does not drain the channel, or is gone, misses the value, by contract.
+        // By contract, a full or closed channel misses the value.
         let _ = self.try_send(has_interest);
     }
 }
 
-/// Who watches which subject and queue group. Callers register a handful at a time.
+/// The listeners by subject and queue group. Only a handful are registered at a time.
 #[derive(Default)]
 pub(crate) struct Watches {
     by_key: HashMap<Box<[u8]>, Watch, RandomState>,
 }
 
-/// Invariant: not without listeners.
+/// Invariant: has at least one listener.
 struct Watch {
     has_interest: bool,
     listeners: Vec<Arc<dyn InterestListener>>,
 }
 
 impl Watches {
-    /// Registers a listener and tells it the current state.
+    /// Registers a listener and notifies it of the current state.
     pub(crate) fn register(
         &mut self,
         subject: &[u8],
@@ -60,7 +59,7 @@ impl Watches {
         Ok(())
     }
 
-    /// Whether the listener was registered.
+    /// Unregisters a listener. Returns whether it was registered.
     pub(crate) fn clear(
         &mut self,
         subject: &[u8],
@@ -79,7 +78,8 @@ impl Watches {
         true
     }
 
-    /// The first subscription to this very subject and queue group came, or the last left.
+    /// Notifies the listeners that the first subscription to this exact subject and queue group was added, or the
+    /// last removed.
     pub(crate) fn changed(&mut self, subject: &[u8], queue: Option<&[u8]>, has_interest: bool) {
         if self.by_key.is_empty() {
             return;
@@ -92,7 +92,7 @@ impl Watches {
     }
 }
 
-/// Subject and queue cannot run into each other: the subject's length comes first.
+/// The map key. The subject's length comes first, so that the boundary between subject and queue is unambiguous.
 fn key(subject: &[u8], queue: Option<&[u8]>) -> Box<[u8]> {
     let queue = queue.unwrap_or_default();
     [&subject.len().to_ne_bytes()[..], subject, queue].concat().into()

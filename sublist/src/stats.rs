@@ -15,9 +15,9 @@ pub struct SublistStats {
     pub num_inserts: u64,
     /// Subscriptions removed so far.
     pub num_removes: u64,
-    /// Matches asked for so far, cached or not.
+    /// Match calls so far, cached or not.
     pub num_matches: u64,
-    /// Cache hits per match; above one when interest was asked for more than matches.
+    /// Cache hits per match. Can exceed one, because interest queries count as hits but not as matches.
     pub cache_hit_rate: f64,
     /// The most plain subscriptions and queue groups of a cached result.
     pub max_fanout: u32,

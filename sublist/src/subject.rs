@@ -83,7 +83,7 @@ pub fn subject_is_literal(subject: &[u8]) -> bool {
     !subject_has_wildcard(subject)
 }
 
-/// What a subject that may be subscribed to looks like, see [`subscription_shape`].
+/// Whether a valid subscription subject has wildcards; see [`subscription_shape`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SubjectShape {
     /// No wildcard token: it matches itself only.
@@ -92,9 +92,9 @@ pub enum SubjectShape {
     Wildcard,
 }
 
-/// Checks a subject by the rules of a subscription (spec 01 §6.1): no empty token, and `>`
-/// as a token only at the end. White space and control bytes pass, for the control line was
-/// split on white space before. `None` means invalid.
+/// Checks a subject by the rules of a subscription (spec 01 §6.1): no empty token, and `>` as a token only at the
+/// end. White space and control bytes are accepted, because the control line was already split on white space.
+/// `None` means invalid.
 pub fn subscription_shape(subject: &[u8]) -> Option<SubjectShape> {
     let mut shape = SubjectShape::Literal;
     let mut token_len = 0_usize;
@@ -158,12 +158,12 @@ fn is_subject_whitespace(b: u8) -> bool {
     matches!(b, b' ' | b'\t' | b'\n' | b'\r' | 0x0C)
 }
 
-/// Whether a published subject, every token of which stands for itself, matches a filter that
-/// may hold wildcards (spec 01 §6.4). A subject with an empty token matches nothing.
+/// Whether a published subject, whose tokens are all treated as literals, matches a filter that may hold wildcards
+/// (spec 01 §6.4). A subject with an empty token matches nothing.
 pub fn match_literal(literal: &[u8], filter: &[u8]) -> bool {
     let (mut rest, mut wanted) = (literal, filter);
     loop {
-        // Both stand at the start of a token.
+        // `rest` and `wanted` both start at a token.
         let token_len = match wanted {
             [FULL_WILDCARD] => return tokens(rest).all(|token| !token.is_empty()),
             [PARTIAL_WILDCARD] | [PARTIAL_WILDCARD, TOKEN_SEPARATOR, ..] => {
@@ -195,9 +195,9 @@ pub fn match_literal(literal: &[u8], filter: &[u8]) -> bool {
 
 /// Whether everything `subject` can stand for is matched by `filter`; both may hold wildcards.
 ///
-/// Two corners follow the reference exactly: what lies under the filter's `>` is not looked
-/// at, not even for empty tokens, and a filter token that merely starts with `*` accepts any
-/// literal token. Empty tokens elsewhere give false.
+/// Two edge cases follow the reference exactly: the tokens under the filter's `>` are not checked, even for
+/// emptiness, and a filter token that merely starts with `*` accepts any literal token. An empty token elsewhere
+/// gives false.
 pub fn is_subset_match(subject: &[u8], filter: &[u8]) -> bool {
     let mut subject_tokens = tokens(subject);
     for wanted in tokens(filter) {
@@ -229,8 +229,8 @@ pub fn subject_matches_filter(subject: &[u8], filter: &[u8]) -> bool {
 
 /// Whether some literal subject could match both subjects.
 ///
-/// As in the reference, when both hold wildcards a token that merely starts with `*` or `>`
-/// counts as able to match: the answer may be a false yes, never a false no.
+/// As in the reference, when both hold wildcards a token that merely starts with `*` or `>` counts as able to
+/// match: false positives are possible, false negatives are not.
 pub fn subjects_collide(a: &[u8], b: &[u8]) -> bool {
     if a == b {
         return true;
@@ -242,7 +242,7 @@ pub fn subjects_collide(a: &[u8], b: &[u8]) -> bool {
         (true, false) => return is_subset_match(b, a),
         (true, true) => {}
     }
-    // The shorter of two must end in `>` to reach the length of the other.
+    // The shorter subject must end in `>` to cover the length of the other.
     let lengths_meet = match shape_a.tokens.cmp(&shape_b.tokens) {
         std::cmp::Ordering::Equal => true,
         std::cmp::Ordering::Less => shape_a.full,

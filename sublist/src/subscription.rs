@@ -1,4 +1,4 @@
-//! What the sublist asks of a subscription, and the result of a match.
+//! The traits that a subscription implements for the sublist, and the result of a match.
 //!
 //! Implements the result layout and the weights of spec 01 §14 and spec 05 §4.2.
 
@@ -16,15 +16,15 @@ pub trait Subscription: Send + Sync + 'static {
     /// The queue group, `None` for a plain subscription. It must not change either.
     fn queue(&self) -> Option<&[u8]>;
 
-    /// How many members of the queue group this subscription stands for: the remote weight of
-    /// a route's or leafnode's queue subscription, one for everything local. Zero takes no
-    /// slot. It may change; [`crate::Sublist::update_remote_queue_sub`] makes it seen.
+    /// How many members of the queue group this subscription stands for: the remote weight of a route's or
+    /// leafnode's queue subscription, one for everything local. Zero takes no slot. After it changes, call
+    /// [`crate::Sublist::update_remote_queue_sub`].
     fn weight(&self) -> u32 {
         1
     }
 
-    /// The leaf cluster that it acts for, or empty; it must not change. Subscriptions of different ones
-    /// are told of apart.
+    /// The leaf cluster that the subscription comes from, or empty; it must not change. Interest from different
+    /// origins is propagated separately.
     fn origin(&self) -> &[u8] {
         b""
     }
@@ -100,7 +100,7 @@ pub struct Matches<S> {
     queues: Vec<QueueGroup<S>>,
     /// Emptied member lists, kept for the next use of this buffer.
     spare: Vec<Vec<S>>,
-    /// Finds a group by its name once there are too many to look at one by one.
+    /// An index of the groups by name, built once there are too many for a linear search.
     by_name: Option<Box<GroupIndex>>,
     extra_slots: usize,
 }
@@ -112,19 +112,19 @@ struct GroupIndex {
     positions: HashTable<(u64, usize)>,
 }
 
-/// Slots that weights may add to one result beyond one per member. Weights are numbers sent
-/// by peers; without a bound one line could ask for gigabytes. Real weights count the members
-/// behind one link, so the bound is far away: two MiB of handles.
+/// The most slots that weights may add to one result, beyond one per member. Peers send the weights, so without a
+/// bound one protocol line could demand gigabytes. Real weights count the members behind one link and stay far
+/// below this bound of two MiB of handles.
 pub const MAX_WEIGHT_SLOTS: usize = 1 << 18;
 
-/// Up to here the groups of a result are compared one by one, beyond that through an index,
-/// so that many groups on overlapping subjects cost no quadratic time.
+/// Up to this many groups are searched linearly, more through an index, so that many groups on overlapping subjects
+/// do not cost quadratic time.
 const GROUPS_WITHOUT_INDEX: usize = 32;
 
 /// Emptied member lists kept by a buffer: enough for the usual number of groups.
 const SPARE_LISTS: usize = 16;
 
-/// Handles a kept buffer may hold room for: a rare wide match must not pin its memory.
+/// The most capacity, in handles, that a reused buffer keeps: a rare large match must not pin its memory.
 const KEPT_CAPACITY: usize = 4096;
 
 impl<S> Default for Matches<S> {
@@ -206,8 +206,8 @@ impl<S: Subscriber> Matches<S> {
         self.plain.extend(subscribers.iter().cloned());
     }
 
-    /// Adds members of the queue group `name`. `new_name` tells that the caller knows this
-    /// result to hold no group of that name, which saves looking for it.
+    /// Adds members of the queue group `name`. If `new_name` is true, the caller guarantees that this result has no
+    /// such group yet, which saves the lookup.
     pub(crate) fn push_queue(&mut self, name: &[u8], subscribers: &[S], new_name: bool) {
         let found = if new_name { None } else { self.position(name) };
         // A group is added only once it has a slot: members of weight zero have none.

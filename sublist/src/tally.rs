@@ -1,10 +1,10 @@
-//! What other servers are told of subscriptions: how many there are of each kind, and what of it has
-//! changed since a reader last looked.
+//! The interest to propagate to other servers: subscription counts by kind, and the changes since each reader last
+//! read them.
 //!
-//! Subscriptions count together when subject, queue group and leaf cluster are the same. A [`Tally`] has no
-//! lock and no thread; every connection to another server reads it with a [`Reader`] of its own. A reader
-//! that was away for long reads each change once, as it is now, and what came and went in the meantime not
-//! at all. The rules of who is told what are the reader's (spec 05 §5.10, §7.3 and §8.8).
+//! Subscriptions share an entry if their subject, queue group and leaf cluster are the same. A [`Tally`] has no
+//! lock and no thread; every connection to another server reads it with its own [`Reader`]. A reader that lags sees
+//! each changed entry once, in its current state, and never sees entries added and removed in between. The reader
+//! decides what its peer is sent (spec 05 §5.10, §7.3 and §8.8).
 
 use crate::subscription::Subscriber;
 use ahash::RandomState;
@@ -18,7 +18,7 @@ use std::ops::Bound;
 pub struct Counts {
     /// On this server.
     pub own: u32,
-    /// On leafnodes of which it is the hub.
+    /// On leafnodes whose hub is this server.
     pub leafs: u32,
     /// On other servers of the cluster.
     pub routed: u32,
@@ -27,12 +27,12 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// Those that the other servers of the cluster are told of.
+    /// The count propagated to the other servers of the cluster.
     pub fn here(self) -> u32 {
         self.own.saturating_add(self.leafs)
     }
 
-    /// All of them.
+    /// The sum of all four counts.
     pub fn total(self) -> u32 {
         self.here().saturating_add(self.routed).saturating_add(self.above)
     }
@@ -46,7 +46,8 @@ impl Counts {
         }
     }
 
-    /// What tells more than one plain subscription from one: who has one itself asks whether others do.
+    /// The counts capped at 2, which is all that readers need for plain subscriptions: a peer that holds one itself
+    /// only needs to know whether others exist.
     fn told_of_plain(self) -> [u32; 4] {
         [self.own, self.leafs, self.routed, self.above].map(|count| count.min(2))
     }
@@ -65,22 +66,22 @@ pub enum Part {
     Above,
 }
 
-/// Something that has changed since it was last read.
+/// An entry that changed since the reader last read it.
 pub struct Change<'a, S> {
-    /// One of the subscriptions that count here, or one that did.
+    /// A representative subscription of the entry; it may have been removed since.
     pub like: &'a S,
-    /// How many there are now.
+    /// The current counts.
     pub counts: Counts,
-    /// What the reader last answered: whether its peer knows of it.
+    /// Whether the reader's peer knows of this interest, as the reader last reported.
     pub known: bool,
 }
 
-/// Names a reader of one tally.
+/// A handle for one reader of a tally.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Reader(usize);
 
 struct ReaderState {
-    /// The last change that it has read.
+    /// The number of the last change read.
     read_to: u64,
     /// A bit for each entry that its peer knows of.
     knows: Vec<u64>,
@@ -108,16 +109,16 @@ impl ReaderState {
 struct Entry<S> {
     like: S,
     counts: Counts,
-    /// Readers whose peers know of it. It stays for as long as there are any, to tell them of its end.
+    /// The number of readers whose peers know of this entry. It is kept until all of them have read its removal.
     known_by: u32,
-    /// Its last change: its place in the order.
+    /// The number of its last change: its key in `order`.
     changed: u64,
 }
 
-/// The subscriptions that other servers are told of.
+/// Subscription counts to propagate to other servers.
 pub struct Tally<S> {
     hasher: RandomState,
-    /// Places in `entries` with their hashes, so that the table grows without looking at a subscription.
+    /// Keys of `entries` with their hashes, so that the table can grow without reading the subscriptions.
     index: HashTable<(usize, u64)>,
     entries: Slab<Entry<S>>,
     /// The entries by their last change.
@@ -144,8 +145,8 @@ impl<S: Subscriber> Tally<S> {
         self.hasher.hash_one((s.subject(), s.queue(), s.origin()))
     }
 
-    /// A subscription that counted `from` counts `to` from now on; zero is none. Tells whether readers have
-    /// something to look at.
+    /// Changes a subscription's contribution from `from` to `to`; zero means absent. Returns whether readers have a
+    /// new change to read.
     pub fn change(&mut self, subscription: &S, part: Part, from: u32, to: u32) -> bool {
         let hash = self.hash(subscription);
         let entries = &self.entries;
@@ -206,7 +207,7 @@ impl<S: Subscriber> Tally<S> {
         Reader(self.readers.insert(ReaderState { read_to: 0, knows: Vec::new() }))
     }
 
-    /// Ends a reader.
+    /// Removes a reader.
     pub fn remove_reader(&mut self, reader: Reader) {
         let Some(reader) = self.readers.try_remove(reader.0) else { return };
         for (word_at, mut word) in reader.knows.into_iter().enumerate() {
@@ -226,8 +227,8 @@ impl<S: Subscriber> Tally<S> {
         }
     }
 
-    /// Shows the reader at most `max` changes that it has not read yet, the oldest first. `tell` answers
-    /// whether the peer knows of the subscription from now on. Tells whether there is more to read.
+    /// Calls `tell` for at most `max` unread changes, oldest first. `tell` returns whether the peer knows of the
+    /// interest from now on. Returns whether more changes remain.
     pub fn read(
         &mut self,
         reader: &Reader,
@@ -261,19 +262,19 @@ impl<S: Subscriber> Tally<S> {
         more
     }
 
-    /// Lets the reader see everything again: the rules for what its peer is told have changed.
+    /// Makes the reader read every entry again, after the rules for what its peer is sent have changed.
     pub fn read_again(&mut self, reader: &Reader) {
         if let Some(state) = self.readers.get_mut(reader.0) {
             state.read_to = 0;
         }
     }
 
-    /// How many different ones there are, with those that a reader has yet to hear the end of.
+    /// The number of entries, including removed ones that a reader has not read yet.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there are none.
+    /// Whether there are no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

@@ -7,7 +7,7 @@ pub(crate) enum NodeToken {
         len: u8,
         bytes: [u8; INLINE],
     },
-    /// Boxed twice to take one word here; long tokens are rare.
+    /// Boxed twice, so that it is a one-word pointer; long tokens are rare.
     #[expect(clippy::box_collection, reason = "a thin pointer keeps a node in one cache line")]
     Heap(Box<Vec<u8>>),
 }

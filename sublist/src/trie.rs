@@ -1,16 +1,15 @@
 //! The trie of subscriptions whose subject has wildcards.
 //!
-//! A node stands for a sequence of tokens. Its `*` child is a field, its literal children are
-//! edges in one table shared by all nodes, found by the hash of the whole path, and what is
-//! subscribed to with a `>` right below it is a second interest of the node itself: `a.*.>`
-//! takes two nodes. Nodes live in an arena and refer to each other by number.
+//! A node represents a sequence of tokens. Its `*` child is a field. Its literal children are edges in one table
+//! shared by all nodes, keyed by the hash of the whole path. Subscriptions that end in `>` directly below it are a
+//! second interest of the node itself, so `a.*.>` takes two nodes. Nodes live in an arena and refer to each other
+//! by number.
 //!
-//! The `*` at the end of a subject are folded into the node before them, as long as nobody else
-//! subscribes to something below it: subjects with many of them, such as those of acknowledgements,
-//! take one node and not one for every token.
+//! Trailing `*` tokens are folded into the node before them, as long as no other subscription branches off below
+//! it. So a subject with many of them, such as an acknowledgement subject, takes one node instead of one per token.
 //!
-//! A match visits the nodes that fit the published tokens, with an explicit stack: its depth
-//! is chosen by peers. Implements the matching of spec 01 §6.4.
+//! A match visits the nodes that fit the published tokens, with an explicit stack, because peers control the depth.
+//! Implements the matching of spec 01 §6.4.
 
 use ahash::RandomState;
 use smallvec::SmallVec;
@@ -41,7 +40,7 @@ pub(crate) struct Trie<S> {
     edges: Edges,
 }
 
-/// With handles of one word it fills a cache line, which is all that a match reads of it.
+/// With one-word handles, a node fills exactly one cache line, so a match reads one line per node.
 #[derive(Debug)]
 #[repr(align(64))]
 struct Node<S> {
@@ -218,12 +217,12 @@ impl<S: Subscriber> Trie<S> {
         self.nodes.iter().flat_map(|node| node.exact.iter().chain(&node.full))
     }
 
-    /// The number of places; a node keeps its place for life.
+    /// The number of arena slots. A node never moves to another slot.
     pub(crate) fn places(&self) -> usize {
         self.nodes.len()
     }
 
-    /// What is at some of the places, as far as there are so many.
+    /// The interests in the given arena slots; slots past the end are ignored.
     pub(crate) fn at(&self, places: Range<usize>) -> impl Iterator<Item = &Interest<S>> {
         let places = places.start..places.end.min(self.nodes.len());
         places
@@ -372,8 +371,8 @@ impl<S: Subscriber> Trie<S> {
         Ok(id)
     }
 
-    /// Puts a node above one with folded `*`: it takes over the token, and leaves the first `*`
-    /// to the other one, so that interests keep their place.
+    /// Unfolds one `*`: inserts a parent that takes over the node's token, and makes the node its `*` child. The
+    /// interests stay in their arena slot.
     fn unfold(&mut self, id: NodeId) -> Result<NodeId, TrieFull> {
         let (parent, hash) = (self.node(id).parent, self.node(id).edge_hash);
         let above = self.allocate(&[], parent, hash)?;
@@ -391,7 +390,7 @@ impl<S: Subscriber> Trie<S> {
         Ok(above)
     }
 
-    /// Frees a node that lost its purpose, and its ancestors as far as they lose theirs.
+    /// Frees a node without interests or children, and then each ancestor left without any.
     fn prune(&mut self, mut id: NodeId) {
         while id != ROOT && self.node(id).is_bare() {
             let (parent, hash) = (self.node(id).parent, self.node(id).edge_hash);
@@ -408,8 +407,7 @@ impl<S: Subscriber> Trie<S> {
         self.release_memory();
     }
 
-    /// Gives all memory back when nothing is left. Before that the arena keeps its numbers,
-    /// hence its size; freed nodes are used again.
+    /// Frees all memory once the trie is empty. Until then the arena does not shrink, and freed nodes are reused.
     fn release_memory(&mut self) {
         if self.node_count() == 0 && self.node(ROOT).full.is_none() {
             *self = Self::new();
@@ -458,9 +456,9 @@ impl<S> Node<S> {
 
 /// How a subject ends.
 struct Shape {
-    /// Its tokens, but for a `>` at the end.
+    /// The number of tokens, excluding a final `>`.
     tokens: u32,
-    /// Those of them up to the last literal one.
+    /// The number of tokens up to and including the last literal one.
     up_to_literal: u32,
     /// Whether it ends in `>`.
     full: bool,
@@ -491,9 +489,9 @@ impl Shape {
 
 /// The hash of the tokens that lead to a node.
 ///
-/// An edge is found by the hash of its whole path and not by the number of its parent: so the
-/// addresses to look at follow from the subject alone, and the processor fetches the next
-/// level while it waits for this one. Tokens' hashes are keyed, hence unknown to peers.
+/// An edge is keyed by the hash of its whole path, not by its parent's number. The addresses to probe then depend
+/// only on the subject, so the CPU can fetch the next level while it waits for this one. Token hashes are keyed, so
+/// peers cannot predict them.
 #[derive(Clone, Copy, Debug)]
 struct PathHash(u64);
 

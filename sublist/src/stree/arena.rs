@@ -68,7 +68,7 @@ impl Arena {
         at
     }
 
-    /// Replaces the record of `old_len` bytes at `at`, keeping its place where the size allows it.
+    /// Replaces the record of `old_len` bytes at `at`, in place if the block size is unchanged.
     pub(super) fn replace(&mut self, at: BlockRef, old_len: usize, record: &[u8]) -> BlockRef {
         if granules(old_len) == granules(record.len()) {
             self.bytes_mut(at)[..record.len()].copy_from_slice(record);
@@ -160,7 +160,7 @@ impl Arena {
         self.chunks.len() - 1
     }
 
-    /// Makes the unused end of a chunk that is left behind available to smaller blocks.
+    /// Puts the unused end of a full chunk on a free list, for smaller blocks.
     fn recycle_tail(&mut self, chunk: usize) {
         let start = self.chunks[chunk].len();
         let size = (CHUNK_BYTES - start) / GRANULE;

@@ -31,8 +31,8 @@ pub fn lazy_intersect<A, B>(
     }
 }
 
-/// Calls `visit` for every subject of the tree that the list has interest in, once each however many
-/// of its subjects match, in bytewise order, until it returns false; returns whether it was never so.
+/// Calls `visit` once for every subject of the tree that the list has interest in, in bytewise order. Stops and
+/// returns false as soon as `visit` returns false.
 pub fn intersect_gsl<V, T: Ord>(
     tree: &SubjectTree<V>,
     list: &GenericSublist<T>,
@@ -41,7 +41,7 @@ pub fn intersect_gsl<V, T: Ord>(
     tree.walk_until(Interested { list }, visit)
 }
 
-/// As [`intersect_gsl`], with the values to be changed.
+/// As [`intersect_gsl`], with mutable values.
 pub fn intersect_gsl_mut<V, T: Ord>(
     tree: &mut SubjectTree<V>,
     list: &GenericSublist<T>,
@@ -50,17 +50,17 @@ pub fn intersect_gsl_mut<V, T: Ord>(
     tree.walk_until_mut(Interested { list }, visit)
 }
 
-/// The filter that lets through what a list has interest in. It follows the list token by token, so
-/// a part of the tree without interest is left at its first byte that rules interest out.
+/// A filter that accepts the subjects a list has interest in. It follows the list token by token, so the walk
+/// abandons a subtree at the first byte that rules out interest.
 struct Interested<'a, T> {
     list: &'a GenericSublist<T>,
 }
 
 #[derive(Clone)]
 struct Progress {
-    /// After the whole tokens read so far.
+    /// The match state after the complete tokens read so far.
     interest: Interest,
-    /// Where the token begins that is being read.
+    /// The offset of the token being read.
     token_start: usize,
 }
 

@@ -8,7 +8,7 @@ use super::arena::{Arena, BlockRef, read_u32};
 
 /// Bytes of a suffix that fit into the slot.
 const INLINE: usize = 6;
-/// Slots per chunk; only the first chunk grows up to this, later ones are made whole.
+/// Slots per chunk. Only the first chunk grows to this size; later ones are allocated in full.
 const CHUNK: usize = 1 << 10;
 /// Slot numbers share 32 bits with the tag of a link.
 const MAX_SLOTS: usize = 1 << 31;

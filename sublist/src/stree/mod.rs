@@ -46,7 +46,7 @@ pub struct SubjectTree<V> {
     leaves: Leaves<V>,
 }
 
-/// Where a link to a node or an entry is written down.
+/// Where a link to a node or an entry is stored.
 #[derive(Clone, Copy)]
 enum Place {
     Root,
@@ -82,13 +82,12 @@ impl<V> SubjectTree<V> {
         self.root.is_none()
     }
 
-    /// Removes all subjects and gives their memory back.
+    /// Removes all subjects and frees their memory.
     pub fn clear(&mut self) {
         *self = Self::new();
     }
 
-    /// Whether a tree accepts `subject` as a key: it must not hold the byte 127, nor be longer than
-    /// 32 bits can count.
+    /// Whether a tree accepts `subject` as a key: it must not hold the byte 127, and its length must fit in 32 bits.
     pub fn is_indexable(subject: &[u8]) -> bool {
         memchr::memchr(REFUSED_BYTE, subject).is_none() && u32::try_from(subject.len()).is_ok()
     }
@@ -103,15 +102,15 @@ impl<V> SubjectTree<V> {
         value.map(|value| std::mem::replace(place, value))
     }
 
-    /// The value of a literal subject, made with `make` if there is none yet; the flag tells whether
-    /// it was made. `None` if the subject is not [indexable](Self::is_indexable).
+    /// The value of a literal subject, created with `make` if absent; the flag is true if it was created. `None` if
+    /// the subject is not [indexable](Self::is_indexable).
     pub fn entry_or_insert_with(
         &mut self,
         subject: &[u8],
         make: impl FnOnce() -> V,
     ) -> Option<(&mut V, bool)> {
         let (before, full) = (self.leaves.len(), self.leaves.is_full());
-        // A subject that is there was looked at when it came.
+        // Check only new subjects: existing ones were checked on insert.
         let make = || (!full && Self::is_indexable(subject)).then(make);
         let id = self.locate_or_insert(subject, make)?;
         let inserted = self.leaves.len() != before;
@@ -123,7 +122,7 @@ impl<V> SubjectTree<V> {
         self.locate(subject).map(|id| self.leaves.value(id))
     }
 
-    /// The value of a literal subject, to be changed.
+    /// The value of a literal subject, mutably.
     pub fn find_mut(&mut self, subject: &[u8]) -> Option<&mut V> {
         self.locate(subject).map(|id| self.leaves.value_mut(id))
     }
@@ -155,7 +154,7 @@ impl<V> SubjectTree<V> {
         };
         let value = self.leaves.remove(&mut self.arena, id);
         match parent {
-            // The last subject is gone: start over, so that nothing of the old arena stays behind.
+            // That was the last subject: free the whole arena.
             None => self.clear(),
             Some((place, at, member)) => self.remove_member(place, at, member),
         }
@@ -171,7 +170,7 @@ impl<V> SubjectTree<V> {
         });
     }
 
-    /// As [`match_filter`](Self::match_filter), with the values to be changed.
+    /// As [`match_filter`](Self::match_filter), with mutable values.
     pub fn match_filter_mut(&mut self, filter: &[u8], mut visit: impl FnMut(&[u8], &mut V)) {
         self.match_until_mut(filter, |subject, value| {
             visit(subject, value);
@@ -179,13 +178,12 @@ impl<V> SubjectTree<V> {
         });
     }
 
-    /// As [`match_filter`](Self::match_filter), but stops when `visit` returns false; returns
-    /// whether it was never so.
+    /// As [`match_filter`](Self::match_filter), but stops and returns false as soon as `visit` returns false.
     pub fn match_until(&self, filter: &[u8], visit: impl FnMut(&[u8], &V) -> bool) -> bool {
         filter.is_empty() || self.walk_until(Pattern::new(filter), visit)
     }
 
-    /// As [`match_until`](Self::match_until), with the values to be changed.
+    /// As [`match_until`](Self::match_until), with mutable values.
     pub fn match_until_mut(
         &mut self,
         filter: &[u8],
@@ -194,35 +192,33 @@ impl<V> SubjectTree<V> {
         filter.is_empty() || self.walk_until_mut(Pattern::new(filter), visit)
     }
 
-    /// Calls `visit` for every subject in bytewise order until it returns false; returns whether it
-    /// was never so.
+    /// Calls `visit` for every subject in bytewise order. Stops and returns false as soon as `visit` returns false.
     pub fn iter_ordered(&self, visit: impl FnMut(&[u8], &V) -> bool) -> bool {
         self.walk_until(Everything, visit)
     }
 
-    /// As [`iter_ordered`](Self::iter_ordered), with the values to be changed.
+    /// As [`iter_ordered`](Self::iter_ordered), with mutable values.
     pub fn iter_ordered_mut(&mut self, visit: impl FnMut(&[u8], &mut V) -> bool) -> bool {
         self.walk_until_mut(Everything, visit)
     }
 
-    /// Calls `visit` for every subject, in no order to rely on, until it returns false; returns
-    /// whether it was never so.
+    /// Calls `visit` for every subject, in unspecified order. Stops and returns false as soon as `visit` returns false.
     pub fn iter_unordered(&self, visit: impl FnMut(&[u8], &V) -> bool) -> bool {
         // Links are kept sorted, so the order costs nothing.
         self.iter_ordered(visit)
     }
 
-    /// As [`iter_unordered`](Self::iter_unordered), with the values to be changed.
+    /// As [`iter_unordered`](Self::iter_unordered), with mutable values.
     pub fn iter_unordered_mut(&mut self, visit: impl FnMut(&[u8], &mut V) -> bool) -> bool {
         self.iter_ordered_mut(visit)
     }
 
-    /// The values without their subjects, in no order to rely on. Cheaper than a walk.
+    /// The values without their subjects, in unspecified order. Cheaper than a walk.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.leaves.values()
     }
 
-    /// As [`values`](Self::values), with the values to be changed.
+    /// As [`values`](Self::values), with mutable values.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
         self.leaves.values_mut()
     }
@@ -233,22 +229,22 @@ impl<V> SubjectTree<V> {
         let mut old = std::mem::take(self);
         let mut walk = Walk::new(old.root, Everything);
         while let Some(id) = walk.next(&old.arena, &old.leaves) {
-            // Taking the value leaves the links as they are, and the walk does not come back.
+            // Removing the value leaves the links intact, and the walk never revisits an entry.
             let value = old.leaves.remove(&mut old.arena, id);
             self.insert(walk.key(), value);
         }
     }
 
-    /// Bytes of heap memory the tree holds, without what the values own themselves.
+    /// The tree's heap bytes, excluding memory owned by the values.
     pub fn heap_bytes(&self) -> usize {
         self.arena.heap_bytes() + self.leaves.heap_bytes()
     }
 
-    /// Checks what the structure relies on.
+    /// Checks the structure's invariants.
     ///
     /// # Panics
     ///
-    /// Panics where an invariant does not hold, which would be a defect of this module.
+    /// If an invariant does not hold, which would be a bug in this module.
     pub fn check_invariants(&self) {
         let mut pending: Vec<Link> = self.root.into_iter().collect();
         let mut entries = 0;
@@ -322,7 +318,7 @@ impl<V> SubjectTree<V> {
         }
     }
 
-    /// Nothing changes when `make` makes nothing.
+    /// Finds a subject's entry or inserts one. Changes nothing if `make` returns `None`.
     fn locate_or_insert(
         &mut self,
         subject: &[u8],
@@ -370,8 +366,7 @@ impl<V> SubjectTree<V> {
         }
     }
 
-    /// Puts a node in the place of an entry whose suffix differs from `rest`, above it and a new
-    /// entry.
+    /// Replaces an entry whose suffix differs from `rest` with a node that holds both it and a new entry.
     fn split_leaf(&mut self, place: Place, old: LeafId, rest: &[u8], value: V) -> LeafId {
         let suffix: SmallVec<[u8; 64]> = SmallVec::from_slice(self.leaves.suffix(&self.arena, old));
         let shared = common_prefix_len(&suffix, rest);
@@ -392,7 +387,7 @@ impl<V> SubjectTree<V> {
         id
     }
 
-    /// Puts a node in the place of one whose prefix does not start `rest`, above it and a new entry.
+    /// Replaces a node whose prefix is not a prefix of `rest` with a node that holds both it and a new entry.
     fn split_node(&mut self, place: Place, at: BlockRef, rest: &[u8], value: V) -> LeafId {
         let node = Node::read(&self.arena, at);
         let old_len = node.record_len();
@@ -425,7 +420,7 @@ impl<V> SubjectTree<V> {
         }
     }
 
-    /// Takes a removed entry out of its node, which gives way to its other member if it had but two.
+    /// Unlinks a removed entry from its node. If only one member remains, that member replaces the node.
     fn remove_member(&mut self, place: Place, at: BlockRef, member: Member) {
         let node = Node::read(&self.arena, at);
         let old_len = node.record_len();
@@ -459,7 +454,7 @@ impl<V> SubjectTree<V> {
         self.set_link(place, survivor);
     }
 
-    /// Lengthens the suffix or prefix of what `link` leads to by `path` in front.
+    /// Prepends `path` to the suffix of the entry, or the prefix of the node, that `link` points to.
     fn prepend(&mut self, mut path: SmallVec<[u8; 64]>, link: Link) -> Link {
         match link {
             Link::Leaf(id) => {

@@ -1,8 +1,8 @@
 //! The nodes of a subject tree: one variable-sized record per inner node.
 //!
-//! A node holds the bytes all its subjects share from where it begins (the prefix), the entry whose
-//! subject ends right there (the terminal entry), and one link per following byte. The following
-//! byte is not repeated in what the link leads to.
+//! A node holds the bytes that all its subjects share from this point on (the prefix), the entry whose subject ends
+//! after the prefix (the terminal entry), and one link per following byte. That byte is not repeated in the link's
+//! target.
 //!
 //! ```text
 //! 0      2          6            6+4t     6+4t+p     6+4t+p+n          6+4t+p+5n
@@ -11,9 +11,9 @@
 //! |       | p: u32   | u32, if t  |        | sorted   | in order of keys |
 //! ```
 //!
-//! The low bits of the shape are the number of links (0 to 256), its top bit is `t`. Keeping every
-//! record exactly as large as it needs to be takes the place of a fixed set of node sizes: a vector
-//! search over at most 256 sorted bytes is as fast as a table, and ordered iteration is free.
+//! The low bits of the shape are the number of links (0 to 256), its top bit is `t`. Records have their exact size
+//! instead of one of a fixed set of node sizes: a vector search over at most 256 sorted bytes is as fast as a
+//! table, and ordered iteration is free.
 //!
 //! Invariant: a node has at least two of (terminal entry, links), so every node separates subjects.
 
@@ -50,7 +50,7 @@ impl Link {
     }
 }
 
-/// A node as it lies in the arena.
+/// A view of a node in the arena.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Node<'a> {
     pub(super) terminal: Option<LeafId>,
@@ -94,7 +94,7 @@ impl<'a> Node<'a> {
         self.links.chunks_exact(4).map(|raw| Link::decode(read_u32(raw)))
     }
 
-    /// How many entries and nodes hang directly below.
+    /// The number of direct children: entries and nodes.
     pub(super) fn fanout(&self) -> usize {
         self.keys.len() + usize::from(self.terminal.is_some())
     }

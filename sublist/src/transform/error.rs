@@ -1,4 +1,4 @@
-//! What can be wrong with a subject transform, in the reference's words (spec 03 §15.2).
+//! Subject transform errors, with the reference's texts (spec 03 §15.2).
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ pub enum TransformError {
     NoMatchingTransform,
     /// The destination is wrong.
     Destination {
-        /// The token at fault, as it is shown; empty where none is.
+        /// The offending token, as the error text shows it; empty if there is none.
         token: String,
         /// What is wrong with it.
         fault: DestinationFault,
@@ -23,7 +23,7 @@ pub enum TransformError {
 pub enum DestinationFault {
     /// An empty token, one after `>`, or white space.
     InvalidTransform,
-    /// Something in double braces that is no mapping function.
+    /// A token in double braces that is not a mapping function.
     UnknownFunction,
     /// A function refers to a wildcard that the source does not have.
     IndexOutOfRange,

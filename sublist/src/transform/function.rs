@@ -1,13 +1,12 @@
-//! The mapping functions of a transform's destination: reading them and carrying them out
-//! (spec 03 §15.2).
+//! The mapping functions of a transform's destination: parsing and applying them (spec 03 §15.2).
 
 use super::error::{DestinationFault, TransformError};
 use crate::subject::TOKEN_SEPARATOR;
 
-/// A destination token as it was written: with wildcards by number.
+/// A parsed destination token, which still refers to wildcards by number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Placeholder {
-    /// Not a function; stands for itself.
+    /// Not a function; copied as it is.
     Literal,
     Wildcard(i64),
     Partition {
@@ -23,7 +22,7 @@ pub(super) enum Placeholder {
     },
 }
 
-/// What is done to the one token that a function takes.
+/// A function that splits or shortens one token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Cut {
     SplitFromLeft(i32),
@@ -64,7 +63,7 @@ const MAPPING_FUNCTIONS: [Name; 8] = [
     RANDOM,
 ];
 
-/// The functions of a wildcard and a number.
+/// The functions that take a wildcard and a number.
 const NUMBERED_CUTS: [(Name, MakeCut); 6] = [
     (SPLIT_FROM_LEFT, Cut::SplitFromLeft),
     (SPLIT_FROM_RIGHT, Cut::SplitFromRight),
@@ -75,11 +74,11 @@ const NUMBERED_CUTS: [(Name, MakeCut); 6] = [
 ];
 
 impl Placeholder {
-    /// Reads a destination token.
+    /// Parses a destination token.
     pub(super) fn parse(token: &[u8]) -> Result<Self, TransformError> {
         let fail = |fault| Err(TransformError::at(token, fault));
         if let Some(number) = token.strip_prefix(b"$") {
-            // Other things begin with a dollar sign too, so what is no number is no error.
+            // Literal tokens may begin with `$` too, so a non-number is not an error.
             return Ok(parse_int(number).map_or(Self::Literal, Self::Wildcard));
         }
         if !is_function(token) {
@@ -153,7 +152,7 @@ impl Placeholder {
 }
 
 impl Cut {
-    /// Appends what becomes of `token`. Lengths are bytes.
+    /// Applies the function to `token` and appends the result. Lengths are in bytes.
     pub(super) fn apply(&self, token: &[u8], out: &mut Vec<u8>) {
         match *self {
             Self::SplitFromLeft(at) => match inside(at, token) {
@@ -203,12 +202,12 @@ pub(super) fn push_partition<'a>(
     let hash = key
         .flatten()
         .fold(OFFSET_BASIS, |hash, &byte| (hash ^ u32::from(byte)).wrapping_mul(PRIME));
-    // A negative number of buckets is taken for the unsigned number of the same bits.
+    // A negative number of buckets is reinterpreted as unsigned.
     let partition = hash.checked_rem(buckets.cast_unsigned()).unwrap_or(0);
     push_number(out, partition);
 }
 
-/// Appends a number from zero up to the size of `ceiling`, made of 32 random bits.
+/// Appends a number below the absolute value of `ceiling` (0 if that is 0), derived from `random`.
 pub(super) fn push_random(out: &mut Vec<u8>, random: u32, ceiling: i32) {
     push_number(out, (random >> 1).checked_rem(ceiling.unsigned_abs()).unwrap_or(0));
 }
@@ -235,9 +234,8 @@ fn arguments(token: &[u8], name: Name) -> Option<Vec<&[u8]>> {
     Some(first.chain(args.map(trim_whitespace_start)).collect())
 }
 
-/// What stands between the parentheses of the first `{{name(...)}}` in a token. White space is
-/// allowed around name and parentheses; the text reaches as far to the right as it can and does
-/// not span lines.
+/// The text between the parentheses of the first `{{name(...)}}` in a token. White space is allowed around the name
+/// and the parentheses. The match is greedy and does not span lines.
 fn argument_text(token: &[u8], name: Name) -> Option<&[u8]> {
     memchr::memmem::find_iter(token, b"{{").find_map(|start| {
         let rest = trim_whitespace_start(&token[start + 2..]);
@@ -277,8 +275,8 @@ fn parse_int(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Reads a number of buckets or a ceiling. Only too large numbers are refused; of too small ones
-/// the lower 32 bits are taken, as in the reference.
+/// Parses a bucket count or a ceiling. Numbers above `i32::MAX` are rejected; those below `i32::MIN` are truncated
+/// to 32 bits, as in the reference.
 fn parse_bound(text: &[u8]) -> Option<i32> {
     let number = parse_int(trim_spaces(text))?;
     (number <= i64::from(i32::MAX)).then_some(number as i32)
@@ -315,7 +313,7 @@ fn push_split(out: &mut Vec<u8>, token: &[u8], delimiter: &[u8]) {
     push_joined(out, parts.into_iter().filter(|part| !part.is_empty()));
 }
 
-/// The UTF-8 characters of `text`; bytes that are no part of any count as one each.
+/// The UTF-8 characters of `text`; each invalid byte counts as one character.
 fn characters(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     text.utf8_chunks().flat_map(|chunk| {
         let valid = chunk.valid();

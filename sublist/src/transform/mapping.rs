@@ -7,7 +7,7 @@ use std::fmt;
 use super::{SubjectTransform, TokenList, TransformError, transform_tokenize, validate_mapping};
 use crate::subject;
 
-/// Weights are shares of this.
+/// Weights are percentages.
 const WHOLE: u8 = 100;
 
 /// A destination of a mapping, as configured.
@@ -17,7 +17,7 @@ pub struct MapDestination {
     pub subject: Vec<u8>,
     /// The share of messages in percent.
     pub weight: u8,
-    /// The name of the cluster whose servers use it; empty for all that have none of their own.
+    /// The cluster whose servers use this destination; empty for all clusters without destinations of their own.
     pub cluster: String,
 }
 
@@ -72,7 +72,7 @@ pub struct SubjectMapping {
     by_cluster: BTreeMap<String, Shares>,
 }
 
-/// Transforms in order of the upper end of their share: the shares before and their own added up.
+/// Transforms with their cumulative weights, ascending.
 type Shares = Vec<(u8, SubjectTransform)>;
 
 impl SubjectMapping {
@@ -129,8 +129,8 @@ impl SubjectMapping {
         &self.source
     }
 
-    /// The transforms with the upper ends of their shares in percent, those for all clusters first,
-    /// each with the name of its cluster or nothing.
+    /// Each transform with its cumulative weight in percent and its cluster's name. Those for all clusters come
+    /// first, with an empty name.
     pub fn shares(&self) -> impl Iterator<Item = (&SubjectTransform, u8, &str)> {
         let everywhere = self.everywhere.iter().map(|(end, transform)| (transform, *end, ""));
         let of_clusters = self.by_cluster.iter().flat_map(|(cluster, shares)| {
@@ -147,8 +147,8 @@ impl SubjectMapping {
         subject::is_subset_match(subject, &self.source)
     }
 
-    /// Chooses a transform for a server of `cluster`, or none if the message is to be dropped.
-    /// Randomness is asked for only when there is a choice.
+    /// Chooses a transform for a server of `cluster`, or none if the message is to be dropped. Calls `random` only
+    /// when there is a choice.
     pub fn select(
         &self,
         cluster: &str,
@@ -164,7 +164,7 @@ impl SubjectMapping {
     }
 }
 
-/// Leaves to the source what the shares do not take up.
+/// Maps the weight that remains below 100 to the source itself.
 fn add_remainder(source: &[u8], shares: &mut Shares) -> Result<(), TransformError> {
     let total: u8 = shares.iter().map(|&(weight, _)| weight).sum();
     if total == WHOLE {
@@ -176,7 +176,7 @@ fn add_remainder(source: &[u8], shares: &mut Shares) -> Result<(), TransformErro
     Ok(())
 }
 
-/// What became of a subject.
+/// The result of mapping a subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mapped {
     /// No mapping applies.
@@ -199,7 +199,7 @@ impl SubjectMappings {
         self.mappings.is_empty()
     }
 
-    /// Adds a mapping, in the place of an earlier one of the same source.
+    /// Adds a mapping, replacing any with the same source.
     pub fn insert(&mut self, mapping: SubjectMapping) {
         match self.mappings.iter_mut().find(|earlier| earlier.source == mapping.source) {
             Some(earlier) => *earlier = mapping,
@@ -231,9 +231,9 @@ impl SubjectMappings {
         let found = self.mappings.iter().enumerate().find(|(_, mapping)| mapping.matches(subject));
         let Some((index, mapping)) = found else { return Mapped::Unchanged };
         let Some(transform) = mapping.select(cluster, &mut random) else { return Mapped::Dropped };
-        // The reference takes the subject apart when it first looks at a mapping that is not
-        // literally the subject. A literal mapping at the head of the list therefore never sees
-        // tokens, and all its messages go to the partition of the empty key.
+        // The reference tokenizes the subject only when it first reaches a mapping whose source is not literally
+        // the subject. A literal mapping at the head of the list therefore gets no tokens, and all its messages go
+        // to the partition of the empty key.
         let tokens: TokenList<'_> = if index == 0 && mapping.is_literal && mapping.source == subject
         {
             TokenList::new()

@@ -39,7 +39,7 @@ pub struct SubjectTransform {
 enum Step {
     Literal(Box<[u8]>),
     Wildcard(usize),
-    /// Of the tokens at `positions`, or of the whole subject if there are none.
+    /// The partition of the tokens at `positions`, or of the whole subject if there are none.
     Partition {
         buckets: i32,
         positions: Box<[usize]>,
@@ -119,13 +119,13 @@ impl SubjectTransform {
         &self.destination
     }
 
-    /// Appends to `out` what becomes of a literal subject that matches the source.
+    /// Transforms a literal subject that matches the source, and appends the result to `out`.
     ///
     /// # Errors
     ///
-    /// [`TransformError::NoMatchingTransform`] if it does not match, and
-    /// [`TransformError::InvalidSubject`] if it is no literal subject; the latter is not asked of a
-    /// transform from `>` to `>`, which changes nothing. Then `out` is as before.
+    /// [`TransformError::NoMatchingTransform`] if the subject does not match, and
+    /// [`TransformError::InvalidSubject`] if it is not literal; the identity transform from `>` to `>` skips that
+    /// check. On error, `out` is unchanged.
     pub fn match_into(
         &self,
         subject: &[u8],
@@ -157,8 +157,8 @@ impl SubjectTransform {
         self.match_into(subject, random, &mut out).map(|()| out)
     }
 
-    /// Appends to `out` what becomes of a subject that is known to match the source. A subject that
-    /// does not is transformed as far as its tokens reach: those it lacks are empty.
+    /// Transforms a subject known to match the source, and appends the result to `out`. If it does not match,
+    /// missing tokens are treated as empty.
     pub fn transform_into(&self, subject: &[u8], random: impl FnMut() -> u32, out: &mut Vec<u8>) {
         let tokens: TokenList<'_> = subject::tokens(subject).collect();
         self.transform_tokens_into(&tokens, random, out);
@@ -209,12 +209,11 @@ impl SubjectTransform {
         }
     }
 
-    /// The transform that leads back, if there is one: from the destination with its wildcards to
-    /// the source. There is none when functions other than `wildcard` are used, or wildcards of the
-    /// source are left out or used twice.
+    /// The inverse transform, from the destination back to the source. `None` if a function other than `wildcard`
+    /// is used, or if a wildcard of the source is unused or used twice.
     ///
-    /// The reference pairs wildcards in the order they are written, which leads back only as long
-    /// as the destination does no more than swap pairs; here each finds its place.
+    /// The reference pairs wildcards in written order, which is only correct if the destination at most swaps
+    /// pairs. Here, every permutation is inverted correctly.
     pub fn reverse(&self) -> Option<Self> {
         let wildcard_positions = Outline::of(&self.source).ok()?.wildcard_positions;
         // For each wildcard of the destination, the source position it was taken from.
@@ -251,9 +250,8 @@ impl SubjectTransform {
     }
 }
 
-/// Checks a destination by the rules of account mappings and stream transforms, which know neither
-/// `left` nor `right` and allow no white space; an empty one is in order. Then checks that the
-/// transform can be made.
+/// Checks a destination by the rules of account mappings and stream transforms, which allow neither `left`, `right`
+/// nor white space; an empty destination is valid. Then checks that the transform can be built.
 pub fn validate_mapping(source: &[u8], destination: &[u8]) -> Result<(), TransformError> {
     if destination.is_empty() {
         return Ok(());
@@ -360,7 +358,8 @@ fn resolve(
     })
 }
 
-/// A source without wildcards has none to refer to; a partition is of the whole subject.
+/// Resolves a destination token for a source without wildcards: wildcard references are errors, and a partition
+/// uses the whole subject.
 fn resolve_for_literal_source(
     token: &[u8],
     placeholder: Placeholder,
