@@ -85,7 +85,7 @@ fn wish(u: &mut Unstructured<'_>) -> Result<Work> {
         })
     };
     let filters = (0..u.int_in_range(1..=3)?).map(|_| filter(u)).collect::<Result<_>>()?;
-    Ok(Work::Subscribe(Subscribe { filters, recorded: u.arbitrary()? }))
+    Ok(Work::Subscribe(Subscribe { filters, recorded: u.arbitrary()?, receive_maximum: u16::MAX }))
 }
 
 #[derive(Clone, Copy, PartialEq)]

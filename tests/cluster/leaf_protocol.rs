@@ -243,3 +243,33 @@ fn errors_that_will_not_go_away_are_waited_for() {
         let _ = seconds;
     }
 }
+
+#[test]
+fn a_request_does_not_overtake_a_burst_of_subscriptions() {
+    let server = hub("", "");
+    let mut leaf = Actor::leaf(listening(&server, "leafnode"), "\"name\":\"edge\"");
+    leaf.say("LS+ service\r\n");
+    leaf.sync();
+    let burst: String = (0..20_000).map(|n| format!("SUB {n} {n}\r\n")).collect();
+    let mut client = server.client("");
+    client.send(burst + "PUB service 19999 0\r\n\r\n");
+    let first = leaf.skip_to(|line| line.contains(" 19999"));
+    assert_eq!(first, "LS+ 19999");
+}
+
+#[test]
+fn a_restricted_leafnode_cannot_divert_a_subject_by_naming_it_as_a_routed_reply() {
+    let server = Server::start(
+        "leafnodes { listen: \"127.0.0.1:-1\", compression: off }
+         authorization { users: [{ user: a, password: p },
+           { user: edge, password: p, permissions: { publish: ok } }] }",
+    );
+    let mut a = Actor::client(&server, "\"user\":\"a\",\"pass\":\"p\"");
+    let connect = "\"name\":\"edge\",\"user\":\"edge\",\"pass\":\"p\"";
+    let mut l = Actor::leaf(listening(&server, "leafnode"), connect);
+    let script = "a> SUB cmd 1
+                  l> LMSG ok _GR_.aaaaaa.bbbbbb.cmd 1|x
+                  a> PUB cmd 2|go
+                  a< MSG cmd 1 2|go";
+    play("diverting", &mut [('a', &mut a), ('l', &mut l)], script);
+}

@@ -221,3 +221,80 @@ fn a_will_waits_for_the_client_to_come_back() {
     device.send([0xe0, 1, 4]);
     assert_eq!(watcher.receive().brief(), ("will", "gone", 1));
 }
+
+#[test]
+fn a_response_topic_cannot_be_a_reply_subject_of_the_server() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &[]));
+    let response = [vec![0x08], text("$JS/ACK/a/b/1/1/1/1/1@secret")].concat();
+    device.send(device.publish_packet("t", 2, 1, &response, b"m"));
+    assert_eq!(device.expect(0x40)[..3], [0, 1, 0x87], "not authorized");
+}
+
+#[test]
+fn a_low_receive_maximum_keeps_a_backlog_complete_and_in_order() {
+    let server = start("ack_wait: 1h", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &[0x21, 0, 2]));
+    device.subscribe(&[("t", 1)]);
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    let payloads: Vec<String> = (0..20).map(|n| format!("{n}{}", "x".repeat(100_000))).collect();
+    payloads.iter().for_each(|payload| publisher.publish("t", 1, false, payload));
+    assert!(payloads.iter().all(|payload| device.receive().payload == *payload));
+}
+
+#[test]
+fn a_resumed_session_is_still_a_member_of_its_groups() {
+    let server = start("", "");
+    let hello = Hello::v5("member", &expiry(1000));
+    let mut member = Device::connect(&server, &hello);
+    member.subscribe(&[("$share/workers/jobs", 1)]);
+    member.leave();
+    let mut member = Device::connect(&server, &hello);
+    member.expect_nothing();
+    Device::connect(&server, &Hello::v5("publisher", &[])).publish("jobs", 1, false, "m");
+    assert_eq!(member.receive().brief(), ("jobs", "m", 1));
+    assert_eq!(member.unsubscribe(&["$share/workers/jobs"]), [0]);
+    member.leave();
+    assert_eq!(Device::connect(&server, &hello).unsubscribe(&["$share/workers/jobs"]), [0x11]);
+}
+
+#[test]
+fn shared_subscriptions_count_against_the_limit_of_consumers() {
+    let server = start("max_ack_pending: 30000", "");
+    let mut member = Device::connect(&server, &Hello::v5("member", &[]));
+    assert_eq!(member.subscribe(&[("$share/a/t", 1), ("$share/b/t", 1)]), [1, 1]);
+    assert_eq!(member.subscribe(&[("$share/a/t", 1), ("$share/c/t", 1)]), [1, 0x97]);
+}
+
+#[test]
+fn a_member_that_may_not_read_a_topic_leaves_it_to_the_others() {
+    let users = "authorization { users: [{ user: all, password: p },
+        { user: some, password: p, permissions: { subscribe: { deny: jobs.secret } } }] }";
+    let server = start("", users);
+    let connect = |id, user| Device::connect(&server, &Hello::v5(id, &[]).user(user, "p"));
+    let mut members = [connect("allowed", "all"), connect("denied", "some")];
+    for member in &mut members {
+        assert_eq!(member.subscribe(&[("$share/workers/jobs/+", 1)]), [1]);
+    }
+    let mut publisher = connect("publisher", "all");
+    for n in 0..20 {
+        publisher.publish("jobs/secret", 1, false, &n.to_string());
+        assert_eq!(members[0].receive().payload, n.to_string());
+    }
+    members[1].expect_nothing();
+}
+
+#[test]
+fn repeated_and_flooding_pubrels_are_all_completed_and_deliver_once() {
+    let server = start("", "");
+    let mut listener = Device::connect(&server, &Hello::v5("listener", &[]));
+    listener.subscribe(&[("t", 0)]);
+    let mut device = Device::connect(&server, &Hello::v5("device", &[]));
+    device.send(device.publish_packet("t", 4, 1, &[], b"once"));
+    device.expect(0x50);
+    let ids = [1_u16, 1].into_iter().chain(2..300);
+    device.send(ids.flat_map(|id| packet(0x62, &id.to_be_bytes())).collect::<Vec<u8>>());
+    (0..300).for_each(|_| drop(device.expect(0x70)));
+    assert_eq!(listener.receive().payload, "once");
+    listener.expect_nothing();
+}

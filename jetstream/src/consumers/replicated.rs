@@ -194,6 +194,12 @@ impl Consumer {
                         }
                         AckPolicy::All | AckPolicy::FlowControl => {
                             gone.extend(state.pending.range(..=*stream).map(|(stream, _)| *stream));
+                            // Messages past `max_deliver` are no longer pending.
+                            let exhausted =
+                                state.redelivered.range(..=*stream).map(|(stream, _)| *stream);
+                            gone.extend(
+                                exhausted.filter(|stream| !state.pending.contains_key(stream)),
+                            );
                         }
                     }
                 }

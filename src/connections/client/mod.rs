@@ -1067,7 +1067,8 @@ fn effective_limit(a: i64, b: i64) -> i64 {
     }
 }
 
-fn is_reserved_reply(reply: &[u8]) -> bool {
+/// Whether only servers may use this reply subject.
+pub(super) fn is_reserved_reply(reply: &[u8]) -> bool {
     reply.starts_with(b"_R_.")
         || (reply.len() > 8 && reply.starts_with(b"$JS.ACK."))
         || (reply.len() > 5 && reply.starts_with(b"_GR_."))

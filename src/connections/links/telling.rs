@@ -7,7 +7,7 @@
 //! A message must not overtake earlier subscriptions, or the reply to a request would find no interest. Publishers
 //! write to the link directly, so waking the connection also raises a fence in its egress queue
 //! ([`Egress::raise_fence`]), and [`Telling::tell`] releases their messages after the interest. Messages pass
-//! between two batches only when there is a backlog of thousands of subscriptions.
+//! between two batches only after they have waited for [`MAX_HELD_ROUNDS`] of them.
 
 use super::common::TIMER_TELL;
 use crate::connections::server::ServerConnections;
@@ -30,6 +30,8 @@ const PENDING_BYTES: usize = 1024 * 1024;
 
 /// Retry delay when too much output is pending.
 const TELL_AGAIN_MS: u64 = 5;
+/// Batches of interest that messages wait for. Beyond them, churn or a slow peer would hold messages without bound.
+const MAX_HELD_ROUNDS: u32 = 32;
 
 /// A subscription as the engines see it.
 pub fn subscribed(subscription: &Subscription) -> Subscribed<'_> {
@@ -74,6 +76,8 @@ pub struct Telling {
     unread: Vec<u32>,
     /// Accounts whose whole interest is being resent.
     repeated: HashSet<u32>,
+    /// Batches sent since messages last passed the fence.
+    held_rounds: u32,
 }
 
 impl Telling {
@@ -85,6 +89,7 @@ impl Telling {
             followed: HashMap::new(),
             unread: Vec::new(),
             repeated: HashSet::new(),
+            held_rounds: 0,
         }
     }
 
@@ -183,6 +188,17 @@ impl Telling {
             }
             self.unread.pop();
         }
+        if !self.unread.is_empty() && self.held_rounds < MAX_HELD_ROUNDS {
+            // The connection's own output is not fenced.
+            self.held_rounds += 1;
+            io.reply().append(&mut out);
+            io.hand_over_now();
+            if more {
+                self.news.tell_again();
+            }
+            return;
+        }
+        self.held_rounds = 0;
         // Output that this connection staged earlier in this turn goes first.
         io.hand_over_now();
         if io.egress().pass_fence(out, mark, io.now) || more {

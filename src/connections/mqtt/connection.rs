@@ -100,7 +100,7 @@ pub(super) struct Peer {
     expiry: Option<u32>,
     keep_alive_ms: u64,
     pub will: Option<Box<Will>>,
-    receive_maximum: u16,
+    pub receive_maximum: u16,
     max_packet_bytes: usize,
     /// The server assigned the client id.
     assigned: bool,
@@ -249,8 +249,9 @@ impl Connection {
     }
 
     /// Whether packet handling is suspended.
-    fn is_waiting(&self) -> bool {
+    pub(super) fn is_waiting(&self) -> bool {
         !matches!(self.stage, Stage::Greets | Stage::Open)
+            || self.staged.is_full()
             || self.subscribing.as_ref().is_some_and(|subscribing| subscribing.holds_packets())
     }
 
@@ -318,6 +319,9 @@ impl Connection {
                 more = true;
                 break;
             }
+        }
+        if self.staged.is_full() {
+            io.pause();
         }
         let at = io.stager.wall_nanos;
         self.client.count_traffic(tools.fanout, &own, tools.traffic, at);

@@ -10,6 +10,7 @@ use super::message::Extra;
 use super::names::{IdHash, RETAINED_PREFIX, request_info};
 use super::receiver::Receiver;
 use super::record::ConsumerSettings;
+use super::releases::Releases;
 use super::retained::NewRetained;
 use super::session::Publishers;
 use super::sessions::{Effect, Judge, Level, Order, Prepared, Sessions, Settings};
@@ -71,6 +72,8 @@ pub struct Hub {
     pub server_hash: String,
     /// The sessions that JetStream's responses to publishes are routed to.
     pub publishers: Arc<Publishers>,
+    /// QoS 2 messages that were released lately.
+    pub(super) releases: Releases,
     /// How long JetStream may take to answer, in milliseconds.
     pub api_timeout_ms: u64,
     /// Publishes with QoS 2 are rejected.
@@ -120,6 +123,7 @@ impl Hub {
             reactors,
             server_hash: node_hash(name),
             publishers: Arc::default(),
+            releases: Releases::default(),
             api_timeout_ms: if timeout == 0 { API_TIMEOUT.as_millis() as u64 } else { timeout },
             reject_qos2_publish: m.reject_qos2_publish,
             downgrade_qos2_subscribe: m.downgrade_qos2_subscribe,

@@ -18,6 +18,7 @@ pub mod names;
 mod publishing;
 pub mod receiver;
 pub mod record;
+mod releases;
 pub mod retained;
 pub mod session;
 pub mod sessions;

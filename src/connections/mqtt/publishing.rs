@@ -19,7 +19,7 @@ use super::sessions::{DelayedWill, Prepared};
 use super::sparkplug::{self, Certificate, KEPT_SUBJECT, KEPT_TOPIC};
 use super::trace;
 use crate::base::closed::ClosedState;
-use crate::connections::client::Client;
+use crate::connections::client::{Client, is_reserved_reply};
 use crate::core::account::{Account, Mapped, Mappings, TrafficBatch};
 use crate::core::auth::read_permissions;
 use crate::core::delivery::{Message, Origin};
@@ -80,6 +80,7 @@ impl Untouched for Staged {
     fn untouched() -> &'static Staged {
         static NONE: Staged = Staged {
             is_used: false,
+            pubrels: Vec::new(),
             released: Vec::new(),
             received: Vec::new(),
             is_registered: false,
@@ -176,12 +177,25 @@ impl Target {
 pub(super) struct Staged {
     /// This connection may have staged messages that are not yet released.
     pub is_used: bool,
+    /// The packet id of each PUBREL that awaits its PUBCOMP, repetitions included.
+    pubrels: Vec<PacketId>,
     /// Released messages that are being stored: packet id, and sequence of the staged copy.
     released: Vec<(u16, u64)>,
     /// Packet id and JetStream ack subject of messages whose PUBREC has arrived and whose PUBREL is being stored.
     received: Vec<(u16, Box<[u8]>)>,
     /// Whether the session is registered in `Publishers`, so that JetStream's responses reach it.
     is_registered: bool,
+}
+
+/// PUBREL packets of one client that are handled at a time. Each takes requests to the JetStream API, whose queue all
+/// accounts share.
+const MAX_PUBRELS: usize = 64;
+
+impl Staged {
+    /// Whether the client's packets must wait for PUBCOMPs.
+    pub fn is_full(&self) -> bool {
+        self.pubrels.len() >= MAX_PUBRELS
+    }
 }
 
 /// A reply subject.
@@ -196,6 +210,8 @@ struct Publication<'a> {
     reply: &'a [u8],
     /// The `Nats-Msg-Id` that deduplicates its stored copy.
     message_id: Option<String>,
+    /// An earlier connection has delivered it to live subscribers; it only needs to be stored.
+    is_delivered: bool,
 }
 
 /// Publishes a message or a JetStream ack. Returns whether any subscriber received it.
@@ -347,8 +363,14 @@ impl Connection {
             Err(error) => return self.refuse_packet(io, &error),
         };
         let payload = packet.payload;
-        let publication =
-            Publication { published, payload, extra, reply: reply.as_bytes(), message_id: None };
+        let publication = Publication {
+            published,
+            payload,
+            extra,
+            reply: reply.as_bytes(),
+            message_id: None,
+            is_delivered: false,
+        };
         let id = packet.packet_id;
         let allowed = self.deliver(tools, own, io, &publication, STORED, id);
         if let (false, Some(id)) = (allowed, id)
@@ -369,7 +391,8 @@ impl Connection {
         what: u8,
         id: Option<PacketId>,
     ) -> bool {
-        let Publication { published, payload, extra, reply, message_id } = publication;
+        let Publication { published, payload, extra, reply, message_id, is_delivered } =
+            publication;
         let message = &mut *tools.message;
         message.clear();
         message::put_header(message, *published, extra);
@@ -386,12 +409,17 @@ impl Connection {
         let subject = &self.target.subject;
         let header = message.get(..header_len).unwrap_or_default();
         let checked = read_permissions::Published { subject, reply, header, body: payload };
-        if !self.client.may_publish(subject) || self.client.check_request(checked).is_err() {
+        if !self.client.may_publish(subject)
+            || is_reserved_reply(reply)
+            || self.client.check_request(checked).is_err()
+        {
             return false;
         }
         let (account, shared) = (self.client.account(), self.client.shared());
         let origin = Origin { client: Some(shared), ..Origin::client(shared.cid, true) };
-        emit(tools, io, account, &origin, &self.target.subject, reply, header_len);
+        if !is_delivered {
+            emit(tools, io, account, &origin, &self.target.subject, reply, header_len);
+        }
         let certificate = sparkplug::certificate(&self.target.subject);
         let mut what = what;
         if published.retain || certificate == Some(Certificate::Birth) {
@@ -576,9 +604,25 @@ impl Connection {
         if self.trace {
             trace::received(self.shared(), "PUBREL", ack.packet_id);
         }
-        let subject = self.staging_subject(ack.packet_id);
-        let request = api::load_last(STAGED_STREAM, &subject);
-        self.ask(tools, io, RELEASED, ack.packet_id, &request);
+        let is_repeated = self.staged.pubrels.contains(&ack.packet_id);
+        self.staged.pubrels.push(ack.packet_id);
+        if !is_repeated {
+            let subject = self.staging_subject(ack.packet_id);
+            let request = api::load_last(STAGED_STREAM, &subject);
+            self.ask(tools, io, RELEASED, ack.packet_id, &request);
+        }
+    }
+
+    /// Sends a PUBCOMP for each PUBREL with this id.
+    fn complete(&mut self, io: &mut Io<'_>, id: PacketId, reason: u8) {
+        let (was_full, before) = (self.staged.is_full(), self.staged.pubrels.len());
+        self.staged.pubrels.retain(|other| *other != id);
+        for _ in self.staged.pubrels.len()..before {
+            self.acknowledge(io, packet_type::PUBCOMP, id, reason);
+        }
+        if was_full && !self.is_waiting() {
+            io.resume();
+        }
     }
 
     /// Handles a JetStream response that needs a next step.
@@ -605,14 +649,13 @@ impl Connection {
         match (what, answer) {
             (RELEASED, Ok(answer)) => match answer.message {
                 Some(message) => self.release(tools, own, io, id, &message),
-                None => self.acknowledge(io, packet_type::PUBCOMP, id, 0),
+                None => self.complete(io, id, 0),
             },
-            (RELEASED, Err(_)) => {
-                let reason = Reason::PacketIdentifierNotFound as u8;
-                self.acknowledge(io, packet_type::PUBCOMP, id, reason);
+            (RELEASED, Err(failure)) if failure.is(code::NO_MESSAGE) => {
+                self.complete(io, id, Reason::PacketIdentifierNotFound as u8);
             }
             (RELEASED_STORED, Ok(_)) => self.unstage(tools, io, id),
-            (UNSTAGED, _) => self.acknowledge(io, packet_type::PUBCOMP, id, 0),
+            (UNSTAGED, _) => self.complete(io, id, 0),
             // A retransmitted packet is already staged.
             (STAGED, Err(failure)) if failure.is(code::STORE_FAILED) => {
                 self.acknowledge(io, packet_type::PUBREC, id, 0);
@@ -655,6 +698,7 @@ impl Connection {
             extra: Extra { lines: &lines, ..Extra::default() },
             reply: response.as_deref().unwrap_or_default().as_bytes(),
             message_id: Some(format!("{}.{}", hash.unwrap_or_default(), staged.seq)),
+            is_delivered: !self.hub.releases.is_first(self.client.account().id, staged),
         };
         self.staged.released.push((id.get(), staged.seq));
         let released = Lazy(Some(Box::new(Target::of_subject(subject))));
@@ -810,6 +854,7 @@ impl Connection {
             extra,
             reply: reply.as_deref().unwrap_or_default().as_bytes(),
             message_id: None,
+            is_delivered: false,
         };
         let mut own = TrafficBatch::default();
         // Do not request a response: the connection is gone.

@@ -253,7 +253,7 @@ impl MqttReceiver for Receiver {
                 live(session, filter, fanout, stager, sub, origin, message, share)
             }
             Receiver::Consumer(session, filter, consumer) => {
-                let from = Consumed { session, filter, consumer: *consumer };
+                let from = Consumed { session, filter, consumer: *consumer, group: sub.queue() };
                 from.serve(fanout, stager, account, origin, message, share)
             }
             Receiver::Releases(session) => {
@@ -439,6 +439,8 @@ struct Consumed<'a> {
     session: &'a Session,
     filter: &'a Filter,
     consumer: u64,
+    /// The group of a shared subscription.
+    group: Option<&'a [u8]>,
 }
 
 impl Consumed<'_> {
@@ -451,7 +453,7 @@ impl Consumed<'_> {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        let Consumed { session, filter, consumer } = *self;
+        let Consumed { session, filter, consumer, group } = *self;
         let Some(subject) = message.subject.strip_prefix(MESSAGES_PREFIX.as_bytes()) else {
             return true;
         };
@@ -468,9 +470,15 @@ impl Consumed<'_> {
         let Some(info) = AckInfo::parse(message.reply) else { return true };
         let client = &session.client;
         let age = now_millis().saturating_sub(info.timestamp / 1_000_000) / 1000;
+        let is_denied = client.traits().holds_denied()
+            && !client.passes_screen(subject, group.unwrap_or_default());
+        if is_denied && group.is_some() {
+            // Another member may be allowed to take it.
+            return false;
+        }
         let unwanted = qos == QoS::AtMostOnce
             || (filter.reserved && subject.first() == Some(&b'$'))
-            || (client.traits().holds_denied() && !client.passes_screen(subject, b""))
+            || is_denied
             || (filter.has(NO_LOCAL)
                 && message::is_published_by(header, session.hash.to_string().as_bytes()))
             || message::expiry(header).is_some_and(|expiry| expiry <= age);

@@ -66,6 +66,24 @@ pub struct Mqtt5 {
     /// Options of its subscriptions, by filter.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub options: BTreeMap<String, StoredOptions>,
+    /// The QoS of its shared subscriptions, by [`subscription_key`]. A Go server would take them for plain ones in
+    /// [`Record::subs`].
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
+    pub shared: BTreeMap<String, u8>,
+}
+
+impl Mqtt5 {
+    /// Group, filter and QoS of each shared subscription.
+    pub fn shared_subscriptions(&self) -> impl Iterator<Item = (&str, &str, u8)> {
+        self.shared.iter().filter_map(|(key, qos)| {
+            key.split_once(' ').map(|(group, filter)| (group, filter, (*qos).min(2)))
+        })
+    }
+}
+
+/// The name of a subscription in a record. Neither groups nor filters contain blanks.
+pub fn subscription_key(group: Option<&str>, filter: &str) -> String {
+    group.map_or_else(|| filter.to_owned(), |group| format!("{group} {filter}"))
 }
 
 /// Options of a subscription.
@@ -175,11 +193,6 @@ impl Record {
         // Serialising plain structures into memory cannot fail.
         json::to_vec(self).unwrap_or_default()
     }
-
-    /// The sum of `max_ack_pending` over all its consumers.
-    pub fn max_ack_pending_total(&self) -> i64 {
-        self.cons.values().chain(&self.pubrel).map(|consumer| consumer.max_ack_pending).sum()
-    }
 }
 
 #[cfg(test)]
@@ -213,7 +226,10 @@ mod tests {
         assert_eq!(String::from_utf8(record.encode()).unwrap(), expected);
         assert_eq!(Record::decode(expected.as_bytes()).unwrap(), record);
         record.pubrel = Some(SETTINGS.releases(hash));
-        assert_eq!(record.max_ack_pending_total(), 2048);
+        assert_eq!(
+            record.cons.values().chain(&record.pubrel).map(|c| c.max_ack_pending).sum::<i64>(),
+            2048
+        );
         assert_eq!(Record::decode(&record.encode()).unwrap(), record);
     }
 

@@ -8,6 +8,7 @@ use super::connection::{Connection, TIMER_RETAINED, type_of};
 use super::names::{begins_with_wildcard, level_above};
 use super::receiver::{Filter, Receiver, put_retained};
 use super::record::StoredOptions;
+use super::record::subscription_key;
 use super::retained::Retained;
 use super::sessions::{Consumer, Granted, Restored, Subscribe as Wish, Wanted, Work};
 use super::trace;
@@ -89,6 +90,11 @@ impl Parsed {
         };
         let subject = filter_to_subject(topic)?.into_owned();
         Ok(Parsed { subject, group })
+    }
+
+    /// Its name in the session record.
+    fn key(&self) -> String {
+        subscription_key(self.group.as_deref(), &self.subject)
     }
 
     /// Sids and subjects of its subscriptions.
@@ -207,7 +213,8 @@ impl Connection {
             return self.finish_subscribing(io);
         }
         io.pause();
-        if !self.order(Work::Subscribe(Wish { filters: wanted, recorded })) {
+        let receive_maximum = self.peer.as_ref().map_or(u16::MAX, |peer| peer.receive_maximum);
+        if !self.order(Work::Subscribe(Wish { filters: wanted, recorded, receive_maximum })) {
             io.close(true);
         }
     }
@@ -434,20 +441,20 @@ impl Connection {
     /// Restores the subscriptions of a resumed session.
     pub(super) fn restore(&mut self, restored: Vec<Restored>) {
         let mut gone = Vec::new();
-        for Restored { filter: subject, qos, options, consumers } in restored {
+        for Restored { filter: subject, group, qos, options, consumers } in restored {
             self.has_consumers |= !consumers.is_empty();
-            let parsed = Parsed { subject, group: None };
+            let parsed = Parsed { subject, group };
             match self.subscribe_live(&parsed) {
                 Ok((filter, _)) => {
                     let StoredOptions { no_local, retain_as_published, identifier } = options;
                     let qos = QoS::from_number(qos).unwrap_or(QoS::AtMostOnce);
                     filter.set(qos, no_local, retain_as_published, identifier.unwrap_or(0));
                     self.has_no_local |= no_local;
-                    self.subscribe_consumers(&filter, consumers, None);
+                    self.subscribe_consumers(&filter, consumers, parsed.group.as_deref());
                 }
                 Err((_, text)) => {
                     self.shared().error(format_args!("{text}"));
-                    gone.push(parsed.subject);
+                    gone.push(parsed.key());
                 }
             }
         }
@@ -475,9 +482,7 @@ impl Connection {
             };
             let found = self.end_filter(&parsed);
             codes.push(if found { 0 } else { Reason::NoSubscriptionExisted as u8 });
-            if parsed.group.is_none() {
-                filters.push(parsed.subject);
-            }
+            filters.push(parsed.key());
         }
         let packet_id = packet.packet_id;
         let asked = Vec::new();
@@ -500,8 +505,8 @@ impl Connection {
 
     /// Sends UNSUBACK once the session record is updated.
     pub(super) fn unsubscribed(&mut self, io: &mut Io<'_>) {
-        // An unsubscribe ordered by `restore` has no packet to acknowledge.
-        let Some(subscribing) = self.subscribing.take() else { return };
+        // An unsubscribe ordered by `restore` has no packet to acknowledge, and a SUBSCRIBE may be under way by now.
+        let Some(subscribing) = self.subscribing.take_if(|s| s.asked.is_empty()) else { return };
         let version = self.session.as_ref().map_or(Version::V311, |session| session.version);
         let Subscribing { packet_id: id, codes, .. } = *subscribing;
         subscription_ack(io.reply(), packet_type::UNSUBACK, id, version, &codes);

@@ -89,15 +89,17 @@ impl Inflating {
         self.ended
     }
 
-    /// Inflates as much as fits into `out`, and returns the number of bytes written.
+    /// Inflates as much as fits into `out`, and returns the number of bytes written. Reads at most `budget` bytes of
+    /// input, and subtracts them from it.
     ///
     /// # Errors
     /// The message is corrupt or too long. All bytes before the error were returned by earlier calls.
-    pub fn read(&mut self, out: &mut [u8]) -> Result<usize, InflateError> {
+    pub fn read(&mut self, out: &mut [u8], budget: &mut usize) -> Result<usize, InflateError> {
         let Some(inflater) = &mut self.inflater else { return Ok(0) };
         let mut filled = 0;
-        while filled < out.len() && !self.ended && self.error.is_none() {
+        while filled < out.len() && *budget > 0 && !self.ended && self.error.is_none() {
             let input = self.message.get(self.used..).unwrap_or_default();
+            let input = input.get(..*budget).unwrap_or(input);
             let place = out.get_mut(filled..).unwrap_or_default();
             let (before_in, before_out) = (inflater.total_in(), inflater.total_out());
             let result = inflater.decompress(input, place, FlushDecompress::None);
@@ -105,6 +107,7 @@ impl Inflating {
             let written = inflater.total_out() - before_out;
             let good = written.min(self.room);
             self.used += used;
+            *budget = budget.saturating_sub(used);
             self.room -= good;
             filled += usize::try_from(good).unwrap_or(0);
             match result {
@@ -148,7 +151,7 @@ mod tests {
         let mut all = Vec::new();
         while !inflating.is_ended() {
             let mut out = vec![0; piece];
-            let n = inflating.read(&mut out)?;
+            let n = inflating.read(&mut out, &mut 100)?;
             all.extend_from_slice(&out[..n]);
         }
         Ok(all)
@@ -183,5 +186,13 @@ mod tests {
         message.truncate(message.len() / 2);
         assert!(matches!(inflated(&message, 1000, 100), Err(InflateError::Corrupt(_))));
         assert!(matches!(inflated(&[7; 10], 1000, 100), Err(InflateError::Corrupt(_))));
+    }
+
+    #[test]
+    fn empty_blocks_use_up_the_budget() {
+        let mut inflating = Inflating::new([0, 0, 0, 0xff, 0xff].repeat(10_000), 1 << 20);
+        let mut budget = 1000;
+        assert_eq!(inflating.read(&mut [0; 100], &mut budget), Ok(0));
+        assert_eq!((budget, inflating.used), (0, 1000));
     }
 }

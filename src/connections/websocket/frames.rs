@@ -24,6 +24,9 @@ const REFERENCE_BYTES: usize = 1024;
 /// Pongs that may wait for the socket. Beyond that only the last ping is answered, which is all that
 /// RFC 6455 asks for.
 const PONG_BYTES: usize = 4096;
+/// Compressed bytes that are inflated in one turn. Empty deflate blocks cost 3 µs a byte and produce no output, so
+/// the size of the read buffer does not bound the work.
+const INFLATE_BYTES: usize = 2048;
 /// The reference bounds a compressed message by this multiple of the largest payload.
 const MESSAGE_PAYLOADS: u64 = 8;
 const MAX_MESSAGE_BYTES: u64 = 64 * 1024 * 1024;
@@ -192,15 +195,15 @@ impl Frames {
 
     /// Continues decoding the backlog; the first `filled` bytes of `buffer` are already used.
     fn work_off(&mut self, buffer: &mut [u8], mut filled: usize) -> Result<Decoded, String> {
-        let mut ended = false;
+        let (mut ended, mut budget) = (false, INFLATE_BYTES);
         while let Some(mut backlog) = self.backlog.take() {
             let room = buffer.get_mut(filled..).unwrap_or_default();
-            if room.is_empty() {
+            if room.is_empty() || budget == 0 {
                 self.backlog = Some(backlog);
                 break;
             }
             if let Some(inflating) = &mut backlog.inflating {
-                match inflating.read(room) {
+                match inflating.read(room, &mut budget) {
                     Ok(n) => filled += n,
                     Err(error) => return self.fail(error.into(), filled),
                 }

@@ -21,6 +21,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 const CROSSES_WITHIN: Duration = Duration::from_secs(2);
 /// The most routed replies remembered per account; further replies depend on interest alone.
 const MAX_REPLIES: usize = 1 << 16;
+/// A longer reply subject is not remembered either.
+const MAX_REPLY_BYTES: usize = 512;
 
 /// The return route of one reply.
 #[derive(Clone)]
@@ -75,10 +77,11 @@ impl FarReplies {
     fn remember(&self, subject: &[u8], reply: FarReply) {
         let mut replies = self.replies.lock();
         if replies.len() >= MAX_REPLIES {
-            let now = Instant::now();
-            replies.retain(|_, reply| reply.until > now);
-            if replies.len() >= MAX_REPLIES {
-                return;
+            // Most replies take milliseconds. Freeing half of the table keeps this scan rare.
+            let recent = Instant::now() + CROSSES_WITHIN * 7 / 8;
+            replies.retain(|_, reply| reply.until > recent);
+            if replies.len() > MAX_REPLIES / 2 {
+                replies.clear();
             }
         }
         replies.insert(subject.into(), reply);
@@ -99,7 +102,14 @@ impl Account {
     ) -> (&'a [u8], Option<&'a [u8]>) {
         let Some(way) = way_back(reply) else { return (reply, None) };
         let link = to_cluster(way.cluster).or_else(|| from.cloned());
-        if let Some(link) = link {
+        // The route diverts whatever is published on the reply subject, which a restricted leafnode must not do.
+        let is_restricted = |from: &Arc<Link>| {
+            from.hub && from.peer.as_ref().is_some_and(|peer| peer.permissions().is_some())
+        };
+        if let Some(link) = link
+            && reply.len() <= MAX_REPLY_BYTES
+            && !from.is_some_and(is_restricted)
+        {
             let until = Instant::now() + CROSSES_WITHIN;
             self.far.remember(way.subject, FarReply { subject: reply.into(), link, until });
         }

@@ -61,6 +61,10 @@ impl Screen {
     /// to, within the limits of the new permissions.
     pub fn after(before: Option<Box<Screen>>, permissions: Arc<Permissions>) -> Screen {
         let mut screen = Screen::new(permissions);
+        // Other threads deliver while the subscriptions are checked again.
+        if before.as_ref().is_some_and(|before| before.denied.is_some()) {
+            screen.hold_denied();
+        }
         if let Some(before) = before
             && screen.permissions.responses().is_some()
         {
@@ -253,5 +257,13 @@ mod tests {
             assert!(s.passes(b"jobs", b"p"));
             assert!(s.passes(b"jobs", b""));
         }
+    }
+
+    #[test]
+    fn denied_subjects_stay_held_back_when_permissions_are_replaced() {
+        let mut before = screen(None, &[], &["secret"]);
+        before.hold_denied();
+        let permissions = before.permissions().clone();
+        assert!(!Screen::after(Some(Box::new(before)), permissions).passes(b"secret", b""));
     }
 }

@@ -339,6 +339,7 @@ impl ClientShared {
     /// With `checks_reads`, only messages reach it whose subjects it may subscribe to.
     pub fn set_permissions(&self, permissions: Option<&Arc<Permissions>>, checks_reads: bool) {
         let tracks = permissions.is_some_and(|p| p.responses().is_some());
+        let holds = checks_reads || (permissions.is_some() && self.traits().holds_denied());
         {
             let mut screen = self.screen.lock();
             let before = screen.take();
@@ -347,7 +348,7 @@ impl ClientShared {
                 screen.hold_unreadable();
             }
         }
-        self.set_trait(HOLDS_DENIED, checks_reads);
+        self.set_trait(HOLDS_DENIED, holds);
         self.set_trait(TRACKS_REPLIES, tracks);
     }
 

@@ -402,7 +402,7 @@ impl Desk {
         let fetches = fetches(&resolver, &self.orders);
         self.former_fetches = std::mem::replace(&mut self.fetches, fetches);
         self.resolver = resolver;
-        self.subscriptions.clear();
+        self.subscriptions.drain(..).for_each(internal::Interest::end);
         self.subscribe();
         self.watch_directory();
     }

@@ -13,7 +13,9 @@ use crate::connections::mqtt::api::{self, code};
 use crate::connections::mqtt::names::{
     MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED, level_above, staging_prefix,
 };
-use crate::connections::mqtt::record::{MAX_ACK_PENDING_TOTAL, Mqtt5, Record};
+use crate::connections::mqtt::record::{
+    ConsumerSettings, MAX_ACK_PENDING_TOTAL, Mqtt5, Record, subscription_key,
+};
 
 /// The progress of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +34,7 @@ enum Stage {
 struct Needed {
     /// The filter's number; `None` for the consumer of PUBREL packets.
     filter: Option<usize>,
-    /// Its key in the record; empty for shared subscriptions, which are not recorded.
+    /// Its key in the record; empty for shared subscriptions, whose consumers follow from group and filter.
     sid: String,
     config: ConsumerConfig,
     is_new: bool,
@@ -62,6 +64,12 @@ pub(super) struct Flow {
 fn parts(filter: &str) -> Vec<(String, String)> {
     let above = level_above(filter).map(|(sid, subject)| (sid, subject.to_owned()));
     [(filter.to_owned(), filter.to_owned())].into_iter().chain(above).collect()
+}
+
+/// The consumers of the shared subscriptions in a record.
+fn shared_consumers(record: &Record, settings: ConsumerSettings) -> Vec<ConsumerConfig> {
+    let stored = record.mqtt5.shared_subscriptions().filter(|(_, _, qos)| *qos > 0);
+    stored.flat_map(|(group, filter, _)| settings.shared(group, filter)).collect()
 }
 
 impl Flow {
@@ -98,6 +106,11 @@ impl Flow {
             self.retaining.took();
             self.is_ready = true;
         }
+    }
+
+    /// Wakes a flow that waits for its connection to take retained messages, to see whether it still should.
+    pub fn interrupt_retained(&mut self) {
+        self.is_ready |= self.stage == Stage::Retaining;
     }
 
     fn ask(&mut self, hash: IdHash, desk: &mut Desk, purpose: Purpose, request: api::Request) {
@@ -294,7 +307,7 @@ impl Flow {
                     // The will's session has ended, so the will is due now.
                     desk.effect(Effect::Publish(will));
                 }
-                let restored = self.restored();
+                let restored = self.restored(desk.settings.consumers);
                 desk.tell(connection, Outcome::Connected { present: self.present, restored });
                 Step::Done
             }
@@ -311,7 +324,10 @@ impl Flow {
         let mut record = match self.record.take() {
             Some(record) if goes_on(&record) => {
                 self.present = true;
-                for (_, consumer) in record.cons.iter().filter(|(_, c)| c.inactive_threshold > 0) {
+                let shared = shared_consumers(&record, desk.settings.consumers);
+                for consumer in
+                    record.cons.values().chain(&shared).filter(|c| c.inactive_threshold > 0)
+                {
                     // The consumer may have expired while the client was offline.
                     self.need(hash, desk, None, String::new(), consumer.clone(), MESSAGES);
                 }
@@ -354,19 +370,31 @@ impl Flow {
         self.ask(hash, desk, Purpose::Save, request);
     }
 
-    fn restored(&self) -> Vec<Restored> {
+    fn restored(&self, settings: ConsumerSettings) -> Vec<Restored> {
         let Some(record) = &self.record else { return Vec::new() };
         let restore = |(filter, qos): (&String, &u8)| {
             let parts = parts(filter).into_iter();
             let consumers = parts.filter_map(|(sid, _)| record.cons.get(&sid).map(Consumer::of));
             Restored {
                 filter: filter.clone(),
+                group: None,
                 qos: *qos,
                 options: record.mqtt5.options.get(filter).copied().unwrap_or_default(),
                 consumers: consumers.collect(),
             }
         };
-        record.subs.iter().map(restore).collect()
+        let shared = record.mqtt5.shared_subscriptions().map(|(group, filter, qos)| {
+            let consumers = if qos > 0 { settings.shared(group, filter) } else { Vec::new() };
+            let options = record.mqtt5.options.get(&subscription_key(Some(group), filter));
+            Restored {
+                filter: filter.to_owned(),
+                group: Some(group.to_owned()),
+                qos,
+                options: options.copied().unwrap_or_default(),
+                consumers: consumers.iter().map(Consumer::of).collect(),
+            }
+        });
+        record.subs.iter().map(restore).chain(shared).collect()
     }
 
     // ---- SUBSCRIBE ----
@@ -405,7 +433,7 @@ impl Flow {
         }
         match self.stage {
             Stage::Loaded => {
-                self.create_consumers(&subscribe.filters, hash, desk);
+                self.create_consumers(subscribe, hash, desk);
                 self.stage = Stage::Prepared;
                 Step::Goes
             }
@@ -440,13 +468,23 @@ impl Flow {
         }
     }
 
-    fn create_consumers(&mut self, filters: &[Wanted], hash: IdHash, desk: &mut Desk) {
+    fn create_consumers(&mut self, subscribe: &Subscribe, hash: IdHash, desk: &mut Desk) {
         let Some(mut record) = self.record.take() else { return };
+        let filters = &subscribe.filters;
         self.granted = vec![Granted::default(); filters.len()];
         let settings = desk.settings.consumers;
-        let mut total = record.max_ack_pending_total();
+        let max_ack_pending = settings.max_ack_pending.min(subscribe.receive_maximum);
+        let own = ConsumerSettings { max_ack_pending, ..settings };
+        // Every consumer counts with the configured limit, so that a low Receive Maximum buys no more of them.
+        let consumers = record.cons.values().chain(&record.pubrel);
+        let configured = i64::from(settings.max_ack_pending);
+        let counted = |c: &ConsumerConfig| {
+            if max_ack_pending < settings.max_ack_pending { configured } else { c.max_ack_pending }
+        };
+        let mut total: i64 =
+            consumers.chain(&shared_consumers(&record, settings)).map(counted).sum();
         let mut admit = || {
-            let after = total + i64::from(settings.max_ack_pending);
+            let after = total + configured;
             if after > MAX_ACK_PENDING_TOTAL {
                 return Err(format!(
                     "max_ack_pending for all consumers would be {after} which exceeds the limit of \
@@ -464,7 +502,14 @@ impl Flow {
             };
             if let Some(group) = &wanted.group {
                 if wanted.qos > 0 {
-                    for config in settings.shared(group, &wanted.filter) {
+                    let key = subscription_key(Some(group), &wanted.filter);
+                    let is_counted = record.mqtt5.shared.get(&key).is_some_and(|qos| *qos > 0);
+                    let configs = settings.shared(group, &wanted.filter);
+                    if !is_counted && let Err(text) = configs.iter().try_for_each(|_| admit()) {
+                        refuse(self, text);
+                        continue;
+                    }
+                    for config in configs {
                         self.need(hash, desk, Some(at), String::new(), config, MESSAGES);
                     }
                 }
@@ -505,7 +550,7 @@ impl Flow {
                         break;
                     }
                     let names = [desk.name(), desk.name()];
-                    let config = settings.messages(hash, names, &subject);
+                    let config = own.messages(hash, names, &subject);
                     self.need(hash, desk, Some(at), sid, config, MESSAGES);
                 }
             }
@@ -545,20 +590,26 @@ impl Flow {
                 if !sid.is_empty() {
                     record.cons.insert(sid, config);
                 }
-            } else if is_new && refused.is_none() {
+            } else if is_new && refused.is_none() && !sid.is_empty() {
                 // The filter's other consumer was refused.
                 let request = api::delete_consumer(MESSAGES, &config.durable_name);
                 self.ask(hash, desk, Purpose::Nothing, request);
             }
         }
         for (wanted, granted) in filters.iter().zip(&self.granted) {
-            if granted.refused.is_none() && wanted.group.is_none() {
-                record.subs.insert(wanted.filter.clone(), wanted.qos);
+            if granted.refused.is_none() {
+                let key = subscription_key(wanted.group.as_deref(), &wanted.filter);
                 if wanted.options == Default::default() {
-                    record.mqtt5.options.remove(&wanted.filter);
+                    record.mqtt5.options.remove(&key);
                 } else {
-                    record.mqtt5.options.insert(wanted.filter.clone(), wanted.options);
+                    record.mqtt5.options.insert(key.clone(), wanted.options);
                 }
+                let all = if wanted.group.is_some() {
+                    &mut record.mqtt5.shared
+                } else {
+                    &mut record.subs
+                };
+                all.insert(key, wanted.qos);
             }
         }
         let changed = record != before;
@@ -568,8 +619,9 @@ impl Flow {
 
     fn retain(&mut self, hash: IdHash, session: &mut Session, desk: &mut Desk) -> Step {
         let connection = self.job.connection;
-        if session.connection != Some(connection) {
-            // The connection has lost the session, so stop loading retained messages.
+        let is_taken_over = session.jobs.iter().any(|job| matches!(job.work, Task::Connect(_)));
+        if session.connection != Some(connection) || is_taken_over {
+            // The connection has lost the session or is about to, so stop loading retained messages.
             self.retaining = Retaining::default();
             return if self.open == 0 { Step::Done } else { Step::Goes };
         }
@@ -608,7 +660,8 @@ impl Flow {
             && let Some(mut record) = self.record.take()
         {
             for filter in filters {
-                self.found.push(record.subs.remove(filter).is_some());
+                let qos = record.subs.remove(filter).or_else(|| record.mqtt5.shared.remove(filter));
+                self.found.push(qos.is_some());
                 record.mqtt5.options.remove(filter);
                 for (sid, _) in parts(filter) {
                     if let Some(consumer) = record.cons.remove(&sid) {

@@ -108,6 +108,8 @@ pub struct Subscribe {
     pub filters: Vec<Wanted>,
     /// Whether the record must be updated. It need not be if the session ends with its connection and has no consumers.
     pub recorded: bool,
+    /// Unacknowledged messages that the client takes. Its new consumers deliver no more than that.
+    pub receive_maximum: u16,
 }
 
 /// A filter of a SUBSCRIBE, as a subject.
@@ -199,6 +201,8 @@ pub enum Outcome {
 pub struct Restored {
     /// The filter.
     pub filter: String,
+    /// The group of a shared subscription.
+    pub group: Option<String>,
     /// 0, 1 or 2.
     pub qos: u8,
     /// Options of MQTT 5.
@@ -275,6 +279,8 @@ struct Session {
     /// A new connection waits for this one to leave.
     evicting: Option<u64>,
     will: Option<Vec<Prepared>>,
+    /// When `will` is due. Timers of earlier wills are not cancelled.
+    will_due: u64,
     jobs: VecDeque<Job>,
     flow: Option<Box<Flow>>,
 }
@@ -396,6 +402,9 @@ impl Sessions {
             Work::Leave(leave) => return self.leave(hash, connection, Box::new(leave)),
         };
         let session = self.sessions.entry(hash).or_default();
+        if matches!(task, Task::Connect(_)) {
+            session.interrupt_retained();
+        }
         session.jobs.push_back(Job { connection, work: task });
         self.advance(hash);
     }
@@ -419,7 +428,8 @@ impl Sessions {
         let Some(session) = self.sessions.get_mut(&hash) else { return };
         if session.evicting == Some(connection) {
             // The new connection decides what becomes of the session.
-            session.will = leave.will.map(|will| will.messages);
+            self.due
+                .extend(session.delay_will(&leave, self.desk.now).map(|at| (at, Due::Will(hash))));
             session.evicted();
         } else if session.connection == Some(connection) {
             self.flappers.remove(&hash);
@@ -436,10 +446,8 @@ impl Sessions {
         let now = self.desk.now;
         let Some(session) = self.sessions.get_mut(&hash) else { return };
         session.connection = None;
-        if let Some(will) = &leave.will {
-            session.will = Some(will.messages.clone());
-            self.due.insert((now + will.after_ms, Due::Will(hash)));
-        }
+        session.interrupt_retained();
+        self.due.extend(session.delay_will(leave, now).map(|at| (at, Due::Will(hash))));
         let work = if leave.ends {
             Task::End { has_consumers: leave.has_consumers, has_staged: leave.has_staged }
         } else if let Some(expiry) = leave.expiry {
@@ -508,6 +516,7 @@ impl Sessions {
             return;
         }
         if let Some(old) = session.connection.take() {
+            session.interrupt_retained();
             self.flappers.insert(hash, now);
             let text = "Closing because a remote connection has started with the same client ID";
             self.desk.effect(Effect::Expel(old, Some(text.to_owned())));
@@ -544,7 +553,8 @@ impl Sessions {
                 self.advance(hash);
             }
             Due::Will(hash) => {
-                if let Some(will) = self.sessions.get_mut(&hash).and_then(|s| s.will.take()) {
+                let session = self.sessions.get_mut(&hash).filter(|s| s.will_due <= self.desk.now);
+                if let Some(will) = session.and_then(|session| session.will.take()) {
                     self.desk.effect(Effect::Publish(will));
                 }
                 self.advance(hash);
@@ -646,6 +656,22 @@ impl Session {
         let connects =
             |job: &Job| job.connection == connection && matches!(job.work, Task::Connect(_));
         self.flow.as_ref().is_some_and(|flow| connects(&flow.job)) || self.jobs.iter().any(connects)
+    }
+
+    /// Keeps the delayed will of a connection that has left, and returns when it is due: after its delay, or when
+    /// the session expires.
+    fn delay_will(&mut self, leave: &Leave, now: u64) -> Option<u64> {
+        let will = leave.will.as_ref()?;
+        let lifetime = leave.expiry.map_or(u64::MAX, |seconds| u64::from(seconds) * 1000);
+        self.will = Some(will.messages.clone());
+        self.will_due = now.saturating_add(will.after_ms.min(lifetime));
+        Some(self.will_due)
+    }
+
+    fn interrupt_retained(&mut self) {
+        if let Some(flow) = &mut self.flow {
+            flow.interrupt_retained();
+        }
     }
 
     /// Resumes the waiting flow after the old connection has left or the wait has timed out.

@@ -139,13 +139,19 @@ impl Sessions {
             Some(text) => {
                 // The next client tries again.
                 self.streams = Streams::Unknown;
-                for (_, session) in self.sessions.drain() {
-                    for job in session.jobs {
-                        if let Task::Connect(_) = job.work {
+                for session in self.sessions.values_mut() {
+                    let running = session.flow.take().map(|flow| flow.job);
+                    for job in running.into_iter().chain(session.jobs.drain(..)) {
+                        if let Task::Connect(_) | Task::Subscribe(_) | Task::Unsubscribe(_) =
+                            job.work
+                        {
                             self.desk.tell(job.connection, Outcome::Failed(text.clone()));
                         }
                     }
+                    session.evicting = None;
                 }
+                self.sessions
+                    .retain(|_, session| session.connection.is_some() || session.will.is_some());
             }
         }
     }

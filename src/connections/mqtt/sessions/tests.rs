@@ -249,7 +249,8 @@ impl World {
             retained: true,
             group: None,
         });
-        let subscribe = Subscribe { filters: filters.collect(), recorded: true };
+        let subscribe =
+            Subscribe { filters: filters.collect(), recorded: true, receive_maximum: u16::MAX };
         self.order(connection, client_id, Work::Subscribe(subscribe));
     }
 
@@ -615,4 +616,59 @@ fn what_older_servers_have_left_is_taken_over_before_clients_are_served() {
     assert!(world.log.iter().any(|line| line.contains("$MQTT_sess_ivan")), "{:?}", world.log);
     let retained: Vec<&String> = world.streams.messages["$MQTT_rmsgs"].keys().collect();
     assert_eq!(retained, ["$MQTT.rmsgs.a", "$MQTT.rmsgs.b"]);
+}
+
+#[test]
+fn a_client_that_takes_no_retained_messages_does_not_block_its_successor() {
+    for leaves in [true, false] {
+        let mut world = World::new();
+        // Only the client `sub` takes retained messages.
+        world.connect(1, "slow", false);
+        for n in 0..40 {
+            let header = b"NATS/1.0\r\nNmqtt-RFlags:1\r\n\r\n";
+            world.streams.store(&format!("$MQTT.rmsgs.a.{n}"), header, &vec![b'x'; 40_000]);
+        }
+        world.subscribe(1, "slow", &[("a.*", 0)]);
+        assert!(matches!(world.last(), Outcome::Retained { done: false, .. }));
+        if !leaves {
+            world.connect(2, "slow", false);
+            assert_eq!(world.expelled, [1]);
+        }
+        world.leave(1, "slow", Leave::default());
+        if leaves {
+            world.connect(2, "slow", false);
+        }
+        assert!(world.present().0);
+    }
+}
+
+#[test]
+fn a_will_is_due_after_its_own_delay_or_when_the_session_expires() {
+    let mut world = World::new();
+    let mut leave_after = |connection, after_ms, wait_ms| {
+        let connect =
+            Connect { client_id: "v5".into(), start_clean: false, ends: false, expiry: Some(10) };
+        world.order(connection, "v5", Work::Connect(connect));
+        let will = Prepared { subject: "will".into(), header: Vec::new(), payload: Vec::new() };
+        let will = Some(DelayedWill { after_ms, messages: vec![will] });
+        world.leave(connection, "v5", Leave { expiry: Some(10), will, ..Leave::default() });
+        world.pass(wait_ms);
+        world.published.len()
+    };
+    assert_eq!(leave_after(1, 5_000, 4_000), 0);
+    assert_eq!(leave_after(2, 5_000, 4_000), 0, "the timer of the first will has passed");
+    assert_eq!(leave_after(3, 60_000, 10_000), 1);
+}
+
+#[test]
+fn a_connected_client_is_answered_when_the_streams_cannot_be_looked_up() {
+    let mut world = World::new();
+    world.connect(1, "sub", false);
+    world.streams.messages.clear();
+    world.streams.refuses = Some("STREAM.INFO");
+    for _ in 0..2 {
+        world.told();
+        world.subscribe(1, "sub", &[("foo", 1)]);
+        assert!(matches!(world.last(), Outcome::Failed(_)));
+    }
 }
