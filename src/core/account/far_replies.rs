@@ -102,14 +102,7 @@ impl Account {
     ) -> (&'a [u8], Option<&'a [u8]>) {
         let Some(way) = way_back(reply) else { return (reply, None) };
         let link = to_cluster(way.cluster).or_else(|| from.cloned());
-        // The route diverts whatever is published on the reply subject, which a restricted leafnode must not do.
-        let is_restricted = |from: &Arc<Link>| {
-            from.hub && from.peer.as_ref().is_some_and(|peer| peer.permissions().is_some())
-        };
-        if let Some(link) = link
-            && reply.len() <= MAX_REPLY_BYTES
-            && !from.is_some_and(is_restricted)
-        {
+        if let Some(link) = link.filter(|_| reply.len() <= MAX_REPLY_BYTES) {
             let until = Instant::now() + CROSSES_WITHIN;
             self.far.remember(way.subject, FarReply { subject: reply.into(), link, until });
         }

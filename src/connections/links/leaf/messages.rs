@@ -85,8 +85,14 @@ impl Leaf {
         };
         let server = &self.common.server;
         let from = Some(&in_use.link);
-        let (reply, far_reply) =
-            in_use.account.take_far_reply(|hash| server.gateway_to(hash), reply, from);
+        // A remembered route diverts whatever is published on the reply subject, so a spoke needs all rights to it.
+        let is_foreign = |subject: &[u8]| {
+            !in_use.rules.taken.allow_message(subject) || !in_use.rules.out.allow_message(subject)
+        };
+        let (reply, far_reply) = match way_back(reply) {
+            Some(way) if in_use.link.hub && is_foreign(way.subject) => (way.subject, None),
+            _ => in_use.account.take_far_reply(|hash| server.gateway_to(hash), reply, from),
+        };
         let mut mapped = Vec::new();
         let change = match &in_use.mappings {
             Some(mappings) if route.is_none() => {
