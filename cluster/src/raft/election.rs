@@ -148,7 +148,9 @@ impl Raft {
             && candidate.repeat_due == Time::MAX
         {
             candidate.repeat_due = now;
-            let own = if self.recovery.is_some() { Vote::Empty } else { Vote::Full };
+            // A member that restarted while it joined must not be elected by another one that joins.
+            let is_empty = self.recovery.is_some() || self.votes_empty();
+            let own = if is_empty { Vote::Empty } else { Vote::Full };
             self.request_votes(now, effects);
             self.count(self.id, own, now, effects);
         }

@@ -304,6 +304,20 @@ fn an_empty_log_votes_so_unless_the_group_is_new() {
 }
 
 #[test]
+fn an_empty_log_does_not_win_with_the_vote_of_one_new_member() {
+    let mut group = Group::of(true);
+    group.add(0, &Recovered { peers: peers(3), ..Recovered::default() }, |_| {});
+    group.wait_for("a candidate", |group| group.raft(0).state() == State::Candidate);
+    group.run(Duration::from_millis(30));
+    let term = group.raft(0).hard_state().term;
+    for (voter, state) in [(B, State::Candidate), (C, State::Leader)] {
+        let response = VoteResponse { term, voter: id(voter), granted: true, empty: false };
+        group.step(0, Input::Message(Incoming::VoteResponse(response)));
+        assert_eq!(group.raft(0).state(), state);
+    }
+}
+
+#[test]
 fn who_joins_a_group_campaigns_only_with_something_in_its_log() {
     let mut group = Group::of(true);
     group.add(0, &Recovered::nothing(peers(3), false), |config| config.joining = true);
