@@ -28,7 +28,7 @@ use crate::core::delivery::{Fanout, Kind, Message, Origin};
 use crate::core::peers::filter::{self, Filter};
 use crate::core::peers::link::{Link, Shown};
 use cluster::links::compression::Mode;
-use cluster::links::gateways::replies::HASH_LENGTH;
+use cluster::links::gateways::replies::{HASH_LENGTH, way_back};
 use cluster::links::interest::RouteTeller;
 use cluster::links::permissions::Permissions;
 use cluster::links::routes::{Order, Place, Registration};
@@ -567,12 +567,15 @@ impl Route {
 
 /// The reply and the subject to show, where a reply has both (spec 05 §4.3).
 pub fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
-    if !reply.starts_with(b"$JS.ACK.") {
+    // Behind a gateway, the reply of a consumer that is new has the way back in front.
+    let ack = way_back(reply).map_or(reply, |far| far.subject);
+    if !ack.starts_with(b"$JS.ACK.") {
         return None;
     }
-    let at = memchr::memchr_iter(b'@', reply).find(|at| {
-        reply.get(..*at).is_some_and(|before| memchr::memchr_iter(b'.', before).count() >= 8)
+    let at = memchr::memchr_iter(b'@', ack).find(|at| {
+        ack.get(..*at).is_some_and(|before| memchr::memchr_iter(b'.', before).count() >= 8)
     })?;
+    let at = reply.len() - ack.len() + at;
     let (before, shown) = (reply.get(..at)?, reply.get(at + 1..)?);
     (!shown.is_empty()).then_some((before, shown))
 }
@@ -601,6 +604,8 @@ mod tests {
         };
         assert_eq!(shown(&format!("{ack}@a@b")), Some((ack.len(), b"a@b".to_vec())));
         assert_eq!(shown("$JS.ACK.S@x.C.1.2.3.4.5@foo"), Some((ack.len() + 2, b"foo".to_vec())));
+        let far = format!("_GR_.aaaaaa.bbbbbb.{ack}");
+        assert_eq!(shown(&format!("{far}@foo")), Some((far.len(), b"foo".to_vec())));
         for plain in [ack, "$JS.ACK.S@x.C.1.2.3.4.5", "inbox.a.b.c.d.e.f.g.h@foo", ""] {
             assert_eq!(shown(plain), None, "{plain}");
         }

@@ -14,10 +14,14 @@ use parking_lot::Mutex;
 use parser::encode::Decimal;
 use parser::headers;
 use parser::link::encode::{message_head, reply_and_queues};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
+
+/// For each local account that has had a leafnode connection to a hub, its name on the hub.
+pub type HubAccounts = Arc<Mutex<BTreeMap<String, String>>>;
 
 /// What monitoring shows of a connection, and nobody else looks at.
 pub struct Shown {
@@ -33,6 +37,8 @@ pub struct Shown {
     pub cluster: String,
     /// The account at the other end of a leafnode connection.
     pub remote_account: String,
+    /// Set on the system account's connection to a hub, which carries the JetStream requests of all accounts.
+    pub hub_accounts: Option<HubAccounts>,
     /// The other side has connected.
     pub accepted: bool,
     /// A leafnode that is told of nothing but subscriptions of this server.
@@ -65,6 +71,7 @@ impl Shown {
             account: String::new(),
             cluster: String::new(),
             remote_account: String::new(),
+            hub_accounts: None,
             accepted: false,
             isolated: false,
             start: SystemTime::now(),
@@ -161,7 +168,7 @@ impl Link {
         }
     }
 
-    /// A request whose `Nats-Request-Info` names the account of this leafnode connection, with the name that
+    /// A request whose `Nats-Request-Info` names a local account, with the name that
     /// the account has on the hub (spec 05 §4.3); nothing for other messages.
     fn with_remote_account(
         &self,
@@ -169,18 +176,23 @@ impl Link {
         message: &Message<'_>,
     ) -> Option<OwnedMessage> {
         const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
-        let remote = &self.shown.remote_account;
-        if self.shown.accepted
-            || message.reply.is_empty()
-            || remote.is_empty()
-            || *remote == account.name
-        {
+        let Shown { remote_account, hub_accounts, accepted, .. } = &self.shown;
+        let is_renamed = !remote_account.is_empty() && *remote_account != account.name;
+        if *accepted || message.reply.is_empty() || !(is_renamed || hub_accounts.is_some()) {
             return None;
         }
         let (header, rest) = message.payload_crlf.split_at_checked(message.header_len)?;
         let mut info: serde_json::Value =
             serde_json::from_slice(headers::get(header, REQUEST_INFO)?).ok()?;
-        *info.get_mut("acc").filter(|named| **named == *account.name)? = remote.as_str().into();
+        let named = info.get_mut("acc")?;
+        let remote = match named.as_str()? {
+            own if own == account.name => remote_account.clone(),
+            other => hub_accounts.as_ref()?.lock().get(other)?.clone(),
+        };
+        if remote.is_empty() || *named == *remote {
+            return None;
+        }
+        *named = remote.into();
         let header = headers::replace(header, REQUEST_INFO, info.to_string().as_bytes());
         Some(OwnedMessage::with_rest(&header, rest))
     }
@@ -209,8 +221,23 @@ impl Link {
             && let Some(renamed) = self.with_remote_account(account, message)
         {
             let message = Message { far_reply: message.far_reply, ..renamed.instead_of(message) };
-            return self.send(stager, account, origin, &message, queues, &mut || renamed.payload());
+            return self
+                .stage(stager, account, origin, &message, queues, &mut || renamed.payload());
         }
+        self.stage(stager, account, origin, message, queues, share)
+    }
+
+    /// Does the work of [`Link::send`] for a message that is to go out as it is.
+    fn stage(
+        &self,
+        stager: &mut Stager,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        queues: &[&[u8]],
+        share: Share<'_>,
+    ) -> Option<usize> {
+        let subject = message.routed_by();
         if let Some(answers) = &self.answers
             && !message.reply.is_empty()
         {

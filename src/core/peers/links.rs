@@ -1,38 +1,51 @@
 //! The connections to other servers, for whoever shows or counts them.
 
 use crate::core::delivery::Kind;
-use crate::core::peers::link::Link;
+use crate::core::peers::link::{HubAccounts, Link};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Those that are in use, by id.
 #[derive(Default)]
-pub struct Links(Mutex<BTreeMap<u64, Arc<Link>>>);
+pub struct Links {
+    in_use: Mutex<BTreeMap<u64, Arc<Link>>>,
+    /// See [`HubAccounts`].
+    pub hub_accounts: HubAccounts,
+}
 
 impl Links {
     /// A connection is in use now.
     pub fn add(&self, link: Arc<Link>) {
-        self.0.lock().insert(link.id, link);
+        self.in_use.lock().insert(link.id, link);
     }
 
     /// It has ended.
     pub fn remove(&self, id: u64) {
-        self.0.lock().remove(&id);
+        self.in_use.lock().remove(&id);
     }
 
     /// All of a kind, by id.
     pub fn of_kind(&self, kind: Kind) -> Vec<Arc<Link>> {
-        self.0.lock().values().filter(|link| link.kind == kind).cloned().collect()
+        self.in_use.lock().values().filter(|link| link.kind == kind).cloned().collect()
+    }
+
+    /// The clusters that this server has dialled a gateway of, the one with the shortest round trip first.
+    pub fn nearest_clusters(&self) -> Vec<String> {
+        let mut gateways = self.of_kind(Kind::Gateway);
+        gateways.retain(|link| !link.shown.accepted);
+        // Other threads update the round trips during the sort.
+        gateways.sort_by_cached_key(|link| link.shown.distance());
+        gateways.iter().map(|link| link.shown.cluster.clone()).collect()
     }
 
     /// How many there are of a kind.
     pub fn count(&self, kind: Kind) -> usize {
-        self.0.lock().values().filter(|link| link.kind == kind).count()
+        self.in_use.lock().values().filter(|link| link.kind == kind).count()
     }
 
     /// The one with that id.
     pub fn get(&self, id: u64) -> Option<Arc<Link>> {
-        self.0.lock().get(&id).cloned()
+        self.in_use.lock().get(&id).cloned()
     }
 }

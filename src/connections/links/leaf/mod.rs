@@ -480,6 +480,10 @@ impl Leaf {
         let server = self.common.server.clone();
         let Bound { account, mut rules, hub, .. } = bound;
         self.join_or_separate_jetstream(&mut rules, &account, domain);
+        let hub_accounts = self.dialed.is_some().then(|| server.links.hub_accounts.clone());
+        if let Some(names) = &hub_accounts {
+            names.lock().insert(account.name.clone(), bound.remote_account.clone());
+        }
         let link = Arc::new(Link {
             kind: Kind::Leaf,
             id: self.common.id,
@@ -499,6 +503,7 @@ impl Leaf {
             shown: Shown {
                 account: account.name.clone(),
                 remote_account: bound.remote_account,
+                hub_accounts: hub_accounts.filter(|_| server.is_system_account(&account)),
                 accepted: self.dialed.is_none(),
                 isolated: bound.isolated,
                 tls: self.common.secured.clone(),
