@@ -72,9 +72,6 @@ const FLAG_JETSTREAM: u64 = 1;
 /// Snapshots of streams in binary form are understood.
 const FLAG_BINARY_SNAPSHOT: u64 = 2;
 
-/// Assets of an account may be replicated in the account itself.
-const FLAG_ACCOUNT_NRG: u64 = 4;
-
 impl ServerInfo {
     /// The block of message number `seq`.
     pub fn stamp(server: &ServerCore, seq: u64) -> ServerInfo {
@@ -95,11 +92,9 @@ impl ServerInfo {
             metadata: options.server_metadata.clone(),
             feature_flags: feature_flags(&options),
             jetstream,
-            flags: if jetstream {
-                FLAG_JETSTREAM | FLAG_BINARY_SNAPSHOT | FLAG_ACCOUNT_NRG
-            } else {
-                0
-            },
+            // Not the flag 4: Go peers would move the groups of an account with `cluster_traffic: owner` into
+            // that account, where this server does not listen (spec 08a §2).
+            flags: if jetstream { FLAG_JETSTREAM | FLAG_BINARY_SNAPSHOT } else { 0 },
             seq,
             time: Time::utc(SystemTime::now()),
         }

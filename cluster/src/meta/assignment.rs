@@ -20,6 +20,8 @@ pub struct Requester {
     pub service: String,
     /// The cluster of the connection's server.
     pub cluster: String,
+    /// The other clusters, the nearest to that server first.
+    pub alternates: Vec<String>,
     pub(crate) unknown: Unknown,
 }
 
@@ -38,6 +40,7 @@ impl Requester {
             account: fields.take("acc")?,
             service: fields.take("svc")?,
             cluster: fields.take("cluster")?,
+            alternates: fields.take("alts")?,
             unknown: fields.rest(),
         })
     }
@@ -59,7 +62,7 @@ impl Requester {
             .unless_default("svc", &self.service)
             .unless_default("cluster", &self.cluster);
         if detail == Detail::Proposal {
-            object.rest(&self.unknown);
+            object.unless_default("alts", &self.alternates).rest(&self.unknown);
         }
         object.end()
     }

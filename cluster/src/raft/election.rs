@@ -109,6 +109,13 @@ impl Raft {
         Ok(evicted)
     }
 
+    /// Lets this member campaign before it has applied all that is committed, until the group has a leader. For a
+    /// group that has long been without one: the member may need a leader to go on applying, while its log is the
+    /// only one that can win.
+    pub fn campaign_unapplied(&mut self) {
+        self.campaigns_unapplied = self.leader().is_none();
+    }
+
     /// The election timer is over.
     pub(super) fn campaign_if_allowed(&mut self, now: Time, effects: &mut Effects) {
         // Who is being removed may be the only one that has the entry which says so. Then nobody
@@ -116,7 +123,7 @@ impl Raft {
         // Its own vote does not count. The reference waits for ever.
         let outside = !self.members.contains(self.id)
             && !self.members.at(self.commit).peers.contains(&self.id);
-        if self.observer || self.applied < self.commit {
+        if self.observer || (self.applied < self.commit && !self.campaigns_unapplied) {
             self.election_due = now + self.parameters.campaign_retry;
         } else if outside {
             self.become_follower(now, effects);
@@ -268,6 +275,7 @@ impl Raft {
         let role = std::mem::replace(&mut self.role, Role::Follower(Follower::default()));
         if let Role::Candidate(candidate) = role {
             let voters: Vec<PeerId> = candidate.votes.granted().collect();
+            self.campaigns_unapplied = false;
             effects.events.push(Event::Leader(Some(self.id)));
             self.become_leader(&voters, now, effects);
         }

@@ -55,6 +55,8 @@ pub struct Raft {
     pub(super) election_due: Time,
     /// An observer replicates and votes, but never campaigns.
     pub(super) observer: bool,
+    /// Until it knows a leader, this member campaigns even if it has not applied all that is committed.
+    pub(super) campaigns_unapplied: bool,
     /// An observer only until its log has something.
     joining: bool,
     /// The member is new, so its log is empty for a good reason: its votes are full ones.
@@ -125,6 +127,7 @@ impl Raft {
             role: Role::Follower(Follower::default()),
             election_due: Time::ZERO,
             observer: config.joining,
+            campaigns_unapplied: false,
             joining: config.joining,
             initializing: (config.initializing || config.joining)
                 && recovered.log.last() == Position::START,

@@ -214,6 +214,7 @@ impl Raft {
         if follower.leader() != Some(id) {
             follower.stop_catch_up(effects);
             *follower = Follower::default();
+            self.campaigns_unapplied = false;
             effects.events.push(Event::Leader(Some(id)));
         }
         follower.leader = Some(KnownLeader { id, reply: reply.clone(), heard: now });

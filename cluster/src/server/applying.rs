@@ -326,7 +326,9 @@ impl Cluster {
             Err(error) => (T::default(), Some(error)),
         };
         let kind = Call::Stream { stream: "", call }.response_type();
+        let is_error = error.is_some();
         let json = Response { kind, error, body }.to_json();
+        Self::audit_logged(&asked.client, &asked.subject, &json, is_error, turn);
         self.send_answer(&Bytes::copy_from_slice(asked.reply.as_bytes()), &json, turn);
     }
 }

@@ -29,7 +29,7 @@ const ASK_AGAIN: Time = Time::from_millis(250);
 const SILENT_FOR: Time = Time::from_secs(30);
 /// How often the log says how far a long catch-up is.
 const REPORT_EVERY: Time = Time::from_secs(10);
-/// Bytes that may be under way to one replica, and to all together.
+/// Bytes that may be under way to one replica, and to all together unless the configuration sets that.
 const WINDOW_BYTES: usize = 8 << 20;
 const ALL_WINDOWS_BYTES: usize = 32 << 20;
 /// Bytes that the leader sends, or a replica stores, in one turn.
@@ -378,7 +378,11 @@ impl Cluster {
 
     /// The bytes that may be under way to each replica.
     fn catch_up_window(&self) -> usize {
-        WINDOW_BYTES.min(ALL_WINDOWS_BYTES / self.replication.served.len().max(1))
+        let all = match self.settings.max_catch_up_bytes {
+            0 => ALL_WINDOWS_BYTES,
+            configured => configured,
+        };
+        WINDOW_BYTES.min(all / self.replication.served.len().max(1))
     }
 
     /// Whether [`Cluster::send_catch_ups`] has something to send.

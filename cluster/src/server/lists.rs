@@ -281,7 +281,7 @@ impl Cluster {
         if !self.leads_asset(asset, turn.engine) && !stands_in {
             return None;
         }
-        self.show_asset(asset, "", turn);
+        self.show_asset(asset, None, turn);
         let stream = turn.engine.hosted(&asset.account, &asset.stream)?;
         match &asset.consumer {
             None => turn.engine.listed_stream(stream, turn.now),

@@ -7,7 +7,7 @@
 use super::control::Origin;
 use super::groups::{Groups, News};
 use super::work::Opening;
-use super::{Cluster, Settings, Turn};
+use super::{Cluster, Member, Settings, Turn};
 use crate::meta::Assignments;
 use crate::meta::op::Op;
 use crate::raft::storage::LogOptions;
@@ -36,6 +36,34 @@ const LEADERLESS_AFTER: Time = Time::from_secs(10);
 const SNAPSHOT_DELAY: (Time, Time) = (Time::from_secs(2), Time::from_secs(60));
 /// What each byte of the last snapshot adds to that delay.
 const SNAPSHOT_DELAY_PER_BYTE: Time = Time::from_micros(100);
+
+/// How long the log of the meta group must be before a snapshot replaces it. One threshold that is passed is enough;
+/// without any, a snapshot follows soon after every change. A shutdown always takes one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MetaCompaction {
+    /// `meta_compact`: entries in the log; 0 for no such threshold.
+    pub entries: u64,
+    /// `meta_compact_size`: bytes of the log; 0 for no such threshold.
+    pub bytes: u64,
+}
+
+impl MetaCompaction {
+    fn is_due(self, entries: u64, bytes: u64) -> bool {
+        (self.entries == 0 && self.bytes == 0)
+            || (self.entries > 0 && entries > self.entries)
+            || (self.bytes > 0 && bytes > self.bytes)
+    }
+}
+
+impl Member {
+    /// Sets the thresholds of the meta log after a reload. A single server has no such log.
+    pub fn set_meta_compaction(&mut self, thresholds: MetaCompaction) {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.settings.meta_compaction = thresholds;
+            cluster.meta.snapshot_due = Some(Time::ZERO);
+        }
+    }
+}
 
 /// The meta group as this server sees it.
 pub(super) struct Meta {
@@ -285,7 +313,12 @@ impl Cluster {
             let peer = <[u8; 8]>::try_from(&*entry.data).ok().map(PeerId);
             match (entry.kind, peer) {
                 (EntryKind::Normal, _) => match Op::decode(&entry.data) {
-                    Ok(op) => self.apply_op(op, is_own),
+                    Ok(op) => {
+                        if is_own {
+                            Self::audit_deletion(&op, turn);
+                        }
+                        self.apply_op(op, is_own);
+                    }
                     Err(error) => return self.fail_meta(error.to_string(), turn),
                 },
                 _ if self.meta.assignments.is_recovering() => {}
@@ -348,9 +381,18 @@ impl Cluster {
             let members = self.groups.raft(self.meta.id).map(|raft| raft.committed_members().peers);
             self.meta.is_member = members.is_some_and(|members| members.contains(&self.own));
         }
-        if self.meta.snapshot_due.take_if(|due| *due <= turn.time).is_some() {
+        if self.meta.snapshot_due.take_if(|due| *due <= turn.time).is_some()
+            && self.is_meta_log_long()
+        {
             self.snapshot_meta(turn);
         }
+    }
+
+    fn is_meta_log_long(&self) -> bool {
+        let (raft, log) = (self.groups.raft(self.meta.id), self.groups.log(self.meta.id));
+        let entries =
+            raft.map_or(0, |raft| raft.last().index.0.saturating_sub(raft.log_start().index.0));
+        self.settings.meta_compaction.is_due(entries, log.map_or(0, |log| log.state().bytes))
     }
 
     pub(super) fn snapshot_meta(&mut self, turn: &mut Turn<'_>) {

@@ -45,6 +45,7 @@ mod work;
 
 pub use compaction::Compaction;
 pub use control::{DegradedStream, GroupReport, MetaReport, PeerReport};
+pub use meta::MetaCompaction;
 pub use repair::{RepairCounts, Scrub};
 pub use settings::Settings;
 pub use work::Work;

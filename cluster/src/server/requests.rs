@@ -9,6 +9,7 @@ use super::{Cluster, Turn, relay};
 use crate::meta::assignment::Requester;
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
+use crate::meta::op::Op;
 use crate::raft::Time;
 use bytes::Bytes;
 use jetstream::api::decode::{Object, looks_like_json};
@@ -185,6 +186,10 @@ impl Cluster {
         let mut alternates = self.nodes.clusters();
         alternates.retain(|cluster| cluster != own);
         if !alternates.is_empty() {
+            // Clusters without a gateway connection, such as those of leafnodes, come last.
+            let nearest = turn.out.nearest_clusters();
+            let distance = |cluster: &String| nearest.iter().position(|other| other == cluster);
+            alternates.sort_by_key(|cluster| distance(cluster).unwrap_or(usize::MAX));
             members.insert("alts".to_owned(), alternates.into());
         }
         let info = Value::Object(members);
@@ -354,7 +359,7 @@ impl Cluster {
         if self.is_leaderless_member(asset, turn) {
             if matches!(call, Call::Stream { call: StreamCall::Info, .. }) {
                 // Operators need to see the peers of a stream that has lost its quorum.
-                self.show_asset(asset, &request.client.cluster, turn);
+                self.show_asset(asset, Some(&request.client), turn);
                 return self.pass_on(request, turn);
             }
             return self.refuse(call, request, ErrorKind::ClusterNotAvail.into(), turn);
@@ -410,7 +415,7 @@ impl Cluster {
             }
             Call::Stream { call: StreamCall::Info, .. }
             | Call::Consumer { call: ConsumerCall::Info, .. } => {
-                self.show_asset(asset, &request.client.cluster, turn);
+                self.show_asset(asset, Some(&request.client), turn);
                 self.pass_on(request, turn);
             }
             _ => {
@@ -496,6 +501,38 @@ impl Cluster {
             requester: &RequestInfo(&request.info),
         };
         turn.engine.record_answer(&answered, turn.now, turn.out);
+    }
+
+    /// Counts the response to a request that went through a log, and publishes its audit advisory. The log does not
+    /// carry the request's body.
+    pub(super) fn audit_logged(
+        client: &Requester,
+        subject: &str,
+        response: &[u8],
+        is_error: bool,
+        turn: &mut Turn<'_>,
+    ) {
+        let info = serde_json::from_slice(&client.encode_whole()).unwrap_or_default();
+        let (account, requester) = (client.owner(), &RequestInfo(&info));
+        let answered = Answered { account, subject, request: b"", response, is_error, requester };
+        turn.engine.record_answer(&answered, turn.now, turn.out);
+    }
+
+    /// Audits the deletion of a stream or consumer that a client has asked for, once the meta group has committed it.
+    pub(super) fn audit_deletion(op: &Op, turn: &mut Turn<'_>) {
+        let (client, subject) = match op {
+            Op::RemoveStream(gone) if !gone.reply.is_empty() => (&gone.client, &gone.subject),
+            Op::RemoveConsumer(gone) if !gone.reply.is_empty() => (&gone.client, &gone.subject),
+            _ => return,
+        };
+        if let Some(call) = Call::parse(subject) {
+            let response = Response {
+                kind: call.response_type(),
+                error: None,
+                body: Success { success: true },
+            };
+            Self::audit_logged(client, subject, &response.to_json(), false, turn);
+        }
     }
 
     /// Sends a reply in the system account, if there is a reply subject.

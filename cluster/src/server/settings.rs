@@ -1,5 +1,6 @@
 //! What a server has to know of itself and its cluster.
 
+use super::MetaCompaction;
 use super::{Compaction, Scrub};
 use crate::meta::nodes::Node;
 use crate::meta::placement::Rules;
@@ -34,6 +35,11 @@ pub struct Settings {
     pub raft: Parameters,
     /// When snapshots replace the logs of streams and consumers.
     pub compaction: Compaction,
+    /// When a snapshot replaces the log of the meta group.
+    pub meta_compaction: MetaCompaction,
+    /// `max_outstanding_catchup`: bytes that may be under way to all replicas that catch up from this server; 0 for
+    /// 32 MiB. Each replica may have one message under way, however large.
+    pub max_catch_up_bytes: usize,
     /// How fast replicas are read to find damage.
     pub scrub: Scrub,
 }

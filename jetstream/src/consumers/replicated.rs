@@ -215,6 +215,22 @@ impl Consumer {
         if retention == RetentionPolicy::Limits { Vec::new() } else { gone }
     }
 
+    /// Lets a follower keep the times of the last delivery and acknowledgement, which the state does not have.
+    pub fn note_activity(&mut self, op: &ConsumerOp, now: Timestamp) {
+        match op {
+            _ if !self.is_asleep() => {}
+            ConsumerOp::Delivered { .. } => self.last_delivery = Some(now),
+            ConsumerOp::Acked { .. } => self.last_ack = Some(now),
+            ConsumerOp::Reset(..) => (self.last_delivery, self.last_ack) = (None, None),
+            _ => {}
+        }
+    }
+
+    /// Takes those times over from the consumer that this one replaces when the leadership changes.
+    pub fn inherit_activity(&mut self, before: &Consumer) {
+        (self.last_delivery, self.last_ack) = (before.last_delivery, before.last_ack);
+    }
+
     /// Whether the state that was agreed on needs a message.
     pub(super) fn agreement_needs(&self, sequence: StreamSequence) -> Option<bool> {
         let state = self.agreement.as_ref()?.store.state().ok()?;

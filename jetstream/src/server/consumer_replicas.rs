@@ -10,7 +10,7 @@ use super::{ClientId, ConsumerEntry, JetStream, Level, Outgoing, Outside};
 use crate::config::{AckPolicy, ConsumerConfig, StorageType};
 use crate::consumer::ConsumerStore;
 use crate::consumer::codec;
-use crate::consumers::{AlwaysInterested, ConsumerEffect, ConsumerOp};
+use crate::consumers::{AlwaysInterested, ConsumerEffect, ConsumerInfo, ConsumerOp};
 use crate::error::{StoreError, StoreResult};
 use crate::stream::Stream;
 use crate::time::{DateTime, Timestamp};
@@ -35,6 +35,8 @@ pub(super) struct Unsent {
     committed: u64,
     /// A pull request has come since the followers were last told which ones wait.
     pub has_new_requests: bool,
+    /// The info of a new consumer before its first delivery, for the response to its creation.
+    pub first_info: Option<Box<ConsumerInfo>>,
 }
 
 impl Unsent {
@@ -143,13 +145,21 @@ impl JetStream {
         }
         let messages = self.streams.get_mut(&stream).ok_or(StoreError::Closed)?;
         let mut consumer = found.start(messages.stream.store(), store, &AlwaysInterested)?;
+        let is_new = state.is_none();
         consumer.replicate(state, !leads)?;
         let account = messages.account.clone();
         let Some(entry) = self.consumers.get_mut(&id) else { return Ok(()) };
+        consumer.inherit_activity(&entry.consumer);
         entry.consumer = consumer;
         entry.unsent = leads.then(Box::default);
         self.end_requests(id, &requests, out);
         if leads {
+            let first_info = is_new.then(|| self.consumer_info(id, true, now, out)).flatten();
+            if let Some(unsent) =
+                self.consumers.get_mut(&id).and_then(|entry| entry.unsent.as_mut())
+            {
+                unsent.first_info = first_info.map(Box::new);
+            }
             self.subscribe_consumer(id, out);
             self.watch_delivery(id, now, out);
         } else {
@@ -253,6 +263,7 @@ impl JetStream {
         let (mut acknowledged, mut moved) = (Vec::new(), false);
         for op in ops {
             acknowledged.extend(entry.consumer.apply_agreed(op));
+            entry.consumer.note_activity(op, now);
             moved |= matches!(op, ConsumerOp::Skip(_) | ConsumerOp::Reset(..));
             // A follower that runs the reference may forward the end of a pull request.
             let is_own = !matches!(op, ConsumerOp::Asked(_) | ConsumerOp::Served(_));

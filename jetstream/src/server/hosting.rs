@@ -11,7 +11,7 @@ use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::{ConsumerConfig, StreamConfig};
 use crate::consumer::ConsumerStore;
-use crate::consumers::AlwaysInterested;
+use crate::consumers::{AlwaysInterested, ConsumerInfo};
 use crate::disk::remove_dir_if_exists;
 use crate::error::{StoreError, StoreResult};
 use crate::stream::Action;
@@ -339,7 +339,15 @@ impl JetStream {
             let call = Call::Stream { stream: "", call };
             (call, answer_or_error(&call, Ok(info)).json, Awaited::Stream(id))
         } else {
-            let Some(info) = self.consumer_info(id, true, now, out) else { return };
+            let Some(mut info) = self.consumer_info(id, true, now, out) else { return };
+            // A replicated consumer has begun to deliver by now. Clients count on `num_pending` from before that.
+            let unsent = self.consumers.get_mut(&id).and_then(|entry| entry.unsent.as_mut());
+            if let Some(first) =
+                unsent.and_then(|unsent| unsent.first_info.take()).filter(|_| is_new)
+            {
+                info =
+                    ConsumerInfo { cluster: info.cluster, push_bound: info.push_bound, ..*first };
+            }
             let call = Call::ConsumerCreate { stream: "" };
             let awaited = if is_new { Awaited::Creation(id) } else { Awaited::Consumer(id) };
             (call, answer_or_error(&call, Ok(info)).json, awaited)

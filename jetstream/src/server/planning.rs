@@ -115,7 +115,10 @@ impl JetStream {
         let current = current.map(|(_, config)| config);
         complete_consumer(&mut config, current, stream, &limits, &new_name, pedantic)?;
         if let Some(current) = current {
-            if is_wanted_as_it_is(&mut config, current, action)? {
+            // An update gives a consumer from before API levels its level.
+            let gets_level = action != ConsumerAction::Create
+                && current.metadata.get(api_level::REQUIRED_LEVEL).is_none();
+            if is_wanted_as_it_is(&mut config, current, action)? && !gets_level {
                 return Ok(PlannedConsumer::There(given));
             }
             if stream.retention == RetentionPolicy::WorkQueue {

@@ -426,9 +426,15 @@ impl JetStream {
         });
         self.opened = Opened::default();
         let updated = recovered.and_then(|()| match self.streams.get_mut(&id) {
-            Some(entry) if meta.config != config || has_other_time => {
+            Some(entry) if meta.config != config => {
                 entry.stream.update_config(config, now).map_err(failed)
             }
+            // Only the files change, so there is no advisory of an update.
+            Some(entry) if has_other_time => entry
+                .stream
+                .store()
+                .update_config(config, now)
+                .map_err(|error| failed(error.to_string())),
             _ => Ok(()),
         });
         if let Err(error) = updated {

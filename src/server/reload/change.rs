@@ -35,6 +35,7 @@ pub enum Change {
     JetStreamMaxMemory,
     JetStreamMaxStore,
     JetStreamDefaultMaxConsumers,
+    JetStreamMetaCompaction,
     Mqtt,
     ProfBlockRate,
     PidFile,
@@ -142,6 +143,12 @@ impl Change {
             Change::JetStreamDefaultMaxConsumers => {
                 let limit = &o.jetstream.limits.default_max_consumers;
                 setting("JetStream default_max_consumers", limit)
+            }
+            Change::JetStreamMetaCompaction => {
+                return vec![
+                    setting("JetStream meta_compact", &o.jetstream.meta_compact),
+                    setting("JetStream meta_compact_size", &o.jetstream.meta_compact_size),
+                ];
             }
             Change::ProfBlockRate => setting("prof_block_rate", &o.prof_block_rate),
             Change::PidFile if o.pid_file.is_empty() => return Vec::new(),

@@ -386,6 +386,9 @@ fn jetstream(
         return Err(refused("JetStreamCipher", old, new));
     }
     fixed("JetStreamUniqueTag", &was.unique_tag, &is.unique_tag)?;
+    if (was.meta_compact, was.meta_compact_size) != (is.meta_compact, is.meta_compact_size) {
+        changes.push(Change::JetStreamMetaCompaction);
+    }
     let consumers = is.limits.default_max_consumers;
     if was.limits.default_max_consumers != consumers {
         changes.push(Change::JetStreamDefaultMaxConsumers);
@@ -745,7 +748,7 @@ mod tests {
         old.jetstream.enabled = true;
         let mut new = old.clone();
         new.jetstream.meta_compact = 100;
-        assert!(compare(&old, &new, running).is_ok());
+        assert!(compare(&old, &new, running).unwrap().contains(&Change::JetStreamMetaCompaction));
         new.jetstream.limits.max_batch_messages = 200;
         let refusal = compare(&old, &new, running).expect_err("batches would be dropped");
         assert!(

@@ -310,6 +310,9 @@ fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
             }
         }
         Change::Accounts => crate::services::jetstream::follow_accounts(server),
+        Change::JetStreamMetaCompaction => {
+            crate::services::jetstream::follow_meta_compaction(server, &new.jetstream)
+        }
         Change::JetStreamDefaultMaxConsumers => {
             if let Some(jetstream) = server.jetstream() {
                 jetstream.usage().set_max_consumers(new.jetstream.limits.default_max_consumers);

@@ -332,6 +332,10 @@ impl Outside for Driver<'_> {
             && server.fetch_account_then(account.to_owned(), Box::new(|_| {}))
     }
 
+    fn nearest_clusters(&self) -> Vec<String> {
+        self.publisher.server().links.nearest_clusters()
+    }
+
     fn limit_rate(&mut self, account: &str, stream: &str, config: Option<&StreamConfig>) {
         let Some(account) = self.publisher.server().account(account) else { return };
         let (subjects, limit) = config

@@ -15,9 +15,10 @@ mod store_lock;
 pub mod survey;
 mod worker;
 
-pub(crate) use settings::facts;
 pub use settings::{StartError, check as check_options};
+pub(crate) use settings::{facts, report_cluster_traffic};
 
+use crate::base::config::options::jetstream::JetStreamOptions;
 use crate::base::histogram::{Histogram, Snapshot};
 use crate::base::nkey::{self, KeyType};
 use crate::connections::server::HubEvent;
@@ -272,6 +273,15 @@ pub fn follow_accounts(server: &ServerServices) {
     }) {
         let _ = is_done.recv_timeout(ANSWER_TIMEOUT);
     }
+}
+
+/// Gives the meta group the thresholds of a reloaded configuration.
+pub fn follow_meta_compaction(server: &ServerServices, options: &JetStreamOptions) {
+    let (Some(handle), thresholds) = (server.jetstream(), settings::meta_compaction(options))
+    else {
+        return;
+    };
+    handle.ask(move |member, _, _| member.set_meta_compaction(thresholds));
 }
 
 /// Has the claims of accounts fetched that something is stored for, so that their streams are there

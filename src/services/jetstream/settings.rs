@@ -7,7 +7,7 @@ use crate::base::process::version::VERSION;
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::server::ServerCore;
 use cluster::meta::placement::Rules;
-use cluster::server::Settings as ClusterSettings;
+use cluster::server::{MetaCompaction, Settings as ClusterSettings};
 use jetstream::api::responses::AccountLimits;
 use jetstream::consumers::AckFormat;
 use jetstream::filestore::encryption::Cipher;
@@ -140,8 +140,25 @@ pub(super) fn of_cluster(server: &ServerCore, options: &Options) -> Option<Clust
             unique_tag: options.jetstream.unique_tag.clone(),
             max_ha_assets: usize::try_from(options.jetstream.limits.max_ha_assets).unwrap_or(0),
         },
+        meta_compaction: meta_compaction(&options.jetstream),
+        max_catch_up_bytes: usize::try_from(options.jetstream.max_catchup).unwrap_or(0),
         ..ClusterSettings::default()
     })
+}
+
+pub(super) fn meta_compaction(o: &JetStreamOptions) -> MetaCompaction {
+    MetaCompaction { entries: o.meta_compact, bytes: o.meta_compact_size }
+}
+
+/// Logs that an account asks for `cluster_traffic: owner`. The server goes on: the account's streams work, and
+/// their replication uses the system account, also on Go peers.
+pub(crate) fn report_cluster_traffic(server: &ServerCore, options: &Options, account: &str) {
+    if options.jetstream.enabled && is_clustered(options) {
+        server.log.errorf(format_args!(
+            "JetStream `cluster_traffic: owner` of account {account:?} is not supported: \
+             its replication uses the system account"
+        ));
+    }
 }
 
 /// The size of a new meta group: one server for each configured route, and for each URL of another
@@ -325,6 +342,9 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountFac
             Some(everybody(AccountLimits::UNLIMITED))
         } else {
             let found = configured.iter().find(|a| a.name == account.name);
+            if found.is_some_and(|a| a.owns_cluster_traffic) {
+                report_cluster_traffic(server, options, &account.name);
+            }
             found.and_then(|a| a.jetstream.as_ref()).map(|l| {
                 everybody(AccountLimits {
                     max_memory: l.max_memory,

@@ -1,6 +1,6 @@
 //! Requests about the cluster itself, which the system account makes (spec 08b §11.3, §12; spec 10a §6.3, §7).
 
-use crate::meta::assignment::StreamAssignment;
+use crate::meta::assignment::{Requester, StreamAssignment};
 use crate::meta::group::peer_of;
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
@@ -9,17 +9,23 @@ use crate::raft::Refused;
 use crate::raft::types::PeerId;
 use crate::server::requests::Request;
 use crate::server::{Cluster, Turn};
-use bytes::Bytes;
 use jetstream::api::requests::{MoveRequest, PeerRequest, RescueRequest};
-use jetstream::api::responses::{Initiated, Nothing, Response, Success};
+use jetstream::api::responses::{Initiated, Nothing, Success};
 use jetstream::api::shapes;
 use jetstream::api::subjects::PREFIX;
 use jetstream::api_error::{ApiError, ErrorKind};
 use jetstream::api_level;
-use jetstream::server::Level;
-use serde_json::json;
+use jetstream::server::{Incoming, Level};
+use serde_json::{Value, json};
 
 const SERVER_REMOVE_RESPONSE: &str = "meta_server_remove_response";
+
+/// A request to remove a server, which is answered when the meta group has committed the removal.
+pub(super) struct ServerRemoval {
+    peer: PeerId,
+    message: Incoming,
+    info: Value,
+}
 
 fn response_type(name: &str) -> String {
     format!("io.nats.jetstream.api.v1.{name}")
@@ -116,7 +122,8 @@ impl Cluster {
             raft.remove_peer(peer, time, effects)
         });
         proposed.unwrap_or(Err(Refused::Closed)).map_err(|e| ErrorKind::RaftGeneral.with(e))?;
-        self.control.server_removal = Some((peer, request.message.reply.clone()));
+        let (message, info) = (request.message.clone(), request.info.clone());
+        self.control.server_removal = Some(ServerRemoval { peer, message, info });
         Ok(())
     }
 
@@ -126,10 +133,14 @@ impl Cluster {
         if self.meta.leads.is_some() {
             self.heal_streams(None, turn);
         }
-        let removal: Option<(PeerId, Bytes)> = self.control.server_removal.take_if(|r| r.0 == peer);
-        if let Some((_, reply)) = removal {
-            let (kind, body) = (response_type(SERVER_REMOVE_RESPONSE), Success { success: true });
-            self.send_answer(&reply, &Response { kind, error: None, body }.to_json(), turn);
+        let removal = self.control.server_removal.take_if(|removal| removal.peer == peer);
+        if let Some(ServerRemoval { message, info, .. }) = removal {
+            let (account, subject) =
+                (self.settings.system_account.clone(), "$JS.API.SERVER.REMOVE");
+            let request =
+                Request { account, subject, message: &message, client: Requester::default(), info };
+            let kind = response_type(SERVER_REMOVE_RESPONSE);
+            self.respond(kind, &request, None, Success { success: true }, turn);
         }
     }
 

@@ -28,6 +28,8 @@ pub(super) struct Reply {
     request_subject: String,
     client: Requester,
     pub announcement: Announcement,
+    /// The name of the group in the assignment.
+    pub group: String,
 }
 
 impl Reply {
@@ -43,6 +45,7 @@ impl Reply {
             subject: new.reply.clone(),
             request_subject: new.subject.clone(),
             client: new.client.clone(),
+            group: new.group.name.clone(),
             announcement,
         })
     }
@@ -56,6 +59,7 @@ impl Reply {
             subject: new.reply.clone(),
             request_subject: new.subject.clone(),
             client: new.client.clone(),
+            group: new.group.name.clone(),
             announcement: if old.is_some() { Announcement::Updated } else { Announcement::Created },
         })
     }
@@ -254,7 +258,7 @@ impl Cluster {
     }
 
     fn send_reply(&mut self, asset: &Asset, local: u64, reply: &Reply, turn: &mut Turn<'_>) {
-        self.show_asset(asset, "", turn);
+        self.show_asset(asset, None, turn);
         let asked = Asked { account: &self.settings.system_account, reply: &reply.subject };
         let client = serde_json::from_slice(&reply.client.encode_whole()).unwrap_or_default();
         let request = (reply.request_subject.as_str(), &RequestInfo(&client) as _);
@@ -335,6 +339,7 @@ impl Cluster {
             let text = format!("JetStream cluster {} has NO quorum, stalled", group.asset);
             turn.out.log(Level::Warn, &text);
             self.advise_quorum_lost(id, turn);
+            self.groups.call(id, turn.time, turn.out, |raft, _| raft.campaign_unapplied());
         }
     }
 }

@@ -99,7 +99,8 @@ impl Cluster {
         turn: &mut Turn<'_>,
     ) -> Result<(), ApiError> {
         request.admit_empty(turn)?;
-        let assignment = self.planned_consumer(&request.account, stream, consumer)?;
+        let mut assignment = self.planned_consumer(&request.account, stream, consumer)?;
+        assignment.client.clone_from(&request.client);
         self.propose(Op::RemoveConsumer(requested_by(assignment, request)), turn);
         Ok(())
     }

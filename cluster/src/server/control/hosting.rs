@@ -403,6 +403,7 @@ impl Cluster {
         }
         if hosted.is_none() && gone.group.has(self.own) {
             self.remove_stored_stream(gone, turn);
+            self.remove_unopened_log(&stream, &gone.group, turn);
         }
         self.remove_local_stream(&stream, reply, turn);
     }
@@ -550,6 +551,9 @@ impl Cluster {
         let is_offline = gone.consumer.unsupported().is_some();
         let answers = self.answers_removal(&consumer, &gone.group, is_offline, turn);
         let reply = Some(reply).filter(|reply| answers && !reply.is_empty());
+        if self.group_of(&consumer, turn.engine).is_none() {
+            self.remove_unopened_log(&consumer, &gone.group, turn);
+        }
         self.remove_local_consumer(&consumer, reply, turn);
         if is_offline {
             // It may have been all that kept its stream offline.

@@ -1,6 +1,7 @@
 //! The `cluster` object in the info of streams and consumers (spec 08b §17, spec 10a §8).
 
 use super::assets::local_id;
+use crate::meta::assignment::Requester;
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::raft::Time;
@@ -13,9 +14,14 @@ use jetstream::server::{JetStream, StreamView};
 const SILENT: Time = Time::from_secs(10);
 
 impl Cluster {
-    /// Gives the engine what the next info of a local asset shows of the cluster. `client_cluster` is where the
-    /// client is, if alternates are to be listed.
-    pub(crate) fn show_asset(&self, asset: &Asset, client_cluster: &str, turn: &mut Turn<'_>) {
+    /// Gives the engine what the next info of a local asset shows of the cluster. Alternates are listed only
+    /// for a `client`.
+    pub(crate) fn show_asset(
+        &self,
+        asset: &Asset,
+        client: Option<&Requester>,
+        turn: &mut Turn<'_>,
+    ) {
         let Some(local) = local_id(asset, turn.engine) else { return };
         let cluster = self.cluster_info(asset, turn.engine, turn.time);
         if asset.consumer.is_some() {
@@ -28,20 +34,17 @@ impl Cluster {
         let view = StreamView {
             cluster,
             consumers: stream.consumers.len() as u64,
-            alternates: self.alternates(asset, client_cluster),
+            alternates: client.map(|client| self.alternates(asset, client)).unwrap_or_default(),
             placement: config.placement.clone(),
             retention: config.retention,
         };
         turn.engine.show_stream(local, view);
     }
 
-    /// A stream and its mirrors, those in the client's cluster first; nothing if it has none.
-    fn alternates(&self, stream: &Asset, client_cluster: &str) -> Vec<Alternate> {
-        if client_cluster.is_empty() {
-            return Vec::new();
-        }
+    /// A stream and its mirrors, the nearest to the client first; nothing if it has no mirror.
+    fn alternates(&self, stream: &Asset, client: &Requester) -> Vec<Alternate> {
         let all = self.meta.assignments().streams(&stream.account).map(|found| &found.assignment);
-        let related = all.filter(|other| {
+        let related = all.filter(|other| other.stream.unsupported().is_none()).filter(|other| {
             let mirror = other.stream.config.mirror.as_ref();
             other.name() == stream.stream
                 || mirror.is_some_and(|origin| origin.name == stream.stream)
@@ -53,7 +56,10 @@ impl Cluster {
                 cluster: other.group.cluster.clone(),
             })
             .collect();
-        alternates.sort_by_key(|alternate| alternate.cluster != client_cluster);
+        let nearest = self.nearest_clusters(client);
+        alternates.sort_by_key(|alternate| {
+            nearest.iter().position(|cluster| *cluster == alternate.cluster).unwrap_or(usize::MAX)
+        });
         if alternates.len() > 1 { alternates } else { Vec::new() }
     }
 

@@ -42,7 +42,7 @@ use crate::meta::convergence::{Asset, Reconcile};
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use assets::Assets;
-use bytes::Bytes;
+
 use hosting::Changes;
 use jetstream::random::Random;
 use jetstream::server::Incoming;
@@ -71,8 +71,8 @@ pub(super) struct Control {
     leadership: Leadership,
     pub usage: Usage,
     pub requests: Vec<WaitingRequest>,
-    /// The server whose removal this leader has proposed, and where the reply goes.
-    server_removal: Option<(PeerId, Bytes)>,
+    /// The removal of a server that this leader has proposed.
+    server_removal: Option<admin::ServerRemoval>,
     next_tick: Time,
     last_retry: Time,
 }

@@ -8,6 +8,7 @@ use super::asset;
 use super::hosting::Files;
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::assignments::is_removed_by;
+use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::meta::op::Op;
 use crate::meta::planner::group_name;
@@ -241,6 +242,17 @@ impl Cluster {
                 turn.engine.disk().clone(),
                 turn.engine.stream_dir(gone.account(), gone.name()),
             );
+        }
+    }
+
+    /// Deletes the log of an asset that was deleted while it did not run here.
+    pub(super) fn remove_unopened_log(&mut self, asset: &Asset, group: &Group, turn: &Turn<'_>) {
+        let is_assigned = self.assigned_group(asset).is_some_and(|(now, _)| now.name == group.name);
+        // The name comes from another server.
+        let is_log = group.name.contains("-R") && !group.name.contains('/');
+        if is_log && group.has(self.own) && group.is_replicated() && !is_assigned {
+            self.groups
+                .remove_dir(turn.engine.disk().clone(), self.logs_dir(turn).join(&group.name));
         }
     }
 

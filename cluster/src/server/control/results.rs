@@ -1,7 +1,8 @@
 //! Assignments that a server could not carry out (spec 08b §12).
 //!
 //! The server reports to the meta leader. That answers the client, and removes an asset that was only just
-//! created, so that a failed request leaves nothing behind.
+//! created, so that a failed request leaves nothing behind. A new stream that found no room is first tried in
+//! the clusters that are farther from its client.
 
 use super::assets::Reply;
 use crate::meta::assignment::StreamAssignment;
@@ -10,7 +11,7 @@ use crate::meta::op::Op;
 use crate::raft::Time;
 use crate::server::{Cluster, Turn};
 use bytes::Bytes;
-use jetstream::api_error::ApiError;
+use jetstream::api_error::{ApiError, ErrorKind};
 use jetstream::server::{Announcement, Level};
 use jetstream::time::DateTime;
 use serde::Deserialize;
@@ -28,6 +29,21 @@ struct Report {
     #[serde(alias = "create_response", alias = "restore_response")]
     response: Option<Value>,
     is_update: bool,
+    /// The group of the stream that failed. The reference does not send it.
+    group: String,
+}
+
+impl Report {
+    fn lacks_room(&self) -> bool {
+        let code = self.response.as_ref().and_then(|response| response.pointer("/error/err_code"));
+        [
+            ErrorKind::InsufficientResources,
+            ErrorKind::MemoryResourcesExceeded,
+            ErrorKind::StorageResourcesExceeded,
+        ]
+        .into_iter()
+        .any(|kind| code == json!(ApiError::from(kind)).get("err_code"))
+    }
 }
 
 impl Cluster {
@@ -54,6 +70,7 @@ impl Cluster {
         let kind = format!("io.nats.jetstream.api.v1.{kind}_create_response");
         report[field] = json!({ "type": kind, "error": error });
         report["is_update"] = is_update.into();
+        report["group"] = reply.group.into();
         turn.out.send_system(subject, report.to_string().as_bytes());
     }
 
@@ -63,11 +80,24 @@ impl Cluster {
         let Some(stream) = self.meta.planned().stream(&report.account, &report.stream) else {
             return;
         };
+        let now = turn.now;
         let is_new = |created: DateTime| {
-            !report.is_update && turn.now.saturating_since(created.to_timestamp()) < NEW_FOR
+            !report.is_update && now.saturating_since(created.to_timestamp()) < NEW_FOR
         };
         let (reply, removal) = if report.consumer.is_empty() {
-            let failed = &stream.assignment;
+            let failed = &stream.assignment.clone();
+            // Each peer reports, also when the stream has been placed anew in the meantime.
+            let committed = self.meta.assignments().stream(&report.account, &report.stream);
+            let group = match committed {
+                Some(committed) if report.group.is_empty() => &committed.assignment.group.name,
+                _ => &report.group,
+            };
+            if !report.is_update && !group.is_empty() && *group != failed.group.name {
+                return;
+            }
+            if is_new(failed.created) && report.lacks_room() && self.place_farther(failed, turn) {
+                return;
+            }
             // A restore takes as long as its archive is; its stream exists for nobody before the end.
             let removes = is_new(failed.created) || failed.restore_state.is_some();
             let removal = StreamAssignment { reply: String::new(), ..(**failed).clone() };
@@ -82,5 +112,29 @@ impl Cluster {
             self.send_answer(&Bytes::from(reply), response.to_string().as_bytes(), turn);
         }
         self.propose_ops(removal.into_iter().collect(), turn);
+    }
+
+    /// Replaces a new stream by one in a cluster that is farther from its client. Whether one was found.
+    fn place_farther(&mut self, failed: &StreamAssignment, turn: &mut Turn<'_>) -> bool {
+        let (config, full) = (&failed.stream.config, &failed.group.cluster);
+        if config.placement.as_ref().is_some_and(|placement| !placement.cluster.is_empty()) {
+            return false;
+        }
+        let nearest = self.nearest_clusters(&failed.client).into_iter();
+        let farther: Vec<String> =
+            nearest.skip_while(|other| other != full).filter(|other| other != full).collect();
+        let Ok(group) = self.plan(|planner, _| planner.stream_group(config, &farther)) else {
+            return false;
+        };
+        let text = format!(
+            "Retrying cluster placement for stream '{} > {}' due to insufficient resources in cluster {full:?}",
+            failed.account(),
+            failed.name(),
+        );
+        turn.out.log(Level::Warn, &text);
+        let removal = StreamAssignment { reply: String::new(), ..failed.clone() };
+        let retry = StreamAssignment { group, created: turn.now.to_date_time(), ..failed.clone() };
+        self.propose_ops(vec![Op::RemoveStream(removal), Op::AssignStream(retry)], turn);
+        true
     }
 }

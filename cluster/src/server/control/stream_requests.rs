@@ -16,7 +16,6 @@ use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::api_error::{ApiError, ErrorKind};
 use jetstream::config::StreamConfig;
 use jetstream::server::{Planned, Scope};
-use serde_json::Value;
 use std::sync::Arc;
 
 impl Cluster {
@@ -31,14 +30,10 @@ impl Cluster {
     }
 
     /// The clusters in which a client's streams may be placed, the nearest first.
-    fn nearest_clusters(&self, request: &Request<'_>) -> Vec<String> {
-        let alternates = request.info.get("alts").and_then(Value::as_array).into_iter().flatten();
-        let first = match request.client.cluster.as_str() {
-            "" => &self.settings.cluster,
-            cluster => cluster,
-        };
-        let all = std::iter::once(first).chain(alternates.filter_map(Value::as_str));
-        all.map(str::to_owned).collect()
+    pub(super) fn nearest_clusters(&self, client: &Requester) -> Vec<String> {
+        let first =
+            if client.cluster.is_empty() { &self.settings.cluster } else { &client.cluster };
+        std::iter::once(first).chain(&client.alternates).cloned().collect()
     }
 
     pub(crate) fn create_stream(
@@ -70,7 +65,7 @@ impl Cluster {
         request: &Request<'_>,
         turn: &Turn<'_>,
     ) -> Result<StreamAssignment, ApiError> {
-        let nearest = self.nearest_clusters(request);
+        let nearest = self.nearest_clusters(&request.client);
         let group = self.plan(|planner, _| planner.stream_group(&config, &nearest))?;
         Ok(self.new_assignment(request.client.clone(), turn.now.to_date_time(), config, group))
     }
@@ -110,7 +105,7 @@ impl Cluster {
         turn: &mut Turn<'_>,
     ) -> Result<(), ApiError> {
         self.check_available(&asset(old.account(), old.name(), None))?;
-        let nearest = self.nearest_clusters(request);
+        let nearest = self.nearest_clusters(&request.client);
         let group =
             self.plan(|planner, _| planner.update_stream(old, &config, &nearest, destination))?;
         if config.num_replicas == 1 && group.desired.is_some() && self.has_old_peer(&group) {
@@ -144,7 +139,8 @@ impl Cluster {
         turn: &mut Turn<'_>,
     ) -> Result<(), ApiError> {
         request.admit_empty(turn)?;
-        let assignment = (*self.planned_stream(&request.account, stream)?).clone();
+        let mut assignment = (*self.planned_stream(&request.account, stream)?).clone();
+        assignment.client.clone_from(&request.client);
         self.propose(Op::RemoveStream(requested_by(assignment, request)), turn);
         Ok(())
     }
