@@ -112,7 +112,7 @@ fn servers_without_jetstream_forward_requests_and_do_not_count() {
 }
 
 /// A hub of two servers that takes leafnodes, and the URL of its first server.
-fn hub(jetstream: &str) -> (Cluster, Port) {
+pub fn hub(jetstream: &str) -> (Cluster, Port) {
     let port = Port::reserve();
     let mut hub = Cluster::plan(Layout { jetstream: jetstream.to_owned(), ..Layout::of(2) });
     hub.nodes[0].extra = format!("leafnodes {{ listen: \"{}\" }}", port.address);
@@ -121,7 +121,7 @@ fn hub(jetstream: &str) -> (Cluster, Port) {
 }
 
 /// The `leafnodes` block of a server that connects these users' accounts to a hub.
-fn remotes(hub: &Port, users: &[(&str, &str)], options: &str) -> String {
+pub fn remotes(hub: &Port, users: &[(&str, &str)], options: &str) -> String {
     let remote = |(user, account): &(&str, &str)| {
         format!("{{ url: \"nats://{user}:p@{}\", account: {account}, {options} }}", hub.address)
     };
@@ -130,7 +130,7 @@ fn remotes(hub: &Port, users: &[(&str, &str)], options: &str) -> String {
 }
 
 /// Servers `L0`, `L1`, … of the cluster `LEAF`, which do not run yet.
-fn leaves(size: usize, jetstream: &str, extra: String) -> Cluster {
+pub fn leaves(size: usize, jetstream: &str, extra: String) -> Cluster {
     let mut leaves =
         Cluster::plan(Layout { jetstream: jetstream.to_owned(), extra, ..Layout::of(size) });
     for (n, node) in leaves.nodes.iter_mut().enumerate() {
@@ -139,7 +139,7 @@ fn leaves(size: usize, jetstream: &str, extra: String) -> Cluster {
     leaves
 }
 
-const BOTH_ACCOUNTS: [(&str, &str); 2] = [("a", "A"), ("sys", "SYS")];
+pub const BOTH_ACCOUNTS: [(&str, &str); 2] = [("a", "A"), ("sys", "SYS")];
 
 #[test]
 fn leafnodes_that_share_the_system_account_extend_the_domain() {

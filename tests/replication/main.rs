@@ -15,6 +15,7 @@ mod realm;
 
 mod accounts;
 mod api;
+mod crossings;
 mod domains;
 mod durability;
 mod extensions;

@@ -1,0 +1,148 @@
+//! Log entries that an older server, a newer one or a defect has written (spec 08b §19).
+
+use super::net::Net;
+use super::operator::{assert_has, assert_refused, durable};
+use super::script::numbers;
+use crate::meta::assignment::Proposed;
+use crate::meta::op::Op;
+use jetstream::api_level::{API_LEVEL, REQUIRED_LEVEL};
+use jetstream::metadata::Metadata;
+use serde_json::{Value, json};
+
+/// Replaces the metadata of the stream `S` or its consumer `S.c` in the meta group.
+fn set_metadata(net: &mut Net, asset: &str, metadata: Metadata) {
+    let op = if asset == "S" {
+        let mut stream = net.assignment("S");
+        let mut config = stream.stream.config;
+        config.metadata = metadata;
+        stream.stream = Proposed::new(config);
+        Op::UpdateStream(stream)
+    } else {
+        let mut consumer =
+            (**net.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
+        let mut config = consumer.consumer.config;
+        config.metadata = metadata;
+        consumer.consumer = Proposed::new(config);
+        Op::AssignConsumer(consumer)
+    };
+    net.propose_to_meta(&op);
+    net.seconds(1);
+}
+
+/// Has an asset require an API level; returns the reason why it is offline then.
+fn require_level(net: &mut Net, asset: &str, level: u32) -> String {
+    let mut metadata = Metadata::default();
+    metadata.insert(REQUIRED_LEVEL, &level.to_string());
+    set_metadata(net, asset, metadata);
+    format!("unsupported - required API level: {level}, current API level: {API_LEVEL}")
+}
+
+/// Runs `check` before and after all servers restart from their snapshots. They must be healthy, or a downgrade
+/// could not go on.
+fn also_after_a_restart(net: &mut Net, check: impl Fn(&mut Net)) {
+    for restarts in [false, true] {
+        if restarts {
+            net.compact_logs();
+            net.restart_all(false);
+        }
+        check(net);
+        assert_eq!([0, 1, 2].map(|server| net.health_problem(server)), [None, None, None]);
+    }
+}
+
+#[test]
+fn assets_of_a_newer_api_level_are_offline_until_they_are_deleted() {
+    let mut net = Net::with_stream(json!({}));
+    net.add_consumer(json!({}));
+    net.add_consumer(durable("other", json!({})));
+    net.fill(0..2);
+    for level in [98, 99] {
+        let reason = require_level(&mut net, "S.c", level);
+        also_after_a_restart(&mut net, |net| {
+            assert_refused(&net.info("S.c"), 10195, &reason);
+            assert_refused(&net.info("S"), 10194, "stopped - unsupported consumer \"c\"");
+            assert_has!(net.call("CONSUMER.NAMES.S", Value::Null), { "consumers": ["c", "other"] });
+            let list = net.call("CONSUMER.LIST.S", Value::Null);
+            assert_has!(list, { "consumers": [], "missing": ["c", "other"], "offline": { "c": reason } });
+        });
+    }
+    net.call_ok("CONSUMER.DELETE.S.c", Value::Null);
+    net.settled("S.other");
+    assert_eq!(net.consume("other", 2), numbers(0..2));
+
+    for level in [98, 99] {
+        let reason = require_level(&mut net, "S", level);
+        also_after_a_restart(&mut net, |net| {
+            assert_refused(&net.info("S"), 10194, &reason);
+            assert_has!(net.call("STREAM.NAMES", Value::Null), { "streams": ["S"] });
+            let list = net.call("STREAM.LIST", Value::Null);
+            assert_has!(list, { "streams": [], "missing": ["S"], "offline": { "S": reason } });
+        });
+    }
+    net.call_ok("STREAM.DELETE.S", Value::Null);
+    assert!(net.assignments().snapshot().is_empty());
+}
+
+#[test]
+fn a_configuration_with_an_unknown_field_is_unsupported_and_kept() {
+    let assignment =
+        r#"{"stream":"S","name":"c","consumer":{"unknown":true},"group":{"name":"G"}}"#;
+    let mut compressed = minlz::Writer::new(vec![9]);
+    std::io::Write::write_all(&mut compressed, assignment.as_bytes()).expect("written");
+    std::io::Write::flush(&mut compressed).expect("written");
+    let stream = b"\0{\"stream\":{\"unknown\":true},\"group\":{\"name\":\"G\"}}".to_vec();
+    for entry in [stream, [&[1], assignment.as_bytes()].concat(), compressed.get_ref().clone()] {
+        let op = Op::decode(&entry).expect("an operation");
+        let reason = match &op {
+            Op::AssignStream(stream) => stream.stream.unsupported(),
+            Op::AssignConsumer(consumer) => consumer.consumer.unsupported(),
+            _ => None,
+        };
+        assert_eq!(reason, Some("unsupported - config error: unknown field \"unknown\""));
+        assert!(super::script::text(&op.encode()).contains(r#"{"unknown":true}"#));
+    }
+}
+
+#[test]
+fn assets_from_before_api_levels_get_their_level_with_an_update_not_with_a_repeated_create() {
+    let mut net = Net::with_stream(json!({}));
+    net.add_consumer(json!({}));
+    ["S", "S.c"].into_iter().for_each(|asset| set_metadata(&mut net, asset, Metadata::default()));
+    let metadata = json!({ REQUIRED_LEVEL: "0", "_nats.ver": "2.15.0", "_nats.level": "5" });
+    let stream =
+        json!({ "name": "S", "subjects": ["s.>"], "num_replicas": 3, "metadata": metadata });
+    let consumer = |action: &str| {
+        let config = durable("c", json!({ "ack_policy": "explicit", "metadata": metadata }));
+        json!({ "stream_name": "S", "config": config, "action": action })
+    };
+    for (call, request, level) in [
+        ("STREAM.CREATE.S", stream.clone(), Value::Null),
+        ("STREAM.UPDATE.S", stream, json!("0")),
+        ("CONSUMER.CREATE.S.c", consumer("create"), Value::Null),
+        ("CONSUMER.CREATE.S.c", consumer("update"), json!("0")),
+    ] {
+        assert_eq!(
+            net.call_ok(call, request)["config"]["metadata"][REQUIRED_LEVEL],
+            level,
+            "{call}"
+        );
+    }
+}
+
+#[test]
+fn a_malformed_entry_stops_its_group_and_shows_in_the_health_check() {
+    for (asset, entry, problem) in [
+        ("S", [6, 1, 2, 3], "stream write error"),
+        ("S.c", [255, 1, 2, 3], "consumer write error"),
+        ("", [255, 1, 2, 3], "meta layer apply error"),
+    ] {
+        let mut net = Net::with_stream(json!({}));
+        net.add_consumer(json!({}));
+        net.add_stream(json!({ "name": "T" }));
+        net.propose_bytes(asset, &entry);
+        net.seconds(10);
+        let problems = [0, 1, 2].map(|server| net.health_problem(server));
+        assert!(problems.iter().flatten().any(|found| found.contains(problem)), "{problems:?}");
+        assert_has!(net.send("T", "", "other groups go on"), { "seq": 1 });
+    }
+}
