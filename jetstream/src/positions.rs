@@ -105,7 +105,8 @@ impl SourcePositions {
         self.sources.get(index_name.as_bytes()).filter(|position| position.sequence > 0)
     }
 
-    fn known(&self) -> impl Iterator<Item = (&[u8], &SourcePosition)> {
+    /// The sources of which anything was stored, by their index names.
+    pub(crate) fn known(&self) -> impl Iterator<Item = (&[u8], &SourcePosition)> {
         let all = self.sources.iter().map(|(name, position)| (name.as_slice(), position));
         all.filter(|(_, position)| position.sequence > 0)
     }

@@ -144,6 +144,15 @@ impl Planner<'_> {
         Ok(Group { name, peers, storage: config.storage, cluster, preferred, ..Group::default() })
     }
 
+    /// The cluster that a group is to be in. Old versions recorded none; then it is that of its peers.
+    fn cluster_of(&self, group: &Group) -> String {
+        let of_peers = group.peers.iter().find_map(|peer| self.choice.nodes.get(*peer));
+        match (group.target_cluster(), of_peers) {
+            ("", Some(node)) => node.cluster.clone(),
+            (cluster, _) => cluster.to_owned(),
+        }
+    }
+
     /// The peers in random order, online ones first.
     fn online_first(&mut self, peers: &[PeerId]) -> Vec<PeerId> {
         let mut peers = peers.to_vec();
@@ -231,7 +240,7 @@ impl Planner<'_> {
         if moves && old.group.desired.is_some() {
             return Err(ErrorKind::StreamReconfigureInProgress.into());
         }
-        let (target, cluster) = (old.target_peers(), old.group.target_cluster());
+        let (target, cluster) = (old.target_peers(), &*self.cluster_of(&old.group));
         let replicas = count(config.num_replicas);
         let changes_retention = config.retention != before.retention;
         let mut group = if moves {
@@ -275,7 +284,7 @@ impl Planner<'_> {
     ) -> Result<Place, ApiError> {
         let mut config = stream.stream.config.clone();
         config.placement.get_or_insert_default().tags.extend(tags);
-        let (peers, cluster) = (stream.target_peers(), stream.group.target_cluster());
+        let (peers, cluster) = (stream.target_peers(), &*self.cluster_of(&stream.group));
         let source = source.or(peers.first().copied()).filter(|source| peers.contains(source));
         let source = source.ok_or(ErrorKind::ClusterPeerNotMember)?;
         let kept: Vec<PeerId> = peers.iter().copied().filter(|peer| *peer != source).collect();
@@ -324,7 +333,7 @@ impl Planner<'_> {
         departure: Departure,
         ignored: &[PeerId],
     ) -> Option<Group> {
-        let (target, cluster) = (old.target_peers(), old.group.target_cluster());
+        let (target, cluster) = (old.target_peers(), &*self.cluster_of(&old.group));
         let kept: Vec<PeerId> = target.iter().copied().filter(|p| !leaving.contains(p)).collect();
         let mut excluded = old.group.excluded.clone();
         excluded.retain(|peer| self.choice.members.contains(peer));
@@ -460,35 +469,4 @@ fn no_peers(reasons: NoPlace) -> ApiError {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::assignment::Requester;
-    use super::super::nodes::Nodes;
-    use super::super::placement::{Loads, Rules};
-    use super::*;
-    use jetstream::time::DateTime;
-
-    /// A consumer whose last peer was the one that its stream kept passed for a move under way, and the stream
-    /// waited for it for ever.
-    #[test]
-    fn a_consumer_follows_a_scale_down_whichever_peer_stays() {
-        let peers = [*b"aaaaaaaa", *b"bbbbbbbb", *b"cccccccc"].map(PeerId);
-        let (nodes, loads, rules) = (Nodes::default(), Loads::new(), Rules::default());
-        let choice = Choice { members: &peers, nodes: &nodes, loads: &loads, rules: &rules };
-        let mut planner = Planner { choice, random: &mut Random::new(1) };
-        let group = Group { peers: peers.to_vec(), ..Group::default() };
-        let (client, created) = (Requester::default(), DateTime::ZERO);
-        let durable = ConsumerConfig { durable_name: "c".to_owned(), ..ConsumerConfig::default() };
-        let consumer =
-            ConsumerAssignment::new(client.clone(), created, "S", "c", durable, group.clone());
-        for stays in peers {
-            let config = StreamConfig { num_replicas: 1, ..StreamConfig::default() };
-            let group = planner.retarget('S', &group, vec![stays], "");
-            let stream =
-                StreamAssignment::new(client.clone(), created, config, group, String::new());
-            let Some(Op::AssignConsumer(next)) = planner.remap_consumer(&consumer, &stream) else {
-                panic!("not remapped to {stays}");
-            };
-            assert_eq!(next.group.target(1), [stays]);
-        }
-    }
-}
+mod tests;

@@ -247,7 +247,7 @@ impl Cluster {
         let Some(replica) = turn.engine.replica(copy.stream) else { return };
         let system = &self.settings.system_account;
         let (mut left, mut is_over, mut failure) = (BYTES_AT_ONCE, false, None);
-        let mut for_repair = Vec::new();
+        let (mut for_repair, mut is_garbled) = (Vec::new(), false);
         while left > 0
             && !is_over
             && let Some(Incoming { reply, payload, .. }) = catch_up.messages.pop_front()
@@ -265,15 +265,19 @@ impl Cluster {
                 }
                 Ok(StreamOp::Message(agreed)) => replica.fill(&agreed, turn.now),
                 Ok(StreamOp::Gap { first, count }) => replica.fill_gap(first, count, turn.now),
-                _ => Err(StoreError::Other("bad catchup msg".to_owned())),
+                _ => {
+                    is_garbled = true;
+                    Err(StoreError::Other("bad catchup msg".to_owned()))
+                }
             };
             let error = stored.as_ref().err().map(ToString::to_string).unwrap_or_default();
             if !reply.is_empty() {
                 turn.out.send(system, ClientId(id), Outgoing::plain(&reply, error.as_bytes()));
             }
             is_over |= stored.is_err();
-            // A message was lost on the way: the next request brings it.
-            failure = stored.err().filter(|error| *error != StoreError::SequenceMismatch);
+            // A message was lost or garbled on the way: the next request brings it.
+            failure =
+                stored.err().filter(|error| *error != StoreError::SequenceMismatch && !is_garbled);
         }
         let mut is_complete = replica.last_sequence() >= catch_up.last;
         if let Some(repair) = &mut catch_up.repair {
@@ -292,6 +296,10 @@ impl Cluster {
             }
             self.end_catch_up(id, turn);
         } else if is_over {
+            if is_garbled {
+                let text = format!("Catchup for stream {} got a bad message", copy.label());
+                turn.out.log(Level::Warn, &text);
+            }
             self.close_inbox(id, turn);
         }
         if let Some(error) = failure {

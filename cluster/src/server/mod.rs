@@ -277,7 +277,9 @@ impl Member {
         match target {
             Target::Group(id) => {
                 let Incoming { subject, reply, payload, .. } = &message;
-                cluster.groups.received(id, subject, reply, payload, turn.time, turn.out);
+                if !cluster.refuses_forwarded(id, &message, &mut turn) {
+                    cluster.groups.received(id, subject, reply, payload, turn.time, turn.out);
+                }
             }
             Target::Cluster => cluster.heard(&message, &mut turn),
             Target::Api => cluster.request(account, message, requester, &mut turn),

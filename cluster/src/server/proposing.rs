@@ -5,6 +5,7 @@
 
 use super::requests::Request;
 use super::{Cluster, Turn};
+use crate::meta::op::Op;
 use crate::replica::consumer;
 use crate::replica::stream::{Asked, Delete, Purge, PurgeRequest, StreamOp, encode_all};
 use bytes::Bytes;
@@ -13,8 +14,10 @@ use jetstream::api::responses::{Purged, Success};
 use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::api_error::{ApiError, ErrorKind};
+use jetstream::consumers::ConsumerOp;
 use jetstream::error::StoreError;
 use jetstream::filter::SubjectFilter;
+use jetstream::server::{Incoming, Level};
 use jetstream::store;
 use jetstream::stream::Stream;
 use jetstream::types::StreamSequence;
@@ -75,6 +78,33 @@ impl Cluster {
             // A refusal means that the leadership has ended. Its news follows, and drops what is in flight.
             let _refused = self.groups.propose(id, term, entries, turn.time, turn.out);
         }
+    }
+
+    /// Whether a message for a group is a forwarded proposal that must not get into its log. Every member would stop
+    /// at an entry that it cannot read, also after a restart. And a leader counts the messages and deliveries that
+    /// are in flight, so only it may propose those.
+    pub(super) fn refuses_forwarded(
+        &self,
+        id: u64,
+        message: &Incoming,
+        turn: &mut Turn<'_>,
+    ) -> bool {
+        if !message.subject.starts_with(b"$NRG.P.") {
+            return false;
+        }
+        let data = &message.payload;
+        let is_sound = if id == self.meta.id {
+            Op::decode(data).is_ok()
+        } else if self.consumers.contains_key(&id) {
+            matches!(consumer::decode(data), Ok(ConsumerOp::Asked(_) | ConsumerOp::Served(_)))
+        } else {
+            matches!(StreamOp::decode(data), Ok(StreamOp::Delete(_)))
+        };
+        if !is_sound {
+            let subject = String::from_utf8_lossy(&message.subject);
+            turn.out.log(Level::Warn, &format!("Ignored a bad forwarded proposal on {subject}"));
+        }
+        !is_sound
     }
 
     /// Proposes a client's purge or deletion, if the request is one and this server leads the stream's replicas.

@@ -15,6 +15,7 @@ use jetstream::api::decode::{Object, looks_like_json};
 use jetstream::api::responses::{Nothing, Response, Success};
 use jetstream::api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster};
 use jetstream::api_error::{ApiError, ErrorKind};
+use jetstream::config::RetentionPolicy;
 use jetstream::headers;
 use jetstream::server::{Answered, ClientId, Incoming, Outgoing, Requester as Sender, Target};
 use serde::de::DeserializeOwned;
@@ -246,8 +247,7 @@ impl Cluster {
                 let consumer = asset(&request.account, stream, Some(consumer));
                 self.ask_asset(&consumer, &call, &request, turn);
             }
-            // The consumer of a mirror or source exists only on the leader of the stream that it reads.
-            Call::ConsumerCreate { stream } if is_direct(&message.payload) => {
+            Call::ConsumerCreate { stream } if self.is_direct(stream, &request) => {
                 self.ask_asset(&asset(&request.account, stream, None), &call, &request, turn);
             }
             _ if self.meta.is_leaderless(turn.time) => {
@@ -430,6 +430,18 @@ impl Cluster {
         request.admit(turn)?;
         let info = turn.engine.account_info_of(self.meta.assignments(), &request.account);
         let mut info = info.ok_or(ErrorKind::NotEnabledForAccount)?;
+        if !info.tiers.is_empty() {
+            // A consumer counts in the tier of its own replicas.
+            info.tiers.values_mut().for_each(|tier| tier.consumers = 0);
+            for stream in self.meta.assignments().streams(&request.account) {
+                for found in stream.consumers.values() {
+                    let replicas = found.consumer.config.replicas(&stream.assignment.stream.config);
+                    if let Some(tier) = info.tiers.get_mut(&format!("R{replicas}")) {
+                        tier.consumers += 1;
+                    }
+                }
+            }
+        }
         let (total, errors) = self.control.usage.remote_api_counts(&request.account);
         info.api.total = info.api.total.saturating_add(total);
         info.api.errors = info.api.errors.saturating_add(errors);
@@ -505,21 +517,33 @@ impl Cluster {
             turn.out.send(system, ClientId::API, Outgoing::plain(reply, json));
         }
     }
-}
 
-/// Whether a request to create a consumer comes from a mirror or source.
-fn is_direct(request: &[u8]) -> bool {
-    #[derive(Default, Deserialize)]
-    #[serde(default)]
-    struct Body {
-        config: Config,
+    /// Whether a request is for a consumer that exists only on the leader of its stream, as those of mirrors and
+    /// sources do. On an interest stream or work queue they decide which messages stay, so they are assigned like
+    /// any other (spec 07b §B2.6).
+    fn is_direct(&self, stream: &str, request: &Request<'_>) -> bool {
+        #[derive(Default, Deserialize)]
+        #[serde(default)]
+        struct Body {
+            config: Config,
+        }
+        #[derive(Default, Deserialize)]
+        #[serde(default)]
+        struct Config {
+            name: String,
+            direct: bool,
+            sourcing: bool,
+        }
+        let body = &request.message.payload;
+        // Most are not, and need not be decoded twice.
+        if memchr::memmem::find(body, b"\"direct\"").is_none() {
+            return false;
+        }
+        let Body { config } = serde_json::from_slice(body).unwrap_or_default();
+        let origin = self.meta.planned().stream(&request.account, stream);
+        let has_retention = origin.is_some_and(|found| {
+            found.assignment.stream.config.retention != RetentionPolicy::Limits
+        });
+        config.direct && !(config.sourcing && !config.name.is_empty() && has_retention)
     }
-    #[derive(Default, Deserialize)]
-    #[serde(default)]
-    struct Config {
-        direct: bool,
-    }
-    // Most are not, and need not be decoded twice.
-    memchr::memmem::find(request, b"\"direct\"").is_some()
-        && serde_json::from_slice::<Body>(request).is_ok_and(|body| body.config.direct)
 }

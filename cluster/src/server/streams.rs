@@ -192,8 +192,9 @@ impl Cluster {
     /// unreplicated, or restored), a snapshot in the log tells the followers to fetch them.
     fn start_leading_stream(&mut self, id: u64, term: Term, turn: &mut Turn<'_>) {
         let Some(stream) = self.copies.get(&id).map(|copy| copy.stream) else { return };
+        let with_sources = turn.engine.settings().snapshot_sources;
         let ahead = turn.engine.replica(stream).filter(|replica| replica.is_ahead_of_log());
-        if let Some(Ok(state)) = ahead.map(|replica| replica.agreed_state()) {
+        if let Some(Ok(state)) = ahead.map(|replica| replica.agreed_state(with_sources)) {
             let (entry, time) =
                 (Entry { kind: EntryKind::Snapshot, data: state.into() }, turn.time);
             self.groups.call(id, time, turn.out, |raft, effects| {

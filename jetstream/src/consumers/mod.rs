@@ -289,7 +289,10 @@ impl Consumer {
         }
         consumer.find_place(turn, new.recovering)?;
         consumer.set_inactive_threshold();
-        if consumer.config().sourcing && !consumer.config().direct {
+        // The next leader of a replicated one goes on counting its deliveries: its source is still connected, and
+        // a reference server would pass over messages until the new count has reached the old one.
+        let takes_over = new.recovering && turn.store.config().num_replicas > 1;
+        if consumer.config().sourcing && !consumer.config().direct && !takes_over {
             consumer.reset_to(turn, None).map_err(|error| StoreError::Other(error.to_string()))?;
         }
         consumer.start(turn, new.active);

@@ -71,7 +71,7 @@ impl Consumer {
         let started = std::mem::take(&mut self.effects);
         if !is_known {
             self.propose(ConsumerOp::Skip(self.progress.next_stream));
-        } else if self.config().sourcing {
+        } else if self.config().sourcing && self.progress.delivered().consumer.is_zero() {
             self.propose(ConsumerOp::Reset(self.progress.floor.stream.next(), Bytes::new()));
         } else if let Some(before) = self.agreed_state().cloned() {
             self.propose_acks_since(&before);

@@ -45,6 +45,23 @@ impl Consumer {
         Ok(())
     }
 
+    /// Takes over a configuration that the meta group has committed. Its leader has checked the change; a replica
+    /// that refused it now, because somebody has subscribed to the old deliver subject since, would differ from
+    /// the others for good.
+    ///
+    /// # Errors
+    /// `10012` with the text of a failed write.
+    pub fn follow_config(
+        &mut self,
+        turn: &mut Turn<'_>,
+        mut config: ConsumerConfig,
+    ) -> Result<(), ApiError> {
+        config.pause_until = config.pause_until.map(DateTime::to_utc);
+        self.apply_config(turn, config).map_err(|error| ErrorKind::ConsumerCreate.with(error))?;
+        self.check_invariants();
+        Ok(())
+    }
+
     /// Rests until a moment, or goes on when it is none or past.
     ///
     /// # Errors

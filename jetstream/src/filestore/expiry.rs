@@ -61,8 +61,12 @@ impl Expiry {
         {
             wheel.insert(seq, expiry);
             self.arm(config, now, None);
-        } else if config.max_age > 0 && self.deadline.is_none() {
-            self.arm(config, now, None);
+        } else if config.max_age > 0 {
+            // A message from a catch-up or from the origin of a mirror may be old already.
+            let expiry = timestamp.nanos().saturating_add(config.max_age);
+            if self.deadline.is_none_or(|armed| expiry < armed) {
+                self.arm(config, now, Some(expiry.saturating_sub(now.nanos())));
+            }
         }
         if let Some(schedules) = &mut self.schedules {
             schedules.on_stored(seq, message.subject, message.header, timestamp, now);

@@ -252,7 +252,7 @@ impl JetStream {
         let limit = usage::storage_limit(&limits, storage);
         if limit >= 0 {
             let reserved = self.reserved_by_others(scope, account, config);
-            if reserved.saturating_add(usage::account_reservation(config, tiered)) > limit {
+            if usage::account_reservation(config, tiered) > limit - reserved {
                 return Err(usage::exceeded(storage));
             }
         }

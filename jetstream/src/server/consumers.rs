@@ -237,6 +237,23 @@ impl JetStream {
         Ok(())
     }
 
+    /// Changes a consumer as the meta group has decided.
+    pub(super) fn follow_consumer(
+        &mut self,
+        id: u64,
+        config: ConsumerConfig,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> Result<(), ApiError> {
+        let old = self.consumers.get(&id).map(|entry| entry.consumer.config().clone());
+        let old = old.ok_or(ErrorKind::ConsumerDoesNotExist)?;
+        let updated = self
+            .with_consumer(id, now, out, |entry, turn| entry.consumer.follow_config(turn, config));
+        updated.unwrap_or(Ok(()))?;
+        self.refresh_consumer(id, &old, now, out);
+        Ok(())
+    }
+
     /// Adapts what follows from a consumer's configuration.
     fn refresh_consumer(
         &mut self,

@@ -14,6 +14,7 @@ use crate::consumer::ConsumerStore;
 use crate::consumers::AlwaysInterested;
 use crate::disk::remove_dir_if_exists;
 use crate::error::{StoreError, StoreResult};
+use crate::headers;
 use crate::stream::Action;
 use crate::time::{DateTime, Timestamp};
 use bytes::Bytes;
@@ -25,6 +26,13 @@ pub struct Asked<'a> {
     pub account: &'a str,
     /// Where.
     pub reply: &'a str,
+}
+
+impl Asked<'_> {
+    fn answer(self, call: &Call<'_>, json: Vec<u8>) -> HeldAnswer {
+        let reply = Bytes::copy_from_slice(self.reply.as_bytes());
+        HeldAnswer::new(call, self.account, reply, Answer::new(json).json)
+    }
 }
 
 /// What the answer to a request for a stream or consumer says.
@@ -170,7 +178,7 @@ impl JetStream {
     ) -> Result<u64, ApiError> {
         if let Some(id) = self.hosted_consumer(stream, name) {
             if self.consumers.get(&id).is_some_and(|entry| *entry.consumer.config() != config) {
-                self.change_consumer(id, config, now, out)?;
+                self.follow_consumer(id, config, now, out)?;
                 if self.consumers.get(&id).is_some_and(|entry| entry.consumer.is_replica()) {
                     self.store_replica_config(id, now, out);
                 }
@@ -354,20 +362,13 @@ impl JetStream {
             requester,
         };
         self.record_answer(&answered, now, out);
-        self.hold_answer(awaited, &call, asked, json, out);
-    }
-
-    fn hold_answer(
-        &mut self,
-        awaited: Awaited,
-        call: &Call<'_>,
-        asked: Asked<'_>,
-        json: Vec<u8>,
-        out: &mut dyn Outside,
-    ) {
-        let reply = Bytes::copy_from_slice(asked.reply.as_bytes());
-        let answer = HeldAnswer::new(call, asked.account, reply, Answer::new(json).json);
-        self.hold(awaited, answer, out);
+        let mut header = Vec::new();
+        // A source learns which stream of this name it reads.
+        let is_sourcing = self.consumers.get(&id).is_some_and(|c| c.consumer.config().sourcing);
+        if let Some(origin) = self.stream(stream).filter(|_| is_sourcing) {
+            headers::append(&mut header, headers::STREAM_IDENTITY, &origin.identity());
+        }
+        self.hold(awaited, asked.answer(&call, json).with_header(header), out);
     }
 
     /// Deletes a stream with its consumers, if it runs here; who asked for that is told once it is durable.
@@ -416,7 +417,7 @@ impl JetStream {
         let body = crate::api::responses::Success { success: error.is_none() };
         let json = Response { kind: call.response_type(), error, body }.to_json();
         match removed.ok().flatten() {
-            Some(awaited) => self.hold_answer(awaited, call, asked, json, out),
+            Some(awaited) => self.hold(awaited, asked.answer(call, json), out),
             None => {
                 let message = super::Outgoing::plain(asked.reply.as_bytes(), &json);
                 out.send(asked.account, super::ClientId::API, message);

@@ -140,6 +140,11 @@ pub trait Outside {
         false
     }
 
+    /// The clusters that this server has a gateway connection to, the one with the shortest round trip first.
+    fn nearest_clusters(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// A stream has this configuration from now on, or is gone: publishers on this server are to keep to
     /// its [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers ignores it.
     fn limit_rate(&mut self, _account: &str, _stream: &str, _config: Option<&StreamConfig>) {}

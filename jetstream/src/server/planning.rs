@@ -106,7 +106,14 @@ impl JetStream {
     ) -> Result<PlannedConsumer, ApiError> {
         let CreateConsumerRequest { stream_name, mut config, action, pedantic } = asked;
         let stream = catalogue.stream(account, &stream_name).ok_or(ErrorKind::StreamNotFound)?;
-        let limits = self.consumer_limits(account, stream.num_replicas);
+        // A consumer counts in the tier of its own replicas; that of a mirror or source has the stream's.
+        let replicas = if config.sourcing { stream.num_replicas } else { config.replicas(stream) };
+        let usage = self.accounts.get(account).map(|state| &state.usage);
+        if usage.is_some_and(|usage| usage.tier(replicas).is_none()) {
+            return Err(ErrorKind::NoLimits.into());
+        }
+        let is_tiered = usage.is_some_and(|usage| usage.is_tiered());
+        let mut limits = self.consumer_limits(account, replicas);
         let new_name = admission::generated_name(self.random.next());
         let others: Vec<_> = catalogue.consumers(account, &stream_name).collect();
         let others = others.iter().copied();
@@ -121,12 +128,23 @@ impl JetStream {
             if stream.retention == RetentionPolicy::WorkQueue {
                 admission::check_partition(&config, others)?;
             }
-            // Whether somebody listens where it delivers is not known here.
+            // The caller checks whether somebody listens where it delivers.
             update::check(current, &config, false)?;
             return Ok(PlannedConsumer::Wanted(given, Box::new(config)));
         }
         if action == ConsumerAction::Update {
             return Err(ErrorKind::ConsumerDoesNotExist.into());
+        }
+        if let Ok(most @ 1..) = usize::try_from(limits.account_max_consumers)
+            && is_tiered
+        {
+            let counts = |(_, other): &(&str, &ConsumerConfig)| {
+                !other.is_internal() && other.replicas(stream) == replicas
+            };
+            if others.clone().filter(counts).count() >= most {
+                return Err(ErrorKind::MaximumConsumersLimit.into());
+            }
+            (limits.account_max_consumers, limits.server_max_consumers) = (0, 0);
         }
         admission::check_new(&config, stream, &limits, others)?;
         let name = match config.given_name() {

@@ -274,7 +274,7 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> StoreResult<Vec<u8>> {
         let entry = self.streams.get_mut(&id).ok_or(StoreError::Closed)?;
-        let state = entry.stream.agreed_state()?;
+        let state = entry.stream.agreed_state(self.settings.snapshot_sources)?;
         let call = Call::Stream { stream: "", call: StreamCall::Purge };
         let answer = HeldAnswer::new(&call, "", Bytes::new(), Vec::new()).into_mark(mark);
         self.hold(Awaited::Stream(id), answer, out);

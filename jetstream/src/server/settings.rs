@@ -87,6 +87,9 @@ pub struct Settings {
     pub tar_backups: bool,
     /// The form of acknowledgement subjects.
     pub ack_format: AckFormat,
+    /// `js_snapshot_sources`: snapshots of replicated streams say how far each source has come. Servers before
+    /// 2.15 refuse such a snapshot.
+    pub snapshot_sources: bool,
 }
 
 impl Settings {
@@ -118,6 +121,7 @@ impl Settings {
             batches: BatchLimits::default(),
             tar_backups: false,
             ack_format: AckFormat::V1,
+            snapshot_sources: false,
         }
     }
 

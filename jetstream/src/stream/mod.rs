@@ -409,7 +409,7 @@ impl Stream {
 
     /// Which stream of its name this is: the hash of when it was created.
     pub fn identity(&self) -> String {
-        sourcing::names::short_hash(&self.created.to_string())
+        sourcing::names::identity(self.created)
     }
 
     /// The last sequence given out.

@@ -94,6 +94,7 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
         batches: batches(o),
         tar_backups: has_flag("js_tar_backups"),
         ack_format: if has_flag("js_ack_fc_v2") { AckFormat::V2 } else { AckFormat::V1 },
+        snapshot_sources: has_flag("js_snapshot_sources"),
     })
 }
 

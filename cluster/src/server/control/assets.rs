@@ -142,10 +142,13 @@ impl Cluster {
         })
     }
 
-    /// Whether this server has a replica of an asset whose first election is under way.
+    /// Whether this server has a replica of an asset whose first election is under way, or that it has just
+    /// been elected to lead.
     pub(crate) fn awaits_first_leader(&self, asset: &Asset, turn: &Turn<'_>) -> bool {
-        let group = self.group_of(asset, turn.engine).and_then(|id| self.control.assets.get(id));
-        group.is_some_and(|group| !group.has_had_leader && group.leads.is_none())
+        let Some(id) = self.group_of(asset, turn.engine) else { return false };
+        let is_elected = self.groups.raft(id).is_some_and(|raft| raft.leader() == Some(self.own));
+        let group = self.control.assets.get(id);
+        group.is_some_and(|group| (is_elected || !group.has_had_leader) && group.leads.is_none())
             && !self.is_leaderless_member(asset, turn)
     }
 

@@ -15,7 +15,9 @@ use jetstream::api_error::{ApiError, ErrorKind};
 use jetstream::api_level;
 use jetstream::config::ConsumerConfig;
 use jetstream::consumers::config::request;
+use jetstream::headers;
 use jetstream::server::PlannedConsumer;
+use jetstream::stream::sourcing::names;
 use jetstream::time::DateTime;
 use std::time::Duration;
 
@@ -50,6 +52,9 @@ impl Cluster {
         }
         let account = &request.account;
         let parent = self.planned_stream(account, stream)?;
+        if body.config.is_internal() {
+            check_identity(&parent, request)?;
+        }
         let (name, config) = match turn.engine.plan_consumer(self.meta.planned(), account, body)? {
             PlannedConsumer::There(name) => (name, None),
             PlannedConsumer::Wanted(name, config) => (name, Some(*config)),
@@ -58,6 +63,9 @@ impl Cluster {
             (Ok(old), config) => {
                 self.check_available(&asset(account, stream, Some(&name)))?;
                 match config {
+                    Some(config) if takes_away_deliveries(&old, &config, turn) => {
+                        return Err(ErrorKind::ConsumerNameExist.into());
+                    }
                     Some(config) => self.reconfigure_consumer(&parent, old, config)?,
                     None => old,
                 }
@@ -168,6 +176,26 @@ impl Cluster {
         self.answer_success(call, request, Ok(()), turn);
         Ok(())
     }
+}
+
+/// A source that has read another stream of this name is told so, and starts anew (spec 10a §10.1).
+fn check_identity(stream: &StreamAssignment, request: &Request<'_>) -> Result<(), ApiError> {
+    let identity = names::identity(stream.created.to_timestamp());
+    match headers::value(&request.message.header, headers::STREAM_IDENTITY) {
+        Some(meant) if !meant.is_empty() && meant != identity.as_bytes() => {
+            Err(ErrorKind::ConsumerStreamIdentityMismatch.with(identity))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Whether an update changes a deliver subject that somebody still listens to. The former leader of a mirror or
+/// source may, and must not hold up the next one.
+fn takes_away_deliveries(old: &ConsumerAssignment, new: &ConsumerConfig, turn: &Turn<'_>) -> bool {
+    let subject = &old.consumer.config.deliver_subject;
+    *subject != new.deliver_subject
+        && !new.sourcing
+        && turn.out.has_interest(old.account(), subject.as_bytes())
 }
 
 /// The assignment with the subjects under which its consumer's leader answers the request.

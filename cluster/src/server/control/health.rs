@@ -189,6 +189,11 @@ impl Check<'_> {
         if let Some(error) = &replica.failure {
             return Some(self.write_error(id, "stream", error));
         }
+        if let Some((first, last)) = engine.stream(local).and_then(|stream| stream.lost()) {
+            return Some(format!(
+                "stream awaits the repair of messages between {first} and {last}"
+            ));
+        }
         let progress = &replica.progress;
         if progress.catch_up.is_some() || progress.snapshot.is_some() {
             return Some("stream catching up".to_owned());

@@ -338,8 +338,18 @@ impl Cluster {
             Some(log) if disk.exists(&dir) => {
                 disk.write_atomic(&path, log.as_bytes(), Durability::Synced).is_ok()
             }
-            _ => remove_file_if_exists(disk.as_ref(), &path).is_ok(),
+            // A file that came back after a power loss would have the rest of a deleted log replayed.
+            _ if disk.exists(&path) => remove_file_if_exists(disk.as_ref(), &path)
+                .and_then(|_| disk.sync_dir(&dir))
+                .is_ok(),
+            _ => true,
         }
+    }
+
+    /// The name that [`Cluster::note_last_log`] has recorded for a stream.
+    pub(super) fn last_log(stream: &StreamAssignment, turn: &Turn<'_>) -> Option<String> {
+        let path = turn.engine.stream_dir(stream.account(), stream.name()).join(LAST_LOG_FILE);
+        String::from_utf8(turn.engine.disk().read(&path).ok()?).ok()
     }
 
     /// A server that was killed as its stream became unreplicated has acknowledged messages in the old log alone.
@@ -355,8 +365,7 @@ impl Cluster {
         if new.group.is_replicated() || running.is_some_and(|group| group.leads.is_some()) {
             return None;
         }
-        let path = turn.engine.stream_dir(new.account(), new.name()).join(LAST_LOG_FILE);
-        let name = String::from_utf8(turn.engine.disk().read(&path).ok()?).ok()?;
+        let name = Self::last_log(new, turn)?;
         let group = Group { name, desired: Some(Box::default()), ..new.group.clone() };
         self.has_log(&group, turn).then(|| new.with_group(group))
     }

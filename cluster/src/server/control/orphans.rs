@@ -305,6 +305,12 @@ impl Cluster {
             let groups = consumers.chain([&stream.assignment.group]);
             used.extend(groups.filter(|group| group.has(self.own)).map(|group| &*group.name));
         }
+        // A stream that has just become unreplicated may have acknowledged messages only in its last log.
+        let streams = self.meta.assignments().all().map(|stream| &stream.assignment);
+        let alone = streams.filter(|stream| stream.group.peers == [self.own]);
+        let last_logs: Vec<String> =
+            alone.filter_map(|stream| Self::last_log(stream, turn)).collect();
+        used.extend(last_logs.iter().map(String::as_str));
         let (dir, disk) = (self.logs_dir(turn), turn.engine.disk());
         for entry in disk.list(&dir).unwrap_or_default() {
             let is_log = entry.is_dir && entry.name != meta::NAME && entry.name.contains("-R");

@@ -62,14 +62,15 @@ impl Cluster {
         }
         // A backup of a sealed stream is restored as one.
         let sealed = std::mem::take(&mut config.sealed);
-        let (Planned::New(mut config) | Planned::There(mut config)) =
+        let (Planned::New(mut planned) | Planned::There(mut planned)) =
             turn.engine.plan_stream(scope, account, &config, false)?;
-        config.sealed = sealed;
+        planned.sealed = sealed;
+        jetstream::api_level::copy_required(&config.metadata, &mut planned.metadata);
         let assignment = StreamAssignment {
             subject: request.subject.to_owned(),
             reply: request.reply(),
             restore_state: Some(Arc::from(&b"{}"[..])),
-            ..self.assign_new_stream(config, request, turn)?
+            ..self.assign_new_stream(planned, request, turn)?
         };
         self.propose(Op::AssignStream(assignment), turn);
         Ok(())

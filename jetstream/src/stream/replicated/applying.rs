@@ -352,13 +352,20 @@ impl Stream {
         self.settle(now);
     }
 
-    /// The state for a snapshot of the RAFT group (spec 08b §8).
+    /// The state for a snapshot of the RAFT group (spec 08b §8); `with_sources` adds the positions of its sources
+    /// (spec 10a §10.2).
     ///
     /// # Errors
     /// Those of the store.
-    pub fn agreed_state(&mut self) -> StoreResult<Vec<u8>> {
+    pub fn agreed_state(&mut self, with_sources: bool) -> StoreResult<Vec<u8>> {
         let failed = self.replica.as_ref().map_or(0, |replica| replica.failed);
-        self.store.encoded_state(failed)
+        let encoded = self.store.encoded_state(failed)?;
+        if !with_sources || self.config.sources.is_empty() {
+            return Ok(encoded);
+        }
+        let positions = self.store.source_positions();
+        let sources = positions.known().map(|(name, at)| (name.to_vec(), at.clone())).collect();
+        Ok(ReplicatedState { sources, ..ReplicatedState::decode(&encoded)? }.encode())
     }
 
     /// Takes over a snapshot: removes what it does not have, and applies entries from its end on. Messages behind
@@ -379,13 +386,26 @@ impl Stream {
             self.store.compact(state.first)?;
         }
         self.store.sync_deleted(&state.deleted)?;
-        for (name, position) in &state.sources {
-            self.store.set_source_position(&String::from_utf8_lossy(name), position.clone());
-        }
         self.drain_store();
         self.last_sequence = self.store.fast_state().last_seq;
+        if let Some(replica) = &mut self.replica {
+            // A store that is ahead of the snapshot knows better.
+            let is_newer = !state.sources.is_empty() && self.last_sequence <= state.last;
+            replica.sources = is_newer.then(|| (state.last, state.sources.clone()));
+        }
+        self.adopt_sources();
         self.settle(now);
         Ok(())
+    }
+
+    /// Takes over the positions of sources from a snapshot, once the store has reached its end. Until then, each
+    /// message of the catch-up would set its source back.
+    fn adopt_sources(&mut self) {
+        let Some(replica) = &mut self.replica else { return };
+        let reached = replica.sources.take_if(|(last, _)| *last <= self.last_sequence);
+        for (name, position) in reached.into_iter().flat_map(|(_, sources)| sources) {
+            self.store.set_source_position(&String::from_utf8_lossy(&name), position);
+        }
     }
 
     /// Stores a message from a catch-up, in which `after` is its sequence.
@@ -414,6 +434,7 @@ impl Stream {
         self.remember(given(fields.message_id).unwrap_or_default(), sequence, *timestamp);
         self.drain_store();
         self.outbox.stored(sequence, subject.clone());
+        self.adopt_sources();
         Ok(())
     }
 
@@ -480,6 +501,7 @@ impl Stream {
         skipped.inspect_err(|error| drop(self.store_failed(error.clone())))?;
         self.last_sequence = StreamSequence::new(end - 1);
         self.drain_store();
+        self.adopt_sources();
         Ok(())
     }
 }

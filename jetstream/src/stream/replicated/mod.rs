@@ -15,11 +15,13 @@ mod review;
 
 use super::Stream;
 use crate::error::StoreError;
+use crate::positions::SourcePosition;
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use applying::OpenBatch;
 use bytes::Bytes;
 use proposing::Leader;
+use std::collections::BTreeMap;
 
 pub use proposing::QueueLimits;
 pub(super) use proposing::Queued;
@@ -126,6 +128,8 @@ pub(super) struct Replica {
     /// The entries of an atomic batch whose last entry has not come yet.
     batch: Option<OpenBatch>,
     leader: Option<Box<Leader>>,
+    /// The end of a snapshot that the store has not reached yet, and the positions of the sources there.
+    sources: Option<(StreamSequence, BTreeMap<Vec<u8>, SourcePosition>)>,
     standing: Standing,
     limits: QueueLimits,
     /// The first and the last sequence of messages that consumers may not need any more.

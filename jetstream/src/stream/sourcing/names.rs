@@ -87,6 +87,11 @@ pub fn source_hash(
     }
 }
 
+/// What tells a stream from others of its name: a hash of the time of its creation (spec 10a §10.1).
+pub fn identity(created: crate::time::Timestamp) -> String {
+    short_hash(&created.to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -34,12 +34,10 @@ impl Stream {
             return;
         }
         if !is_next {
-            if delivery.consumer_sequence > delivered {
-                // Deliveries got lost.
-                link.next_sequence = origin_sequence.saturating_add(1);
-                self.retry(number, now);
-            }
-            return;
+            // Deliveries got lost, or the consumer counts anew. To wait until it has reached the old count would
+            // pass over messages.
+            link.next_sequence = origin_sequence.saturating_add(1);
+            return self.retry(number, now);
         }
         link.delivered = delivery.consumer_sequence;
         link.origin_sequence = delivery.stream_sequence;
