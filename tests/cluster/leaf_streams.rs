@@ -77,3 +77,26 @@ fn a_reload_changes_mappings_into_a_stream_for_leafnodes_too() {
         request L other x => stream=S
         request L $JS.hub.API.STREAM.MSG.GET.S {"last_by_subj":"s.two"} => message"#);
 }
+
+#[test]
+fn a_source_in_another_domain_ends_with_the_update_that_removes_it() {
+    run(r#"let api "external":{"api":"$JS.b.API"}
+        start H hub
+        start A remote=H jetstream=a
+        start B remote=H jetstream=b
+        leafs H=2
+        request B $JS.API.STREAM.CREATE.X {"name":"X","first_seq":1000000000} => config
+        request B $JS.API.STREAM.CREATE.Y {"name":"Y"} => config
+        request B X one => seq=1000000000
+        request A $JS.b.API.INFO => streams=2
+        request A $JS.API.STREAM.CREATE.S {"name":"S","sources":[{"name":"X",%api},{"name":"Y",%api}]} => config
+        request A $JS.API.STREAM.CREATE.M {"name":"M","mirror":{"name":"X",%api}} => config
+        request A $JS.API.STREAM.INFO.S => state.messages=1
+        request A $JS.API.STREAM.UPDATE.S {"name":"S","sources":[{"name":"Y",%api}]} => sources.*#1
+        request B X two => seq=1000000001
+        request A $JS.API.STREAM.INFO.M => state.first_seq=1000000000 state.messages=2
+        restart A
+        request B Y three => seq=1
+        request A $JS.API.STREAM.MSG.GET.S {"seq":2} => message.subject=Y
+        request A $JS.API.STREAM.INFO.S => state.messages=2"#);
+}

@@ -58,10 +58,16 @@ fn operations_come_back() {
 #[test]
 fn what_is_broken_off_is_refused() {
     let agreed = Agreed { subject: bytes("a"), payload: bytes("payload"), ..Agreed::default() };
-    let encoded = StreamOp::Message(agreed).encode().expect("short");
-    // Its last byte, the flags, may be missing.
-    for end in 0..encoded.len() - 1 {
-        assert!(StreamOp::decode(&encoded.slice(..end)).is_err(), "{end}");
+    let place = BatchPlace { id: bytes("id"), sequence: 300, commits: false };
+    for op in [StreamOp::Message(agreed.clone()), StreamOp::Batched(place, agreed)] {
+        let encoded = op.encode().expect("short");
+        // Its last byte, the flags, may be missing.
+        for end in 0..encoded.len() - 1 {
+            assert!(StreamOp::decode(&encoded.slice(..end)).is_err(), "{end}");
+        }
+        let (mut oversized, length) = (encoded.to_vec(), encoded.len() - "payload".len() - 5);
+        oversized[length..length + 4].fill(0xff);
+        assert!(StreamOp::decode(&oversized.into()).is_err());
     }
     assert!(StreamOp::decode(&bytes("\x0e\u{7f}")).is_err());
     assert!(StreamOp::decode(&bytes("c")).is_err());
@@ -84,7 +90,7 @@ fn operations_of_consumers_come_back() {
             Ok(op)
         );
     }
-    for bad in ["", "\x07\x01", "\x0a1234567", "c"] {
+    for bad in ["", "\x07\x01\x02\x01", "\x08", "\x08\x01", "\x07\x01", "\x0a1234567", "c"] {
         assert!(consumer::decode(&bytes(bad)).is_err(), "{bad:?}");
     }
 }

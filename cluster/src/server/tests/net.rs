@@ -1,6 +1,11 @@
 //! A whole cluster in one thread: real engines on simulated disks, and a network that delivers what they say
 //! to each other. Time goes on only when told, and when nothing else is left to do.
 
+mod probes;
+mod topology;
+
+pub(super) use topology::Profile;
+
 use super::transit::{Pending, Transit};
 use crate::server::{Member, Settings};
 use bytes::Bytes;
@@ -68,6 +73,10 @@ struct Router {
     turn: usize,
     /// Servers that nobody reaches.
     cut_off: Vec<usize>,
+    /// Parts of subjects that are lost on their way to one server, or to all.
+    dropped: Vec<(String, Option<usize>)>,
+    /// For each server, the other clusters by their distance.
+    nearest: BTreeMap<usize, Vec<String>>,
     transit: Transit<(To, Sent)>,
 }
 
@@ -88,7 +97,12 @@ impl Router {
             }
             let is_api = matches!(s.to, To::Engine(_, Target::Api)) && s.account != SYSTEM;
             let is_own = matches!(s.to, To::Engine(id, _) if Some(id) == sent.from);
+            let is_dropped = |(part, to): &(String, Option<usize>)| {
+                sent.to.contains(part)
+                    && to.is_none_or(|to| to == s.server && matches!(s.to, To::Engine(..)))
+            };
             if s.account != sent.account
+                || self.dropped.iter().any(is_dropped)
                 || !match_literal(sent.to.as_bytes(), s.subject.as_bytes())
                 || !self.reaches(sent.server, s.server)
                 || (is_api && (s.server != sent.server || sent.to.contains("MSG.NEXT")))
@@ -194,6 +208,10 @@ impl Outside for Port<'_> {
         known
     }
 
+    fn nearest_clusters(&self) -> Vec<String> {
+        self.router.nearest.get(&self.server).cloned().unwrap_or_default()
+    }
+
     fn log(&mut self, _: Level, text: &str) {
         self.router.log.push(format!("[{}] {text}", self.server));
     }
@@ -226,6 +244,8 @@ pub(super) struct Net {
     told: Timestamp,
     /// The timers and thresholds of all servers.
     settings: Settings,
+    /// What differs between them. A change takes effect at the next start; one of tags with the next statistics.
+    pub profiles: Vec<Profile>,
 }
 
 fn name(server: usize) -> String {
@@ -240,6 +260,12 @@ impl Net {
 
     /// The same with other timers and thresholds. `seed` decides what is left to chance.
     pub fn with(servers: usize, settings: Settings, seed: u64) -> Net {
+        Net::of(vec![Profile::default(); servers], settings, seed)
+    }
+
+    /// The same with one server for each profile.
+    pub fn of(profiles: Vec<Profile>, settings: Settings, seed: u64) -> Net {
+        let servers = profiles.len();
         let now = Timestamp::from_seconds(1_700_000_000);
         let mut net = Net {
             members: (0..servers).map(|_| None).collect(),
@@ -249,6 +275,7 @@ impl Net {
             clients: 0,
             starts: seed,
             settings,
+            profiles,
             told: now,
         };
         (0..servers).for_each(|server| net.start(server));
@@ -261,20 +288,21 @@ impl Net {
     pub fn start(&mut self, server: usize) {
         self.starts += 1;
         let seed = self.starts;
-        let mut settings = jetstream::server::Settings::new("/js", 1 << 30, 1 << 40);
+        let profile = self.profiles[server].clone();
+        self.router.nearest.insert(server, profile.nearest.clone());
+        let mut settings =
+            jetstream::server::Settings::new("/js", profile.max_memory, profile.max_store);
         settings.server_name = name(server);
-        settings.cluster = "C".to_owned();
+        settings.cluster = profile.cluster.clone();
         settings.clustered = Some(SYSTEM.into());
+        (profile.configure)(&mut settings);
         let disk = Arc::new(self.disks[server].clone());
         let secrets: jetstream::server::Secrets =
             Arc::new(move || Box::new(Numbers(Random::new(seed))));
         let mut engine = JetStream::new(settings, disk, secrets, seed);
         let mut port = Port { router: &mut self.router, server };
-        let limits = jetstream::server::Tiers::from([(
-            String::new(),
-            jetstream::api::responses::AccountLimits::UNLIMITED,
-        )]);
-        for (name, limits, is_system) in [(SYSTEM, None, true), (ACCOUNT, Some(limits), false)] {
+        let limits = profile.account_limits();
+        for (name, limits, is_system) in [(SYSTEM, None, true), (ACCOUNT, limits, false)] {
             let name = name.to_owned();
             let facts = AccountFacts { name, limits, is_system, asks_elsewhere: false };
             engine.add_account(facts, self.now, &mut port).expect("there is room");
@@ -283,7 +311,8 @@ impl Net {
             server_name: name(server),
             server_id: format!("ID{server}"),
             version: "2.15.0".to_owned(),
-            cluster: "C".to_owned(),
+            tags: profile.all_tags(server),
+            cluster: profile.cluster,
             system_account: SYSTEM.to_owned(),
             expected_servers: self.members.len() as u32,
             ..self.settings.clone()
@@ -441,11 +470,12 @@ impl Net {
     fn tell(&mut self) {
         self.told = self.now;
         for server in (0..self.members.len()).filter(|at| self.members[*at].is_some()) {
+            let profile = &self.profiles[server];
             let statistics = json!({
-                "server": { "name": name(server), "id": format!("ID{server}"), "cluster": "C",
-                            "ver": "2.15.0", "flags": 7 },
+                "server": { "name": name(server), "id": format!("ID{server}"), "cluster": profile.cluster,
+                            "ver": "2.15.0", "flags": 3, "tags": profile.all_tags(server) },
                 "statsz": { "jetstream": {
-                    "config": { "max_memory": 1_i64 << 30, "max_storage": 1_i64 << 40 },
+                    "config": { "max_memory": profile.max_memory, "max_storage": profile.max_store },
                     "stats": { "memory": 0, "storage": 0 } } },
             });
             let subject = format!("$SYS.SERVER.ID{server}.STATSZ");

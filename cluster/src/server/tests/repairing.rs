@@ -124,3 +124,22 @@ fn a_missing_block_comes_back() {
     assert_eq!(net.content("S").len(), 90);
     assert!(counts(&mut net)[1].0 > 0);
 }
+
+#[test]
+fn a_replica_is_unhealthy_from_the_moment_it_finds_damage_until_it_is_repaired() {
+    let mut net = at_rest(json!({}));
+    let follower = net.followers("S")[0];
+    damage(&net, follower, 4);
+    net.mute(&["$JSC.R."]);
+    let member = net.member(follower);
+    let replica = member.hosted("A", "S").and_then(|id| member.replica(id)).expect("a replica");
+    assert!(replica.is_lost(5.into()));
+    for _ in 0..2 {
+        let problem = net.health_problem(follower).expect("a problem");
+        assert!(problem.contains("awaits the repair of messages between 5 and 5"), "{problem}");
+        net.seconds(10);
+    }
+    net.mute(&[]);
+    net.converge();
+    assert_eq!(net.content("S"), payloads());
+}

@@ -20,7 +20,7 @@ pub(super) fn header(lines: &str) -> String {
     if lines.is_empty() { String::new() } else { format!("NATS/1.0\r\n{lines}\r\n\r\n") }
 }
 
-fn merged(mut usual: Value, changes: Value) -> Value {
+pub(super) fn merged(mut usual: Value, changes: Value) -> Value {
     let changes = changes.as_object().cloned().unwrap_or_default();
     usual.as_object_mut().expect("an object").extend(changes);
     usual

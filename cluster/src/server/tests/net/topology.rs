@@ -1,0 +1,178 @@
+//! Simulated servers that differ: several clusters, tags, limits, servers that join later, clients of the system
+//! account, and subjects that the network drops.
+
+use super::{ACCOUNT, Net, Port, SYSTEM, Sent, To, name};
+use crate::meta::assignments::Assignments;
+use crate::meta::op::Op;
+use crate::server::{Cluster, Settings, Turn};
+use bytes::Bytes;
+use jetstream::api::responses::AccountLimits;
+use jetstream::disk::SimDisk;
+use jetstream::server::{AccountFacts, Tiers, Wanted};
+use serde_json::{Value, json};
+
+/// The configuration of one server.
+#[derive(Clone)]
+pub(in super::super) struct Profile {
+    pub cluster: String,
+    /// Every server also has its own name and that of its cluster as tags.
+    pub tags: Vec<String>,
+    pub max_memory: i64,
+    pub max_store: i64,
+    /// The limits of the account; `None` turns its JetStream off.
+    pub limits: Option<AccountLimits>,
+    /// The other clusters, the nearest first.
+    pub nearest: Vec<String>,
+    /// Changes further settings of the engine.
+    pub configure: fn(&mut jetstream::server::Settings),
+}
+
+impl Default for Profile {
+    fn default() -> Profile {
+        Profile {
+            cluster: "C".to_owned(),
+            tags: Vec::new(),
+            max_memory: 1 << 30,
+            max_store: 1 << 40,
+            limits: Some(AccountLimits::UNLIMITED),
+            nearest: Vec::new(),
+            configure: |_| {},
+        }
+    }
+}
+
+impl Profile {
+    /// The servers of the clusters `C0`, `C1`, … with these sizes.
+    pub fn clusters(sizes: &[usize]) -> Vec<Profile> {
+        let cluster = |(number, size): (usize, &usize)| {
+            vec![Profile { cluster: format!("C{number}"), ..Profile::default() }; *size]
+        };
+        sizes.iter().enumerate().flat_map(cluster).collect()
+    }
+
+    pub(super) fn all_tags(&self, server: usize) -> Vec<String> {
+        [&self.tags[..], &[name(server), self.cluster.clone()]].concat()
+    }
+
+    pub(super) fn account_limits(&self) -> Option<Tiers> {
+        self.limits.map(|limits| Tiers::from([(String::new(), limits)]))
+    }
+}
+
+impl Net {
+    /// The clusters `C0`, `C1`, … with these sizes. Servers are numbered across them.
+    pub fn super_cluster(sizes: &[usize]) -> Net {
+        Net::of(Profile::clusters(sizes), Settings::default(), 0)
+    }
+
+    /// Three servers with the same configuration.
+    pub fn three_of(profile: Profile) -> Net {
+        Net::of(vec![profile; 3], Settings::default(), 0)
+    }
+
+    /// Starts one more server in the cluster of the first; returns its number.
+    pub fn add_server(&mut self) -> usize {
+        let server = self.members.len();
+        self.members.push(None);
+        self.disks.push(SimDisk::new(self.starts));
+        self.profiles.push(self.profiles[0].clone());
+        self.start(server);
+        server
+    }
+
+    /// Gives the account other limits on all servers, as a reload does.
+    pub fn set_limits(&mut self, limits: AccountLimits) {
+        for (server, profile) in self.profiles.iter_mut().enumerate() {
+            profile.limits = Some(limits);
+            let Some(member) = &mut self.members[server] else { continue };
+            let (name, limits) = (ACCOUNT.to_owned(), profile.account_limits());
+            let facts = AccountFacts { name, limits, is_system: false, asks_elsewhere: false };
+            let mut port = Port { router: &mut self.router, server };
+            member.set_account(facts, self.now, &mut port).expect("there is room");
+        }
+    }
+
+    /// Loses messages whose subjects contain `part`, on their way to one server or to all.
+    pub fn drop_messages(&mut self, part: &str, to: Option<usize>) {
+        self.router.dropped.push((part.to_owned(), to));
+    }
+
+    /// Ends all losses of [`Net::drop_messages`].
+    pub fn drop_nothing(&mut self) {
+        self.router.dropped.clear();
+    }
+
+    /// A subscription of a client of the system account.
+    pub fn subscribe_as_system(&mut self, server: usize, subject: &str) -> usize {
+        let client = self.subscribe(server, subject);
+        self.router.subscriptions.last_mut().expect("it was added").account = SYSTEM.to_owned();
+        client
+    }
+
+    /// Publishes as a client of the system account.
+    pub fn publish_as_system(&mut self, server: usize, subject: &str, reply: &str, body: &[u8]) {
+        self.publish_bytes(server, subject, reply, Bytes::copy_from_slice(body));
+        let Sent { account, .. } = self.router.queue.back_mut().expect("the message");
+        *account = SYSTEM.to_owned();
+    }
+
+    /// Ends the subscription of a client.
+    pub fn unsubscribe(&mut self, client: usize) {
+        self.router.subscriptions.retain(|found| found.to != To::Client(client));
+    }
+
+    /// The subjects that the servers themselves subscribe to, sorted.
+    pub fn server_subscriptions(&self) -> Vec<String> {
+        let own = self.router.subscriptions.iter().filter(|s| matches!(s.to, To::Engine(..)));
+        let mut subjects: Vec<String> = own.map(|found| found.subject.clone()).collect();
+        subjects.sort();
+        subjects
+    }
+
+    /// Calls into the cluster layer of a server.
+    pub fn inside<T>(
+        &mut self,
+        server: usize,
+        call: impl FnOnce(&mut Cluster, &mut Turn<'_>) -> T,
+    ) -> T {
+        let member = self.members[server].as_mut().expect("it runs");
+        let mut port = Port { router: &mut self.router, server };
+        let (cluster, mut turn) = member.split(self.now, &mut port).expect("it is clustered");
+        call(cluster, &mut turn)
+    }
+
+    /// Replaces all logs of the running servers by snapshots.
+    pub fn compact_logs(&mut self) {
+        for server in 0..self.servers() {
+            if self.runs(server) {
+                self.inside(server, |cluster, turn| {
+                    cluster.snapshot_meta(turn);
+                    cluster.compact_all(turn);
+                });
+            }
+        }
+        self.seconds(1);
+    }
+
+    /// The assignments that the meta leader has committed.
+    pub fn assignments(&self) -> &Assignments {
+        let leader = self.running(self.meta_leader().expect("a meta leader"));
+        leader.cluster.as_ref().expect("it is clustered").meta.assignments()
+    }
+
+    /// Commits an operation to the meta group, as a leader of another version would.
+    pub fn propose_to_meta(&mut self, op: &Op) {
+        self.publish_as_system(self.any(), "$NRG.P._meta_", "", &op.encode());
+        self.run_for(std::time::Duration::ZERO);
+    }
+
+    /// The account as `/jsz` of one server shows it, with streams and consumers.
+    pub fn jsz(&mut self, server: usize) -> Value {
+        let member = self.members[server].as_mut().expect("it runs");
+        let wanted = Wanted { accounts: true, streams: true, consumers: true, ..Wanted::default() };
+        let mut port = Port { router: &mut self.router, server };
+        let mut detail = member.account_detail(ACCOUNT, &wanted, None, 1_000, self.now, &mut port);
+        detail.iter_mut().for_each(|detail| member.add_cluster_details(detail, true, self.now));
+        json!(detail)
+    }
+}
