@@ -113,8 +113,9 @@ impl Net {
     #[track_caller]
     pub fn call_as_system(&mut self, call: &str, request: Value) -> Value {
         let (server, subject) = (self.any(), format!("$JS.API.{call}"));
-        let inbox = self.subscribe_as_system(server, "response");
-        self.publish_as_system(server, &subject, "response", body_of(&request).as_bytes());
+        let reply = format!("response.{}", self.now.nanos());
+        let inbox = self.subscribe_as_system(server, &reply);
+        self.publish_as_system(server, &subject, &reply, body_of(&request).as_bytes());
         for _ in 0..500 {
             self.run_for(Duration::from_millis(10));
             if let Some(response) = self.take_json(inbox).pop() {

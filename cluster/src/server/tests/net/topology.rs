@@ -154,6 +154,40 @@ impl Net {
         self.seconds(1);
     }
 
+    /// The same for a stream or (`None`) the meta group, so that a member that is behind needs the snapshot: the
+    /// files of a log keep their entries while those are few.
+    pub fn discard_log(&mut self, stream: Option<&str>) {
+        let filler = "x".repeat(60_000);
+        for _ in 0..6 {
+            if let Some(stream) = stream {
+                self.call_ok(&format!("STREAM.PURGE.{stream}"), json!({ "filter": filler }));
+            } else {
+                self.add_stream(json!({ "name": "FILLER", "metadata": { "filler": filler } }));
+                self.call_ok("STREAM.DELETE.FILLER", Value::Null);
+            }
+        }
+        self.seconds(2);
+        self.compact_logs();
+    }
+
+    /// Has the leader of an asset or (`""`) of the meta group propose any bytes.
+    pub fn propose_bytes(&mut self, asset: &str, entry: &[u8]) {
+        let leader = if asset.is_empty() {
+            self.meta_leader().expect("a leader")
+        } else {
+            self.leader(asset)
+        };
+        self.inside(leader, |cluster, turn| {
+            let (stream, consumer) =
+                asset.split_once('.').map_or((asset, None), |(s, c)| (s, Some(c)));
+            let asset = crate::server::control::asset(ACCOUNT, stream, consumer);
+            let id = cluster.group_of(&asset, turn.engine).unwrap_or(cluster.meta.id);
+            let term = cluster.groups.raft(id).expect("a group").hard_state().term;
+            let entries = vec![Bytes::copy_from_slice(entry)];
+            cluster.groups.propose(id, term, entries, turn.time, turn.out).expect("it leads");
+        });
+    }
+
     /// The assignments that the meta leader has committed.
     pub fn assignments(&self) -> &Assignments {
         let leader = self.running(self.meta_leader().expect("a meta leader"));
@@ -169,7 +203,13 @@ impl Net {
     /// The account as `/jsz` of one server shows it, with streams and consumers.
     pub fn jsz(&mut self, server: usize) -> Value {
         let member = self.members[server].as_mut().expect("it runs");
-        let wanted = Wanted { accounts: true, streams: true, consumers: true, ..Wanted::default() };
+        let wanted = Wanted {
+            accounts: true,
+            streams: true,
+            consumers: true,
+            direct_consumers: true,
+            ..Wanted::default()
+        };
         let mut port = Port { router: &mut self.router, server };
         let mut detail = member.account_detail(ACCOUNT, &wanted, None, 1_000, self.now, &mut port);
         detail.iter_mut().for_each(|detail| member.add_cluster_details(detail, true, self.now));
