@@ -405,7 +405,7 @@ impl Stream {
 
     /// A hash of the creation time, which distinguishes this stream from earlier ones of the same name.
     pub fn identity(&self) -> String {
-        sourcing::names::short_hash(&self.created.to_string())
+        sourcing::names::identity(self.created)
     }
 
     /// The last sequence assigned.

@@ -277,6 +277,7 @@ fn mirrors_and_sources_copy_a_work_queue_over_changes_of_leader() {
             net.start(leader);
             net.seconds(40);
             assert_eq!(net.content("COPY"), numbers(0..round * 5 + 5), "{}", net.log());
+            assert_eq!(net.content("S"), numbers(0..0), "{}", net.log());
         }
     }
 }

@@ -1,22 +1,34 @@
 //! Clusters in one thread.
 
+mod acknowledging;
 mod consuming;
 mod copying;
 mod deliveries;
 mod departures;
+mod entries;
 mod extensions;
 mod features;
 mod foreign_entries;
+mod garbage;
+mod markers;
 mod messages;
+mod moving;
 mod net;
+mod operating;
 mod operator;
+mod origins;
 mod outages;
 mod placing;
 mod reconfiguring;
 mod repairing;
+mod requesting;
 mod resources;
+mod returning;
+mod scaling;
 mod scenarios;
 mod script;
 mod simulation;
 mod stream_api;
+mod tiers;
 mod transit;
+mod volume;

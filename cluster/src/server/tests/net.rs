@@ -1,6 +1,7 @@
 //! A whole cluster in one thread: real engines on simulated disks, and a network that delivers what they say
 //! to each other. Time goes on only when told, and when nothing else is left to do.
 
+mod probes;
 mod topology;
 
 pub(super) use topology::Profile;
