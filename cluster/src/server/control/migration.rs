@@ -28,7 +28,7 @@ const INTERVAL: Time = Time::from_millis(100);
 const REPEAT: Time = Time::from_millis(500);
 /// How long a peer's word that it has the messages counts, and an answer in RAFT shows it to be online.
 const RECENT: Time = Time::from_secs(3);
-/// Our servers answer here whether their replica is complete; others are asked for their health.
+/// Our servers answer here whether their replica is complete; Go servers are asked for `HEALTHZ` or `RAFTZ`.
 const CHECK_PREFIX: &str = "$JSC.STORED.";
 
 #[derive(Default)]
@@ -377,14 +377,19 @@ impl Cluster {
         };
         let (account, stream) = (asset.account.clone(), asset.stream.clone());
         let check = json!(Check { account, stream, applied: raft.log_start().index.0 }).to_string();
+        // A Go server calls every stream healthy whose configuration has one replica, also while it catches up.
+        let single = self.assigned_group(asset).filter(|(_, replicas)| *replicas == 1);
+        let raftz = single.map(|(group, _)| json!({ "group": group.name }).to_string());
         for peer in raft.members().peers.iter().filter(|peer| **peer != self.own) {
-            let mut subject = format!("{CHECK_PREFIX}{peer}");
+            let (mut subject, mut body) = (format!("{CHECK_PREFIX}{peer}"), &check);
             if !turn.out.has_interest(system, subject.as_bytes()) {
                 let Some(node) = self.nodes.get(*peer) else { continue };
-                subject = format!("$SYS.REQ.SERVER.{}.HEALTHZ", node.server_id);
+                let endpoint = if raftz.is_some() { "RAFTZ" } else { "HEALTHZ" };
+                subject = format!("$SYS.REQ.SERVER.{}.{endpoint}", node.server_id);
+                body = raftz.as_ref().unwrap_or(&check);
             }
             let reply = format!("{}{id}.{peer}", self.control.migrations.inbox);
-            let request = Outgoing::plain(subject.as_bytes(), check.as_bytes());
+            let request = Outgoing::plain(subject.as_bytes(), body.as_bytes());
             turn.out.send(system, ClientId::API, Outgoing { reply: reply.as_bytes(), ..request });
         }
     }
@@ -415,10 +420,61 @@ impl Cluster {
         if let Some((id, peer)) = source.split_once('.')
             && let (Ok(id), Some(peer)) = (id.parse(), peer_of(peer))
             && let Some(migration) = migrations.groups.get_mut(&id)
-            && answer.pointer("/data/status").is_some_and(|status| status == "ok")
+            && let Some(raft) = self.groups.raft(id)
         {
-            migration.complete.insert(peer, turn.time);
+            if says_complete(&answer, raft.log_start().index, raft.last().index) {
+                migration.complete.insert(peer, turn.time);
+            } else {
+                migration.complete.remove(&peer);
+            }
         }
         true
+    }
+}
+
+/// Whether a peer's answer shows that it has the messages of the leader's snapshot. The leader's log has the
+/// entries after `snapshot` up to `last`.
+fn says_complete(answer: &Value, snapshot: Index, last: Index) -> bool {
+    fn first(object: &Value) -> Option<&Value> {
+        object.as_object()?.values().next()
+    }
+    let Some(data) = answer.get("data") else { return false };
+    if let Some(status) = data.get("status") {
+        return status == "ok";
+    }
+    // `RAFTZ` lists groups by account. A Go server counts a snapshot as applied before it has fetched the messages,
+    // and pauses its group while it fetches them.
+    first(data).and_then(first).is_some_and(|group| {
+        let applied = Index(group.get("applied").and_then(Value::as_u64).unwrap_or(0));
+        group.get("paused").is_none_or(|paused| paused == false)
+            && (applied > snapshot || applied == last)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The leader of a single replica that moved to a Go server handed over while that server was still fetching
+    /// messages. The Go server did not campaign, and could not fetch without a leader.
+    #[test]
+    fn a_go_server_that_still_fetches_messages_is_not_complete() {
+        let raftz = |fields: &str| {
+            let group =
+                format!(r#"{{"id":"rPnJoNnj","state":"FOLLOWER","size":2,{fields},"pindex":24}}"#);
+            format!(r#"{{"server":{{"name":"S4"}},"data":{{"SYS":{{"S-R1F-AsPHRC0c":{group}}}}}}}"#)
+        };
+        for (answer, is_complete) in [
+            (raftz(r#""paused":true,"committed":1,"applied":1"#), false),
+            (raftz(r#""paused":true,"committed":9,"applied":9"#), false),
+            (raftz(r#""committed":1,"applied":1"#), false),
+            (raftz(r#""committed":24,"applied":23"#), true),
+            (r#"{"data":{}}"#.to_owned(), false),
+            (r#"{"data":{"status":"unavailable","status_code":503}}"#.to_owned(), false),
+            (r#"{"data":{"status":"ok"}}"#.to_owned(), true),
+        ] {
+            let parsed = serde_json::from_str(&answer).expect("JSON");
+            assert_eq!(says_complete(&parsed, Index(1), Index(24)), is_complete, "{answer}");
+        }
     }
 }
