@@ -188,6 +188,11 @@ impl Nodes {
         }
     }
 
+    /// Whether a server is known to run a version before 2.15, which has no desired states.
+    pub fn is_old(&self, peer: PeerId) -> bool {
+        self.get(peer).is_some_and(|node| !node.is_at_least((2, 15)))
+    }
+
     /// Whether a server is there.
     pub fn is_online(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.online)

@@ -435,6 +435,41 @@ impl Planner<'_> {
         Some(Op::AssignConsumer(next))
     }
 
+    /// Takes the servers of version 2.14 out of `group`, which scales `stream` down to one replica. Such a server
+    /// stops replicating as soon as the configuration says 1, while the others still count on it (spec 10a §12).
+    /// The remaining peers then scale down step by step.
+    ///
+    /// # Errors
+    /// When those servers are a quorum of the stream or of a durable consumer, so that they alone may have
+    /// something that was acknowledged, or when a remaining peer is offline or another change is under way.
+    pub fn drop_old_peers(&mut self, stream: &Stream, group: &mut Group) -> Result<(), ApiError> {
+        let (nodes, before) = (self.choice.nodes, &stream.assignment.group);
+        let can_do_without = |group: &Group| {
+            let others = group.peers.iter().filter(|peer| !nodes.is_old(**peer));
+            let online = others.clone().filter(|peer| nodes.is_online(**peer)).count();
+            group.desired.is_none() && online == others.count() && 2 * online >= group.peers.len()
+        };
+        let refuse = |what: &str| {
+            Err(ErrorKind::StreamUpdate.with(format!(
+                "scaling to a single replica needs version 2.15 on half of the peers of {what}, all of them online"
+            )))
+        };
+        if !can_do_without(before) {
+            return refuse("the stream");
+        }
+        let mut durables = stream.consumers.values().filter(|c| c.consumer.config.is_durable());
+        if let Some(consumer) = durables.find(|consumer| !can_do_without(&consumer.group)) {
+            return refuse(&format!("consumer {:?}", consumer.name));
+        }
+        let old: Vec<PeerId> = before.peers.iter().copied().filter(|p| nodes.is_old(*p)).collect();
+        if let Some(desired) = &mut group.desired {
+            desired.peers.retain(|peer| !old.contains(peer));
+            desired.scale_down = desired.peers.len() > 1;
+        }
+        self.drop_peers('S', group, &old);
+        Ok(())
+    }
+
     /// Rewrites a desired state for servers of version 2.14, which know none: new peers are listed at once, and
     /// peers that are to leave stand in front of those that stay (spec 08b §15).
     pub fn without_desired_state(&mut self, group: &mut Group, replicas: usize) {
@@ -442,6 +477,8 @@ impl Planner<'_> {
         let Desired { mut peers, cluster, preferred, scale_down, .. } = *desired;
         if scale_down {
             peers = self.online_first(&peers);
+            let nodes = self.choice.nodes;
+            peers.sort_by_key(|peer| (!nodes.is_online(*peer), nodes.is_old(*peer)));
             peers.truncate(replicas);
         }
         group.scale_up = peers.iter().any(|peer| !group.has(*peer));

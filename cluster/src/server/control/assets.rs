@@ -220,9 +220,12 @@ impl Cluster {
                 .for_each(|reply| self.send_reply(&asset, local, &reply, turn));
         };
         self.control.migrations.check_soon(id, turn.time);
+        // A leader that this assignment removes does not answer; its successor does.
+        let stays =
+            |peer: &_| self.assigned_group(&asset).is_none_or(|(group, _)| group.has(*peer));
+        let leader = self.groups.raft(id).and_then(|raft| raft.leader()).filter(stays);
         let assets = &mut self.control.assets;
         let (Some(group), Some(reply)) = (assets.groups.get_mut(&id), reply) else { return };
-        let leader = self.groups.raft(id).and_then(|raft| raft.leader());
         if leader.is_none_or(|leader| leader == self.own) {
             if group.replies.len() == MAX_REPLIES {
                 group.replies.remove(0);

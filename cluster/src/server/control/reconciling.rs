@@ -12,9 +12,6 @@ use crate::raft::types::PeerId;
 use crate::server::{Cluster, Turn};
 use std::sync::Arc;
 
-/// The first version that knows desired states.
-const DESIRED_STATE_SINCE: (u64, u64) = (2, 15);
-
 impl Cluster {
     /// The members of the meta group.
     pub(crate) fn meta_members(&self) -> &[PeerId] {
@@ -48,7 +45,7 @@ impl Cluster {
 
     /// Whether a server is known to run a version without desired states.
     pub(super) fn is_old(&self, peer: PeerId) -> bool {
-        self.nodes.get(peer).is_some_and(|node| !node.is_at_least(DESIRED_STATE_SINCE))
+        self.nodes.is_old(peer)
     }
 
     /// Whether such a server has or will get a replica of the group.

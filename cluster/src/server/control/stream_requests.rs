@@ -111,15 +111,27 @@ impl Cluster {
     ) -> Result<(), ApiError> {
         self.check_available(&asset(old.account(), old.name(), None))?;
         let nearest = self.nearest_clusters(request);
-        let group =
+        let mut group =
             self.plan(|planner, _| planner.update_stream(old, &config, &nearest, destination))?;
-        if config.num_replicas == 1 && group.desired.is_some() && self.has_old_peer(&group) {
-            // Such a server stops replicating at once, while others still count on it (spec 10a §12).
-            let text = "scaling or moving to a single replica needs version 2.15 on all peers";
-            return Err(ErrorKind::StreamUpdate.with(text));
+        self.check_single_replica_is_at_rest(old)?;
+        if config.num_replicas == 1 && old.group.is_replicated() && self.has_old_peer(&group) {
+            self.plan(|planner, planned| {
+                let stream = planned.stream(old.account(), old.name());
+                planner.drop_old_peers(stream.ok_or(ErrorKind::StreamNotFound)?, &mut group)
+            })?;
         }
         let new = StreamAssignment { stream: Proposed::new(config), group, ..old.clone() };
         self.propose_stream_change(requested_by(new, request), turn);
+        Ok(())
+    }
+
+    /// While a single replica moves from or to a server of version 2.14, any further assignment makes that server
+    /// stop replicating (spec 10a §12).
+    fn check_single_replica_is_at_rest(&self, stream: &StreamAssignment) -> Result<(), ApiError> {
+        if stream.replicas() == 1 && stream.is_moving() && self.has_old_peer(&stream.group) {
+            let text = "a single replica that moves from or to version 2.14 must arrive first";
+            return Err(ErrorKind::StreamUpdate.with(text));
+        }
         Ok(())
     }
 
@@ -131,6 +143,7 @@ impl Cluster {
         turn: &mut Turn<'_>,
     ) -> Result<(), ApiError> {
         let old = self.planned_stream(account, stream)?;
+        self.check_single_replica_is_at_rest(&old)?;
         let new = self.plan(|planner, _| planner.cancel(&old));
         let new = new.ok_or(ErrorKind::StreamReconfigureNotInProgress)?;
         self.propose_stream_change(requested_by(new, request), turn);

@@ -4,6 +4,7 @@ mod consuming;
 mod copying;
 mod extensions;
 mod features;
+mod mixed;
 mod net;
 mod placing;
 mod repairing;

@@ -224,6 +224,8 @@ pub(super) struct Net {
     clients: usize,
     starts: u64,
     told: Timestamp,
+    /// The servers that claim version 2.14 in their statistics.
+    pub old_servers: Vec<usize>,
     /// The timers and thresholds of all servers.
     settings: Settings,
 }
@@ -248,6 +250,7 @@ impl Net {
             now,
             clients: 0,
             starts: seed,
+            old_servers: Vec::new(),
             settings,
             told: now,
         };
@@ -441,9 +444,10 @@ impl Net {
     fn tell(&mut self) {
         self.told = self.now;
         for server in (0..self.members.len()).filter(|at| self.members[*at].is_some()) {
+            let version = if self.old_servers.contains(&server) { "2.14.5" } else { "2.15.0" };
             let statistics = json!({
                 "server": { "name": name(server), "id": format!("ID{server}"), "cluster": "C",
-                            "ver": "2.15.0", "flags": 7 },
+                            "ver": version, "flags": 7 },
                 "statsz": { "jetstream": {
                     "config": { "max_memory": 1_i64 << 30, "max_storage": 1_i64 << 40 },
                     "stats": { "memory": 0, "storage": 0 } } },
