@@ -14,6 +14,11 @@ pub const ACCOUNTS: &str = "accounts {
 system_account: SYS
 no_auth_user: a";
 
+/// The other server binaries that `NATS_PEER_BIN` names.
+pub fn peer_programs() -> Vec<PathBuf> {
+    std::env::var_os("NATS_PEER_BIN").iter().flat_map(std::env::split_paths).collect()
+}
+
 /// What a cluster looks like. Changes take effect when a server starts.
 #[derive(Clone)]
 pub struct Layout {
@@ -49,6 +54,8 @@ pub struct Node {
     pub cluster: String,
     /// Added to its configuration.
     pub extra: String,
+    /// Added to its `jetstream` block.
+    pub jetstream: String,
     /// Whether it has a `jetstream` block.
     pub has_jetstream: bool,
     /// Whether it has a `cluster` block.
@@ -119,14 +126,15 @@ impl Cluster {
     pub fn add(&mut self, cluster: &str) -> usize {
         let n = self.nodes.len();
         let peers = std::env::var("NATS_PEERS").unwrap_or_default();
-        let is_peer = peers.split(',').any(|number| number.parse() == Ok(n));
+        let place = peers.split(',').position(|number| number.parse() == Ok(n));
         self.nodes.push(Node {
             name: format!("S{n}"),
             cluster: cluster.to_owned(),
             extra: String::new(),
+            jetstream: String::new(),
             has_jetstream: true,
             is_clustered: true,
-            program: std::env::var_os("NATS_PEER_BIN").filter(|_| is_peer).map(PathBuf::from),
+            program: place.and_then(|place| peer_programs().into_iter().cycle().nth(place)),
             store: tempfile::tempdir().expect("a directory"),
             client_port: Port::reserve(),
             route_port: Port::reserve(),
@@ -156,8 +164,8 @@ impl Cluster {
             std::env::var("NATS_TEST_CONFIG").unwrap_or_default(),
         );
         if node.has_jetstream {
-            let store = node.store.path().display();
-            text += &format!("jetstream {{\n store_dir: \"{store}\"\n {jetstream}\n}}\n");
+            let (store, own) = (node.store.path().display(), &node.jetstream);
+            text += &format!("jetstream {{\n store_dir: \"{store}\"\n {jetstream}\n {own}\n}}\n");
         }
         if node.is_clustered {
             text += &self.cluster_block(n);
@@ -416,7 +424,9 @@ impl Drop for Cluster {
         let has_panicked = lines().any(|line| line.contains("panicked at"));
         if std::thread::panicking() || has_panicked {
             for node in &self.nodes {
-                let skipped = node.earlier_log.len().saturating_sub(200);
+                let kept =
+                    if std::env::var_os("NATS_WHOLE_LOGS").is_some() { usize::MAX } else { 200 };
+                let skipped = node.earlier_log.len().saturating_sub(kept);
                 eprintln!("---- {}\n{}", node.name, node.earlier_log[skipped..].join("\n"));
             }
         }

@@ -13,22 +13,27 @@
 //! The accounts are `A` (the default, with JetStream) and `SYS`. A test that fails prints the logs of all servers.
 //!
 //! To run a test on a mixed cluster, name another server binary in `NATS_PEER_BIN` and the numbers of the servers
-//! that use it in `NATS_PEERS` (`1,2`). `NATS_TEST_CONFIG` is added to every configuration (`debug: true`).
+//! that use it in `NATS_PEERS` (`1,2`). Those servers take turns if there are several binaries (`/a/server:/b/server`).
+//! `NATS_TEST_CONFIG` is added to every configuration (`debug: true`).
+//! A failure prints the last 200 lines of each log, or all with `NATS_WHOLE_LOGS=1`.
 #![allow(dead_code)] // Several test binaries use their part of it.
 
 mod client;
 mod cluster;
+mod disk;
 mod network;
 mod workload;
 
 #[allow(unused_imports)]
 pub use client::{Client, Message, error_code};
 #[allow(unused_imports)]
-pub use cluster::{ACCOUNTS, Cluster, Layout, Node};
+pub use cluster::{ACCOUNTS, Cluster, Layout, Node, peer_programs};
+#[allow(unused_imports)]
+pub use disk::Disk;
 #[allow(unused_imports)]
 pub use network::{Port, Proxy};
 #[allow(unused_imports)]
-pub use workload::Workload;
+pub use workload::{Workload, payloads};
 
 use std::time::{Duration, Instant};
 

@@ -1,0 +1,312 @@
+//! Every operation on streams and consumers, with every combination of leaders in a mixed cluster (spec 10a §12).
+//!
+//! Six servers take turns in running this server and the programs of `NATS_PEER_BIN`. The first three have the tag
+//! `old`, the others `new`. Each case has a stream of its own on the first three, a consumer, and a publisher that
+//! goes on during the operation. `NATS_CASES` keeps the cases whose names contain one of its texts (`move,_01`).
+
+use crate::harness::{Client, Cluster, Layout, eventually, payloads, peer_programs};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
+
+/// Between two messages of the publisher.
+const PACE: Duration = Duration::from_millis(500);
+
+/// Changes a stream. Returns the API's error if the change is refused.
+type Operation = fn(&mut Case<'_>) -> Result<(), String>;
+
+const OPERATIONS: [(&str, usize, Operation); 11] = [
+    ("update", 3, update),
+    ("consumers", 3, consumers_of_all_kinds),
+    ("restore", 3, back_up_and_restore),
+    ("consumer3to1to3", 3, scale_consumer),
+    ("scale1to3", 1, |case| case.scale(3)),
+    ("scale3to5to3", 3, |case| case.scale(5).and_then(|()| case.scale(3))),
+    ("scale3to2", 3, |case| case.scale(2)),
+    ("scale3to1", 3, |case| case.scale(1)),
+    ("move3", 3, move_to_new),
+    ("move1", 1, move_to_new),
+    ("removepeer", 3, remove_peer),
+];
+
+/// A stream with the consumer `c`, which has acknowledged the first two messages.
+struct Case<'a> {
+    cluster: &'a Cluster,
+    client: Client,
+    name: String,
+    config: Value,
+    /// The servers that lead the stream and the consumer when the operation begins.
+    leaders: [usize; 2],
+}
+
+impl Case<'_> {
+    fn replicas(&self) -> usize {
+        self.config["num_replicas"].as_u64().expect("a number") as usize
+    }
+
+    fn api(&mut self, call: &str, suffix: &str, body: Value) -> Result<Value, String> {
+        let response = self.client.api(&format!("{call}.{}{suffix}", self.name), body);
+        response["error"]["description"].as_str().map(str::to_owned).map_or(Ok(response), Err)
+    }
+
+    /// Makes a server the leader of the stream, or of its consumer if `suffix` is `.<consumer>`.
+    fn lead(&mut self, suffix: &str, server: usize) {
+        let (kind, name) = (if suffix.is_empty() { "STREAM" } else { "CONSUMER" }, &self.name);
+        let wanted = &self.cluster.nodes[server].name;
+        eventually(&format!("{wanted} leads {name}{suffix}"), || {
+            let info = self.client.try_api(&format!("{kind}.INFO.{name}{suffix}"), &Value::Null)?;
+            if info["cluster"]["leader"] == *wanted {
+                return Ok(());
+            }
+            let body = json!({ "placement": { "preferred": wanted } });
+            self.client.try_api(&format!("{kind}.LEADER.STEPDOWN.{name}{suffix}"), &body)?;
+            Err(info["cluster"].to_string())
+        });
+    }
+
+    /// Waits until the stream is on peers that `is` accepts, and its consumer on the same.
+    fn settle(&self, is: impl Fn(&[usize]) -> bool) -> Vec<usize> {
+        let peers = self.cluster.settled_on(&self.name, |p| p.len() == self.replicas() && is(p));
+        self.cluster.settled_on(&format!("{}.c", self.name), |own| own == peers)
+    }
+
+    fn update(&mut self, changes: Value) -> Result<(), String> {
+        let mut config = self.config.clone();
+        for (field, value) in changes.as_object().expect("an object") {
+            config[field] = value.clone();
+        }
+        self.api("STREAM.UPDATE", "", config.clone())?;
+        self.config = config;
+        Ok(())
+    }
+
+    fn scale(&mut self, replicas: usize) -> Result<(), String> {
+        self.update(json!({ "num_replicas": replicas, "placement": null }))?;
+        self.settle(|_| true);
+        Ok(())
+    }
+
+    #[track_caller]
+    fn take(&mut self, consumer: &str, expected: u64) {
+        let message = self.client.fetch(&self.name, consumer);
+        assert_eq!(message.text(), expected.to_string(), "from {consumer}");
+        self.client.ack(&message);
+    }
+}
+
+fn durable(name: &str) -> Value {
+    json!({ "durable_name": name, "ack_policy": "explicit" })
+}
+
+fn update(case: &mut Case<'_>) -> Result<(), String> {
+    case.update(json!({ "description": "changed", "max_msgs": 1_000_000 }))?;
+    let mut config = durable("c");
+    config["max_ack_pending"] = 7.into();
+    let updated = case.client.create_consumer(&case.name, config);
+    assert_eq!(updated["config"]["max_ack_pending"], 7);
+    let paused =
+        case.api("CONSUMER.PAUSE", ".c", json!({ "pause_until": "2100-01-01T00:00:00Z" }))?;
+    assert_eq!(paused["paused"], true);
+    case.api("CONSUMER.PAUSE", ".c", Value::Null).map(drop)
+}
+
+fn consumers_of_all_kinds(case: &mut Case<'_>) -> Result<(), String> {
+    let inbox = format!("to.{}", case.name);
+    let pushed = [
+        json!({ "durable_name": "push", "ack_policy": "explicit", "max_ack_pending": 1 }),
+        json!({ "durable_name": "queue", "ack_policy": "all", "deliver_group": "q", "max_ack_pending": 1 }),
+        json!({ "name": "ordered", "ack_policy": "none", "flow_control": true, "mem_storage": true,
+            "idle_heartbeat": 30_000_000_000_u64, "num_replicas": 1 }),
+    ];
+    for mut config in pushed {
+        let mut receiver = case.cluster.client(case.leaders[0]);
+        let subject = format!("{inbox}.{}", config["ack_policy"].as_str().expect("a policy"));
+        let group = config["deliver_group"].as_str().unwrap_or_default();
+        receiver.subscribe(&format!("{subject} {group}"));
+        config["deliver_subject"] = subject.into();
+        config["ack_wait"] = 600_000_000_000_u64.into();
+        let name = case.client.create_consumer(&case.name, config.clone())["name"].clone();
+        let suffix = format!(".{}", name.as_str().expect("a name"));
+        for expected in 1..=3 {
+            let message = receiver.next_message();
+            assert_eq!(message.text(), expected.to_string(), "from {name}");
+            if config["ack_policy"] != "none" {
+                // The message is pending while its consumer gets another leader.
+                case.cluster.settled_peers(&format!("{}{suffix}", case.name), 3);
+                case.lead(&suffix, (case.leaders[1] + expected) % 3);
+                receiver.ack(&message);
+            }
+        }
+        // The first attempt may have deleted it.
+        case.api("CONSUMER.DELETE", &suffix, Value::Null).ok();
+    }
+    let ephemeral = json!({ "name": "from4", "ack_policy": "explicit", "inactive_threshold": 60_000_000_000_u64,
+        "deliver_policy": "by_start_sequence", "opt_start_seq": 4 });
+    case.client.create_consumer(&case.name, ephemeral);
+    case.take("from4", 4);
+    Ok(())
+}
+
+/// Replaces the stream by its backup.
+fn back_up_and_restore(case: &mut Case<'_>) -> Result<(), String> {
+    let (mut receiver, inbox) =
+        (case.cluster.client(case.leaders[0]), format!("backup.{}", case.name));
+    receiver.subscribe(&inbox);
+    let backup = case.api("STREAM.SNAPSHOT", "", json!({ "deliver_subject": inbox }))?;
+    let mut chunks = Vec::new();
+    while let chunk = receiver.next_message()
+        && !chunk.payload.is_empty()
+    {
+        if !chunk.reply.is_empty() {
+            receiver.send(&chunk.reply, "", &[], b"");
+        }
+        chunks.push(chunk.payload);
+    }
+    case.api("STREAM.DELETE", "", Value::Null).ok();
+    let request = json!({ "config": backup["config"], "state": backup["state"] });
+    // A second request would find the name in use.
+    let call = format!("$JS.API.STREAM.RESTORE.{}", case.name);
+    let started = case.client.request(&call, &request.to_string()).json();
+    let subject = started["deliver_subject"].as_str().unwrap_or_else(|| panic!("{started}"));
+    for chunk in chunks.iter().chain([&Vec::new()]) {
+        let answer = eventually("a chunk is taken", || {
+            let answer = case.client.try_request(subject, &[], chunk, Duration::from_secs(30));
+            Some(answer.expect("an answer"))
+                .filter(|answer| answer.status().is_none())
+                .ok_or(String::new())
+        });
+        if let Some(error) = answer.json()["error"]["description"].as_str() {
+            return Err(format!("the backup is lost: {error}"));
+        }
+    }
+    Ok(())
+}
+
+fn scale_consumer(case: &mut Case<'_>) -> Result<(), String> {
+    for replicas in [1, 3] {
+        let mut config = durable("c");
+        config["num_replicas"] = replicas.into();
+        case.api("CONSUMER.CREATE", ".c", json!({ "stream_name": case.name, "config": config }))?;
+        case.cluster.settled_peers(&format!("{}.c", case.name), replicas);
+    }
+    Ok(())
+}
+
+fn move_to_new(case: &mut Case<'_>) -> Result<(), String> {
+    let tag =
+        if case.replicas() == 1 { format!("s{}", 3 + case.leaders[1]) } else { "new".to_owned() };
+    case.update(json!({ "placement": { "tags": [tag] } }))?;
+    case.settle(|peers| peers.iter().all(|peer| *peer >= 3));
+    Ok(())
+}
+
+fn remove_peer(case: &mut Case<'_>) -> Result<(), String> {
+    case.update(json!({ "placement": null }))?;
+    let removed = case.leaders[1];
+    case.api("STREAM.PEER.REMOVE", "", json!({ "peer": case.cluster.nodes[removed].name }))?;
+    case.settle(|peers| !peers.contains(&removed));
+    Ok(())
+}
+
+/// Runs one operation under load. Afterwards every replica must have all messages and the consumer's state.
+fn run(
+    cluster: &Cluster,
+    name: &str,
+    (kind, replicas, operation): (&str, usize, Operation),
+    leaders: [usize; 2],
+) -> Result<(), String> {
+    let tag = if replicas == 1 { format!("s{}", leaders[0]) } else { "old".to_owned() };
+    let config = json!({ "name": name, "num_replicas": replicas, "placement": { "tags": [tag] } });
+    let client = cluster.client(leaders[1]);
+    let mut case = Case { cluster, client, name: name.to_owned(), config, leaders };
+    // A new meta leader may not have heard of all servers yet.
+    eventually(name, || case.api("STREAM.CREATE", "", case.config.clone()));
+    case.client.create_consumer(name, durable("c"));
+    let mut acknowledged: BTreeMap<u64, String> =
+        (1..=10).map(|n| (case.client.publish(name, &n.to_string()), n.to_string())).collect();
+    (1..=2).for_each(|n| case.take("c", n));
+    case.settle(|_| true);
+    if replicas > 1 {
+        case.lead("", leaders[0]);
+        case.lead(".c", leaders[1]);
+    }
+    let mut publisher = cluster.client(5);
+    let outcome = std::thread::scope(|scope| {
+        let (_running, stopped) = channel::<()>();
+        let acknowledged = &mut acknowledged;
+        scope.spawn(move || {
+            // A backup has only the messages before it.
+            while kind != "restore" && stopped.recv_timeout(PACE) == Err(RecvTimeoutError::Timeout)
+            {
+                let payload = (acknowledged.len() + 1).to_string();
+                let earlier = acknowledged.insert(publisher.publish(name, &payload), payload);
+                assert_eq!(earlier, None, "a sequence was acknowledged twice");
+            }
+        });
+        operation(&mut case)
+    });
+    if outcome.is_err() && kind == "restore" {
+        return outcome;
+    }
+    for (next, server) in (3..).zip(case.settle(|_| true)) {
+        case.lead("", server);
+        case.lead(".c", server);
+        acknowledged.insert(case.client.publish(name, "more"), "more".to_owned());
+        assert_eq!(payloads(&mut case.client, name), acknowledged, "on server {server}");
+        case.take("c", next);
+    }
+    case.api("STREAM.DELETE", "", Value::Null).ok();
+    case.client
+        .api_until(&format!("STREAM.INFO.{name}"), |info| info["error"]["err_code"] == 10059);
+    outcome
+}
+
+/// A case is named `<operation>_<meta leader><stream leader><consumer leader>`, by the numbers of the servers.
+#[test]
+#[ignore = "takes minutes, and is meant for NATS_PEER_BIN: see docs/replacing.md"]
+fn every_operation_works_whoever_leads() {
+    let programs: Vec<_> =
+        [None].into_iter().chain(peer_programs().into_iter().map(Some)).collect();
+    let mut cluster = Cluster::plan(Layout::of(6));
+    for (n, node) in cluster.nodes.iter_mut().enumerate() {
+        node.program.clone_from(&programs[n % 3 % programs.len()]);
+        node.extra = format!("server_tags: [s{n}, {}]", if n < 3 { "old" } else { "new" });
+    }
+    cluster.start_all();
+    let (cluster, wanted) = (&cluster, std::env::var("NATS_CASES").unwrap_or_default());
+    let (kinds, mut failed) = (programs.len().min(3), Vec::new());
+    for meta in 0..kinds {
+        eventually("the wanted meta leader", || {
+            if cluster.meta_leader() == meta {
+                return Ok(());
+            }
+            let body = json!({ "placement": { "preferred": cluster.nodes[meta].name } });
+            Err(cluster.system(meta).try_api("META.LEADER.STEPDOWN", &body)?.to_string())
+        });
+        for leaders in (0..kinds * kinds).map(|n| [n / kinds, n % kinds]) {
+            std::thread::scope(|scope| {
+                let cases = OPERATIONS.map(|operation| {
+                    let name = format!("{}_{meta}{}{}", operation.0, leaders[0], leaders[1]);
+                    wanted.split(',').any(|part| name.contains(part)).then(|| {
+                        let thread = std::thread::Builder::new().name(name.clone());
+                        let case = name.clone();
+                        let run = move || run(cluster, &case, operation, leaders);
+                        (thread.spawn_scoped(scope, run).expect("a thread"), name)
+                    })
+                });
+                for (case, name) in cases.into_iter().flatten() {
+                    match case.join() {
+                        Ok(Ok(())) => eprintln!("case {name}: ok"),
+                        Ok(Err(error)) => eprintln!("case {name}: refused: {error}"),
+                        Err(_) => {
+                            eprintln!("case {name}: FAILED");
+                            failed.push(name);
+                        }
+                    }
+                }
+            });
+        }
+    }
+    assert!(failed.is_empty(), "{failed:?}");
+}
