@@ -4,8 +4,9 @@
 //! The C library's keeps most of what a burst took for good (1.7 GB after 9,000 clients that did not read;
 //! jemalloc 41 MB), and costs the same for each message.
 //!
-//! Elsewhere than on x86-64 Linux with the GNU C library, the system's allocator stays: jemalloc is built
-//! for one size of pages, which ARM machines do not agree on, and has no such thread with musl.
+//! Static builds use it too, because musl's allocator has one lock for all threads. Other builds than those and
+//! x86-64 Linux keep the system's allocator: jemalloc is built for a largest page size, which differs among Arm
+//! machines. `packaging/build` chooses 64 KiB there.
 
 /// Figures of the allocator, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,7 +29,7 @@ impl Heap {
     }
 }
 
-#[cfg(all(target_os = "linux", target_env = "gnu", target_arch = "x86_64"))]
+#[cfg(all(target_os = "linux", any(target_env = "musl", target_arch = "x86_64")))]
 mod imp {
     use super::Heap;
     use tikv_jemalloc_ctl::{epoch, stats};
@@ -48,14 +49,14 @@ mod imp {
     }
 }
 
-#[cfg(not(all(target_os = "linux", target_env = "gnu", target_arch = "x86_64")))]
+#[cfg(not(all(target_os = "linux", any(target_env = "musl", target_arch = "x86_64"))))]
 mod imp {
     pub fn read() -> Option<super::Heap> {
         None
     }
 }
 
-#[cfg(all(test, target_os = "linux", target_env = "gnu", target_arch = "x86_64"))]
+#[cfg(all(test, target_os = "linux", any(target_env = "musl", target_arch = "x86_64")))]
 mod tests {
     use super::*;
     use std::time::{Duration, Instant};
