@@ -368,8 +368,8 @@ pub fn next_without_desired_state(view: &View<'_>) -> Step {
     }
     let target = view.group.target(view.replicas);
     let gone: Vec<PeerId> = members.iter().copied().filter(|peer| !peers.contains(peer)).collect();
-    let all = Desired { peers: peers.clone(), ..Desired::default() };
-    if let Some(step) = drop_one(view, &gone, target).or_else(|| add_one(view, &all)) {
+    let wanted = Desired { peers: target.to_vec(), ..Desired::default() };
+    if let Some(step) = drop_one(view, &gone, target).or_else(|| add_one(view, &wanted)) {
         return step;
     }
     if !view.majority_is_current(target) {
@@ -384,7 +384,9 @@ pub fn next_without_desired_state(view: &View<'_>) -> Step {
     {
         return Step::Wait("blocked", format!("waiting for consumer '{name}' to migrate"));
     }
-    Step::Finish(target.to_vec())
+    // The peers that leave delete their logs with the final assignment, so the quorum must not need them then.
+    let leaving: Vec<PeerId> = members.into_iter().filter(|peer| !target.contains(peer)).collect();
+    drop_one(view, &leaving, target).unwrap_or_else(|| Step::Finish(target.to_vec()))
 }
 
 /// Removes one of these members, this server last.
