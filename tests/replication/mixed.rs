@@ -61,6 +61,8 @@ impl Case<'_> {
             }
             let body = json!({ "placement": { "preferred": wanted } });
             self.client.try_api(&format!("{kind}.LEADER.STEPDOWN.{name}{suffix}"), &body)?;
+            // A request during the election would only start another one.
+            std::thread::sleep(PACE);
             Err(info["cluster"].to_string())
         });
     }
@@ -95,16 +97,17 @@ impl Case<'_> {
     }
 }
 
+/// A consumer that keeps the order also when a delivery comes after its client has given up.
 fn durable(name: &str) -> Value {
-    json!({ "durable_name": name, "ack_policy": "explicit" })
+    json!({ "durable_name": name, "ack_policy": "explicit", "max_ack_pending": 1, "ack_wait": 3_000_000_000_u64 })
 }
 
 fn update(case: &mut Case<'_>) -> Result<(), String> {
     case.update(json!({ "description": "changed", "max_msgs": 1_000_000 }))?;
     let mut config = durable("c");
-    config["max_ack_pending"] = 7.into();
+    config["max_deliver"] = 70.into();
     let updated = case.client.create_consumer(&case.name, config);
-    assert_eq!(updated["config"]["max_ack_pending"], 7);
+    assert_eq!(updated["config"]["max_deliver"], 70);
     let paused =
         case.api("CONSUMER.PAUSE", ".c", json!({ "pause_until": "2100-01-01T00:00:00Z" }))?;
     assert_eq!(paused["paused"], true);

@@ -413,6 +413,11 @@ impl Cluster {
                 self.show_asset(asset, &request.client.cluster, turn);
                 self.pass_on(request, turn);
             }
+            Call::Stream { call: StreamCall::Snapshot, .. } => {
+                turn.engine
+                    .set_old_peers(self.meta_members().iter().any(|peer| self.is_old(*peer)));
+                self.pass_on(request, turn);
+            }
             _ => {
                 if !self.change_stream(&asset.stream, call, request, turn) {
                     self.pass_on(request, turn);

@@ -221,12 +221,7 @@ impl ConsumerFiles {
 
     /// The content of `meta.inf` in the clear.
     pub(super) fn meta_json(&self, config: &ConsumerConfig) -> StoreResult<Vec<u8>> {
-        let meta = ConsumerMeta {
-            created: self.created,
-            name: self.name.to_string(),
-            config: config.clone(),
-        };
-        gojson::to_vec(&meta).map_err(|error| StoreError::Other(error.to_string()))
+        encode_meta(&self.name, self.created, config)
     }
 
     /// The name of the consumer's directory.
@@ -345,4 +340,14 @@ impl ConsumerFiles {
             _ => StoreError::Io(text),
         }
     }
+}
+
+/// The content of `meta.inf`, before encryption.
+pub(crate) fn encode_meta(
+    name: &str,
+    created: DateTime,
+    config: &ConsumerConfig,
+) -> StoreResult<Vec<u8>> {
+    let meta = ConsumerMeta { created, name: name.to_owned(), config: config.clone() };
+    gojson::to_vec(&meta).map_err(|error| StoreError::Other(error.to_string()))
 }

@@ -202,6 +202,8 @@ pub struct JetStream {
     /// Streams with something to commit, but for those with a sync under way.
     dirty: Vec<u64>,
     snapshots: BTreeMap<u64, Snapshot>,
+    /// See [`JetStream::set_old_peers`].
+    has_old_peers: bool,
     restores: BTreeMap<u64, Restoring>,
     /// Syncs of streams that nobody has taken yet.
     jobs: VecDeque<Job>,
@@ -307,6 +309,7 @@ impl JetStream {
             schedule: Schedule::default(),
             dirty: Vec::new(),
             snapshots: BTreeMap::new(),
+            has_old_peers: false,
             restores: BTreeMap::new(),
             jobs: VecDeque::new(),
             hurried: Vec::new(),

@@ -20,6 +20,8 @@ use crate::api::shapes;
 use crate::api_error::ErrorKind;
 use crate::backup::{BackupWriter, ConsumerBackup};
 use crate::clock::ClockStep;
+use crate::config::StorageType;
+use crate::consumer::files::encode_meta;
 use crate::consumers::Consumer;
 use crate::disk::DiskJob;
 use crate::error::StoreResult;
@@ -188,7 +190,27 @@ impl Archive {
     }
 }
 
+/// What a tar backup holds of a consumer; `None` for one in memory. A replica has its state in its RAFT log, and
+/// no files to take it from.
+fn tar_entry(consumer: &Consumer, now: Timestamp) -> Option<store::ConsumerSnapshot> {
+    let (name, config) = (consumer.name(), consumer.config());
+    match consumer.encoded_agreement(now) {
+        Some(state) if !config.mem_storage => Some(store::ConsumerSnapshot {
+            name: name.to_owned(),
+            meta: encode_meta(name, consumer.created(), config).ok()?.into(),
+            state: Ok(state.into()),
+        }),
+        _ => consumer.store().snapshot(now),
+    }
+}
+
 impl JetStream {
+    /// Says whether the cluster has servers before 2.15. A restore may be placed on one of them, so backups are
+    /// written in the tar format then, which every version reads.
+    pub fn set_old_peers(&mut self, has_old_peers: bool) {
+        self.has_old_peers = has_old_peers;
+    }
+
     /// Starts a snapshot; its first turn follows the answer.
     pub(super) fn snapshot_request(
         &mut self,
@@ -216,7 +238,9 @@ impl JetStream {
         let label = format!("'{} > {name}'", request.account);
         let entry = self.streams.get(&stream).ok_or(ErrorKind::StreamNotFound)?;
         let config = entry.stream.config().clone();
-        let (dir, taken) = if self.settings.tar_backups {
+        // Tar backups cannot hold a stream in memory.
+        let is_for_old_peers = self.has_old_peers && config.storage == StorageType::File;
+        let (dir, taken) = if self.settings.tar_backups || is_for_old_peers {
             (None, self.take_tar(request, stream, &asked, now)?)
         } else {
             let (dir, taken) = self.take_backup(request, stream, &asked, now)?;
@@ -285,7 +309,7 @@ impl JetStream {
         let mut consumers = Vec::new();
         if !asked.no_consumers {
             let all = self.stored_consumers(stream);
-            consumers.extend(all.filter_map(|consumer| consumer.store().snapshot(now)));
+            consumers.extend(all.filter_map(|consumer| tar_entry(consumer, now)));
         }
         let wanted =
             store::SnapshotRequest { check_messages: asked.check_messages, consumers, now };

@@ -379,7 +379,8 @@ impl Cluster {
         let check = json!(Check { account, stream, applied: raft.log_start().index.0 }).to_string();
         // A Go server calls every stream healthy whose configuration has one replica, also while it catches up.
         let single = self.assigned_group(asset).filter(|(_, replicas)| *replicas == 1);
-        let raftz = single.map(|(group, _)| json!({ "group": group.name }).to_string());
+        let raftz = single
+            .map(|(group, _)| json!({ "account": asset.account, "group": group.name }).to_string());
         for peer in raft.members().peers.iter().filter(|peer| **peer != self.own) {
             let (mut subject, mut body) = (format!("{CHECK_PREFIX}{peer}"), &check);
             if !turn.out.has_interest(system, subject.as_bytes()) {
@@ -462,7 +463,7 @@ mod tests {
         let raftz = |fields: &str| {
             let group =
                 format!(r#"{{"id":"rPnJoNnj","state":"FOLLOWER","size":2,{fields},"pindex":24}}"#);
-            format!(r#"{{"server":{{"name":"S4"}},"data":{{"SYS":{{"S-R1F-AsPHRC0c":{group}}}}}}}"#)
+            format!(r#"{{"server":{{"name":"S4"}},"data":{{"A":{{"S-R1F-AsPHRC0c":{group}}}}}}}"#)
         };
         for (answer, is_complete) in [
             (raftz(r#""paused":true,"committed":1,"applied":1"#), false),

@@ -44,7 +44,7 @@ impl Cluster {
     }
 
     /// Whether a server is known to run a version without desired states.
-    pub(super) fn is_old(&self, peer: PeerId) -> bool {
+    pub(crate) fn is_old(&self, peer: PeerId) -> bool {
         self.nodes.is_old(peer)
     }
 

@@ -65,12 +65,19 @@ impl Cluster {
         let (Planned::New(mut config) | Planned::There(mut config)) =
             turn.engine.plan_stream(scope, account, &config, false)?;
         config.sealed = sealed;
-        let assignment = StreamAssignment {
+        let mut assignment = StreamAssignment {
             subject: request.subject.to_owned(),
             reply: request.reply(),
             restore_state: Some(Arc::from(&b"{}"[..])),
             ..self.assign_new_stream(config, request, turn)?
         };
+        // The preferred peer unpacks the archive, and version 2.14 cannot read the format of 2.15.
+        let group = &mut assignment.group;
+        let candidates = group.preferred.iter().chain(&group.peers).copied();
+        let mut readers =
+            candidates.filter(|peer| self.nodes.is_online(*peer) && !self.is_old(*peer));
+        let reader = readers.next();
+        group.preferred = reader.or(group.preferred);
         self.propose(Op::AssignStream(assignment), turn);
         Ok(())
     }

@@ -385,7 +385,7 @@ fn a_consumer_with_one_replica_keeps_its_place_while_its_stream_refills() {
 }
 
 /// Takes a backup of the stream; returns the answer to the request, and the chunks.
-fn back_up(net: &mut Net) -> (Value, Vec<bytes::Bytes>) {
+pub(super) fn back_up(net: &mut Net) -> (Value, Vec<bytes::Bytes>) {
     let inbox = net.subscribe(0, "backup");
     let answer = net.api(0, "STREAM.SNAPSHOT.S", r#"{"deliver_subject":"backup"}"#);
     net.seconds(2);
@@ -394,7 +394,7 @@ fn back_up(net: &mut Net) -> (Value, Vec<bytes::Bytes>) {
 }
 
 /// Sends chunks to a new restore; returns the last answer.
-fn restore(net: &mut Net, config: &Value, chunks: &[bytes::Bytes]) -> Value {
+pub(super) fn restore(net: &mut Net, config: &Value, chunks: &[bytes::Bytes]) -> Value {
     let started =
         net.api(1, "STREAM.RESTORE.S", &json!({ "config": config, "state": {} }).to_string());
     let subject = started["deliver_subject"].as_str().expect("a subject");

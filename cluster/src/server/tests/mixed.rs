@@ -1,9 +1,11 @@
 //! Changes of peers beside servers that claim version 2.14 (spec 10a §12). `tests/replication/mixed.rs` runs the
 //! same with real Go servers.
 
+use super::features::{back_up, restore};
 use super::net::Net;
 use super::script::{error_code, numbers};
 use serde_json::{Value, json};
+use std::io::Read;
 
 /// The stream has ten messages, of which its consumer has acknowledged four.
 fn filled(replicas: usize) -> Net {
@@ -84,4 +86,37 @@ fn a_single_replica_moves_between_old_servers() {
     net.api(0, "STREAM.UPDATE.S", &config.to_string());
     assert_nothing_is_lost(&mut net);
     assert_ne!(hosts(&net), before);
+}
+
+/// A restore on a server of version 2.14 failed for the newer format, and tar backups lacked replicated consumers.
+#[test]
+fn a_backup_beside_old_servers_is_a_tar_file_with_its_consumers_and_is_restored_on_a_new_one() {
+    let mut net = filled(3);
+    claim_old_version(&mut net, &[0, 1]);
+    let (backup, chunks) = back_up(&mut net);
+    let mut archive = Vec::new();
+    minlz::Reader::new(&chunks.concat()[..]).read_to_end(&mut archive).expect("S2");
+    assert!(archive.starts_with(b"meta.inf"));
+    net.api(0, "STREAM.DELETE.S", "");
+    assert_eq!(restore(&mut net, &backup["config"], &chunks)["state"]["messages"], 10);
+    net.seconds(3);
+    assert_eq!(net.leader_of("S"), 2);
+    assert_nothing_is_lost(&mut net);
+}
+
+/// The final assignment came while the old peers were still members. They deleted their logs, and the three that
+/// were left of six never had a quorum again.
+#[test]
+fn a_stream_that_moves_off_all_its_peers_keeps_its_quorum() {
+    let mut net = Net::new(6);
+    net.add_stream(json!({}));
+    net.add_consumer(json!({}));
+    net.fill(0..10);
+    assert_eq!(net.consume("c", 4), numbers(0..4));
+    let before = hosts(&net);
+    claim_old_version(&mut net, &[0, 1, 2, 3, 4, 5]);
+    let config = json!({ "name": "S", "subjects": ["s.>"], "num_replicas": 3, "placement": { "cluster": "C" } });
+    net.api(0, "STREAM.UPDATE.S", &config.to_string());
+    assert_nothing_is_lost(&mut net);
+    assert!(hosts(&net).iter().all(|host| !before.contains(host)), "{before:?}");
 }
