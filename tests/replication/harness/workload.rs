@@ -189,15 +189,18 @@ impl Workload {
     fn drain(&self, name: &str, client: &mut Client) {
         for consumer in self.consumers().filter(|consumer| consumer.1 == name) {
             let call = format!("CONSUMER.INFO.{}.{name}", consumer.0);
-            while consume(consumer, client, &self.shared).is_some() {}
-            eventually("the consumer takes the rest", || {
-                let info = client.try_api(&call, &Value::Null)?;
-                if info["num_pending"] == 0 && info["num_ack_pending"] == 0 {
-                    return Ok(());
-                }
-                while consume(consumer, client, &self.shared).is_some() {}
-                Err(info.to_string())
-            });
+            let mut is_done = false;
+            // Only a consumer that stands still fails: the backlog can be of any length.
+            while !is_done {
+                is_done = eventually("the consumer takes the rest", || {
+                    if consume(consumer, client, &self.shared).is_some() {
+                        return Ok(false);
+                    }
+                    let info = client.try_api(&call, &Value::Null)?;
+                    let is_empty = info["num_pending"] == 0 && info["num_ack_pending"] == 0;
+                    if is_empty { Ok(true) } else { Err(info.to_string()) }
+                });
+            }
         }
     }
 
