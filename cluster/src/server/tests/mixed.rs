@@ -96,7 +96,7 @@ fn a_backup_beside_old_servers_is_a_tar_file_with_its_consumers_and_is_restored_
     let (backup, chunks) = back_up(&mut net);
     let mut archive = Vec::new();
     minlz::Reader::new(&chunks.concat()[..]).read_to_end(&mut archive).expect("S2");
-    assert!(archive.starts_with(b"meta.inf"));
+    assert_eq!(&archive[257..262], b"ustar");
     net.api(0, "STREAM.DELETE.S", "");
     assert_eq!(restore(&mut net, &backup["config"], &chunks)["state"]["messages"], 10);
     net.seconds(3);
