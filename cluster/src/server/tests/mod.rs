@@ -13,6 +13,7 @@ mod garbage;
 mod markers;
 mod messages;
 mod moving;
+mod mixed;
 mod net;
 mod operating;
 mod operator;

@@ -242,6 +242,8 @@ pub(super) struct Net {
     clients: usize,
     starts: u64,
     told: Timestamp,
+    /// The servers that claim version 2.14 in their statistics.
+    pub old_servers: Vec<usize>,
     /// The timers and thresholds of all servers.
     settings: Settings,
     /// What differs between them. A change takes effect at the next start; one of tags with the next statistics.
@@ -274,6 +276,7 @@ impl Net {
             now,
             clients: 0,
             starts: seed,
+            old_servers: Vec::new(),
             settings,
             profiles,
             told: now,
@@ -471,9 +474,10 @@ impl Net {
         self.told = self.now;
         for server in (0..self.members.len()).filter(|at| self.members[*at].is_some()) {
             let profile = &self.profiles[server];
+            let version = if self.old_servers.contains(&server) { "2.14.5" } else { "2.15.0" };
             let statistics = json!({
                 "server": { "name": name(server), "id": format!("ID{server}"), "cluster": profile.cluster,
-                            "ver": "2.15.0", "flags": 3, "tags": profile.all_tags(server) },
+                            "ver": version, "flags": 3, "tags": profile.all_tags(server) },
                 "statsz": { "jetstream": {
                     "config": { "max_memory": profile.max_memory, "max_storage": profile.max_store },
                     "stats": { "memory": 0, "storage": 0 } } },
