@@ -169,6 +169,7 @@ fuzz_target!(|input: &[u8]| {
                 assert_eq!(counts(&js.totals()), before, "{message:?}: {answer}");
             }
         }
+        js.check_invariants();
         if step % 16 == 15 {
             now = now.saturating_add(std::time::Duration::from_secs(2));
             while js.next_deadline().is_some_and(|at| at <= now) {

@@ -20,6 +20,7 @@ mod killing;
 mod migration;
 mod monitoring;
 mod reloading;
+mod shards;
 mod streams;
 mod traces;
 mod transfers;

@@ -1,5 +1,6 @@
 //! An account: its limits, its streams by name.
 
+use super::control::AccountCounters;
 use super::offline::OfflineStream;
 use super::planning::{Catalogue, Scope};
 use super::usage::{self, AccountUsage, LocalUsage, Tier, TierBytes, Tiers};
@@ -10,11 +11,10 @@ use crate::api_error::{ApiError, ErrorKind};
 use crate::api_level::API_LEVEL;
 use crate::config::{StorageType, StreamConfig};
 use crate::consumers::ConsumerContext;
-use crate::disk::remove_dir_if_exists;
 use crate::time::Timestamp;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use sublist::gsl::GenericSublist;
+use std::sync::atomic::Ordering;
 
 /// What is known of an account when it is added.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub struct AccountFacts {
     pub asks_elsewhere: bool,
 }
 
-/// An account of the server.
+/// An account of the server, with the streams that this shard holds.
 pub(super) struct Account {
     pub limits: Tiers,
     pub enabled: bool,
@@ -37,14 +37,41 @@ pub(super) struct Account {
     /// It finds the API here.
     pub has_api: bool,
     pub streams: BTreeMap<String, u64>,
-    /// The streams again, by the subjects they are subscribed to.
-    pub subjects: GenericSublist<u64>,
     /// Streams that are there and do not work.
     pub offline: BTreeMap<String, OfflineStream>,
     pub usage: Arc<AccountUsage>,
     pub context: Arc<ConsumerContext>,
-    pub api_total: u64,
-    pub api_errors: u64,
+    pub counters: Arc<AccountCounters>,
+}
+
+/// Some streams of an account, summed up by their number of replicas, which decides the tier.
+#[derive(Default)]
+pub(super) struct StreamSums(BTreeMap<i64, Sum>);
+
+#[derive(Default)]
+struct Sum {
+    streams: usize,
+    consumers: usize,
+    reserved_memory: u64,
+    reserved_storage: u64,
+}
+
+impl StreamSums {
+    /// Sums up streams, each given with the number of its consumers.
+    fn of<'a>(streams: impl Iterator<Item = (&'a StreamConfig, usize)>) -> StreamSums {
+        let mut sums = StreamSums::default();
+        for (config, consumers) in streams {
+            let sum = sums.0.entry(config.num_replicas).or_default();
+            sum.streams += 1;
+            sum.consumers += consumers;
+            let reserved = match config.storage {
+                StorageType::Memory => &mut sum.reserved_memory,
+                StorageType::File => &mut sum.reserved_storage,
+            };
+            *reserved = reserved.saturating_add(positive(config.max_bytes));
+        }
+        sums
+    }
 }
 
 /// What the API is asked under.
@@ -53,23 +80,21 @@ pub(super) fn api_subject() -> String {
 }
 
 impl Account {
-    /// Forgets a stream and the subjects it was subscribed to.
-    pub fn forget_stream(&mut self, name: &str, id: u64, subjects: &[String]) {
-        self.streams.remove(name);
-        self.forget_subjects(id, subjects.iter());
+    /// Replaces the limits, on a server of so many shards.
+    pub fn set_limits(&mut self, limits: Tiers, shards: usize) {
+        self.usage.set_limits(&limits, |tier| self.counters.tier(tier, shards));
+        self.limits = limits;
     }
 
-    /// A stream is not subscribed to these any more.
-    pub fn forget_subjects<'a>(&mut self, id: u64, subjects: impl Iterator<Item = &'a String>) {
-        for subject in subjects {
-            // One that was not there is gone too.
-            let _ = self.subjects.remove(subject.as_bytes(), &id);
-        }
+    /// Answers of the API on all shards, and how many of them were errors.
+    pub fn api_counts(&self) -> (u64, u64) {
+        let AccountCounters { api_total, api_errors, .. } = &*self.counters;
+        (api_total.load(Ordering::Relaxed), api_errors.load(Ordering::Relaxed))
     }
 }
 
 impl JetStream {
-    /// Adds an account, and brings back its streams.
+    /// Adds an account to a server of one shard, and brings back its streams.
     ///
     /// # Errors
     /// When the account is promised more than the server has (spec 07a §A1.2).
@@ -79,12 +104,18 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<(), ApiError> {
+        self.set_account(facts, now, out)
+    }
+
+    /// Adds an account that was admitted, and brings back this shard's streams of it.
+    pub(super) fn insert_account(
+        &mut self,
+        facts: AccountFacts,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
         let AccountFacts { name, limits, is_system, asks_elsewhere } = facts;
         let enabled = limits.is_some();
-        let limits = limits.unwrap_or_default();
-        if enabled {
-            self.check_promise(&limits)?;
-        }
         let context = ConsumerContext {
             account: name.clone(),
             domain: self.settings.domain.clone(),
@@ -92,29 +123,24 @@ impl JetStream {
             max_payload: self.settings.max_payload,
             durable: self.settings.commit == Commit::Durable,
         };
-        let account = Account {
-            usage: Arc::new(AccountUsage::new(&limits)),
-            limits,
+        let mut account = Account {
+            usage: Arc::default(),
+            limits: Tiers::new(),
             enabled,
             is_system,
             has_api: false,
             streams: BTreeMap::new(),
-            subjects: GenericSublist::new(),
             offline: BTreeMap::new(),
             context: Arc::new(context),
-            api_total: 0,
-            api_errors: 0,
+            counters: self.control.counters(&name),
         };
+        account.set_limits(limits.unwrap_or_default(), self.shard.count);
         self.accounts.insert(name.clone(), account);
         self.accounts_changed = true;
         self.set_api(&name, enabled || !asks_elsewhere, out);
-        if enabled {
-            self.remove_unpacked(&name, out);
-        }
         if enabled && self.settings.clustered.is_none() {
             self.recover_account(&name, now, out);
         }
-        Ok(())
     }
 
     /// Makes an account find the API here, or not.
@@ -130,47 +156,16 @@ impl JetStream {
         }
     }
 
-    /// Removes all streams of an account and its directory (spec 07c §C2). An account that is not
-    /// known has nothing but perhaps a directory.
-    pub(super) fn purge_account(
-        &mut self,
-        account: &str,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> Result<(), ApiError> {
-        if account.contains(['/', '\\']) {
-            let text = "account name can not contain path separators";
-            return Err(ErrorKind::StreamGeneral.with(text));
-        }
-        let state = self.accounts.get_mut(account);
-        let has_account = state.is_some();
-        let streams: Vec<u64> = state.map_or_else(Vec::new, |state| {
-            state.offline.clear();
-            state.streams.values().copied().collect()
-        });
-        let count = streams.len();
-        let text = format!(
-            "Purge request for account {account} (streams: {count}, hasAccount: {has_account})"
-        );
-        out.log(Level::Info, &text);
-        for stream in streams {
-            self.delete_stream(stream, now, out)?;
-        }
-        let dir = super::layout::account(&self.settings.store_dir, account);
-        remove_dir_if_exists(self.disk.as_ref(), &dir)
-            .map(|_| ())
-            .map_err(|error| ErrorKind::StreamGeneral.with(error))
-    }
-
-    /// Whether the server has what it promises its accounts.
-    pub(super) fn check_promise(&self, limits: &Tiers) -> Result<(), ApiError> {
+    /// Whether the server has what it promises its accounts, if `account` gets these limits in place of its own.
+    pub(super) fn check_promise(&self, account: &str, limits: &Tiers) -> Result<(), ApiError> {
         for storage in [StorageType::Memory, StorageType::File] {
             let positive = |limits: &AccountLimits| usage::storage_limit(limits, storage).max(0);
             let wanted: i64 = limits.values().map(positive).fold(0, i64::saturating_add);
             if wanted == 0 {
                 continue;
             }
-            let others = self.accounts.values().flat_map(|account| account.limits.values());
+            let others = self.accounts.iter().filter(|(name, _)| *name != account);
+            let others = others.flat_map(|(_, other)| other.limits.values());
             let promised = others.map(positive).fold(wanted, i64::saturating_add);
             let max = self.usage.max(storage);
             let reserved = self.usage.reserved.get(storage).saturating_add(wanted);
@@ -181,43 +176,20 @@ impl JetStream {
         Ok(())
     }
 
-    /// The configurations of an account's streams, also of those that do not work.
-    pub(super) fn configs<'a>(
-        &'a self,
-        account: &'a str,
-    ) -> impl Iterator<Item = &'a StreamConfig> + 'a {
-        let account = self.accounts.get(account);
-        let streams = account.into_iter().flat_map(|a| a.streams.values());
-        let offline = account.into_iter().flat_map(Account::offline_configs);
-        let online = streams.filter_map(|id| self.streams.get(id));
-        online.map(|entry| entry.stream.config()).chain(offline)
-    }
-
     fn configs_in<'a>(
         &'a self,
         scope: Scope<'a>,
         account: &'a str,
     ) -> Box<dyn Iterator<Item = &'a StreamConfig> + 'a> {
         match scope {
-            Scope::Server => Box::new(self.configs(account)),
+            Scope::Server(assignments) => Box::new(assignments.configs(account)),
             Scope::Cluster(catalogue) => catalogue.streams(account),
         }
     }
 
     /// Checks what a stream needs against what account and server have (spec 07a §A1.4). Streams of
     /// the same name do not count; `added` is what it needs of the server beyond what it has.
-    pub(super) fn check_limits(
-        &self,
-        account: &str,
-        config: &StreamConfig,
-        added: i64,
-        is_new: bool,
-    ) -> Result<(), ApiError> {
-        self.check_limits_in(Scope::Server, account, config, added, is_new)
-    }
-
-    /// The same, where the account's streams may be on other servers: what these have is looked at when a
-    /// place is chosen.
+    /// In a cluster, what the servers have is looked at when a place is chosen.
     pub(super) fn check_limits_in(
         &self,
         scope: Scope<'_>,
@@ -292,36 +264,36 @@ impl JetStream {
         {
             let limit = usage::storage_limit(&limits, storage);
             if limit >= 0 {
-                let reserved = self.reserved_by_others(Scope::Server, account, config);
+                let assignments = self.control.assignments();
+                let reserved =
+                    self.reserved_by_others(Scope::Server(&assignments), account, config);
                 room = room.min(limit.saturating_sub(reserved).saturating_sub(own));
             }
         }
         u64::try_from(room).unwrap_or(0)
     }
 
-    /// Usage and limits of an account (spec 07c §C2).
-    pub(super) fn account_info(&self, account: &str) -> Option<AccountInfo> {
-        let state = self.accounts.get(account)?;
+    /// The streams that this shard holds of an account.
+    pub(super) fn stream_sums(&self, account: &str) -> StreamSums {
+        let Some(state) = self.accounts.get(account) else { return StreamSums::default() };
         let online = state.streams.values().filter_map(|id| self.streams.get(id));
         let online = online.map(|entry| (entry.stream.config(), entry.consumers.len()));
         let offline = state.offline.values().map(|found| (&found.config, found.consumers.len()));
-        let streams: Vec<_> = online.chain(offline).collect();
-        self.account_info_with(account, &streams)
+        StreamSums::of(online.chain(offline))
     }
 
-    /// The same for an account whose streams may be on other servers.
+    /// Usage and limits of an account whose streams may be on other servers.
     pub fn account_info_of(&self, catalogue: &dyn Catalogue, account: &str) -> Option<AccountInfo> {
         let count = |name: &str| catalogue.consumers(account, name).count();
-        let streams = catalogue.streams(account);
-        let streams: Vec<_> = streams.map(|config| (config, count(&config.name))).collect();
-        self.account_info_with(account, &streams)
+        let streams = catalogue.streams(account).map(|config| (config, count(&config.name)));
+        self.account_info_with(account, &[StreamSums::of(streams)])
     }
 
-    /// `streams` are all there are, with the numbers of their consumers.
-    fn account_info_with(
+    /// Usage and limits of an account (spec 07c §C2). `streams` are all that it has.
+    pub(super) fn account_info_with(
         &self,
         account: &str,
-        streams: &[(&StreamConfig, usize)],
+        streams: &[StreamSums],
     ) -> Option<AccountInfo> {
         let state = self.accounts.get(account)?;
         let mut tiers = BTreeMap::new();
@@ -335,17 +307,14 @@ impl JetStream {
                 consumers: 0,
                 limits,
             };
-            for (config, consumers) in streams {
-                if name != usage::UNTIERED && usage::tier_name(config.num_replicas) != name {
+            for (replicas, sum) in streams.iter().flat_map(|sums| &sums.0) {
+                if name != usage::UNTIERED && usage::tier_name(*replicas) != name {
                     continue;
                 }
-                tier.streams += 1;
-                tier.consumers += consumers;
-                let reserved = positive(config.max_bytes);
-                match config.storage {
-                    StorageType::Memory => tier.reserved_memory += reserved,
-                    StorageType::File => tier.reserved_storage += reserved,
-                }
+                tier.streams += sum.streams;
+                tier.consumers += sum.consumers;
+                tier.reserved_memory = tier.reserved_memory.saturating_add(sum.reserved_memory);
+                tier.reserved_storage = tier.reserved_storage.saturating_add(sum.reserved_storage);
             }
             tiers.insert(name, tier);
         }
@@ -369,15 +338,11 @@ impl JetStream {
         if let Some(flat) = tiers.remove(usage::UNTIERED) {
             total.limits = flat.limits;
         }
+        let (api_total, api_errors) = state.api_counts();
         Some(AccountInfo {
             total,
             domain: self.settings.domain.clone(),
-            api: ApiUsage {
-                level: API_LEVEL,
-                total: state.api_total,
-                errors: state.api_errors,
-                inflight: 0,
-            },
+            api: ApiUsage { level: API_LEVEL, total: api_total, errors: api_errors, inflight: 0 },
             tiers,
         })
     }
@@ -385,7 +350,8 @@ impl JetStream {
     /// What this server holds for the accounts that have used JetStream here, and for those that `also` names.
     pub fn local_usage(&self, also: impl Fn(&str) -> bool) -> Vec<(&str, LocalUsage)> {
         let in_use = self.accounts.iter().filter(|(name, account)| {
-            account.enabled && (account.api_total > 0 || !account.streams.is_empty() || also(name))
+            account.enabled
+                && (account.api_counts().0 > 0 || !account.streams.is_empty() || also(name))
         });
         let bytes = |Tier { name, used, .. }| TierBytes {
             name,
@@ -394,7 +360,7 @@ impl JetStream {
         };
         let usage = in_use.map(|(name, account)| {
             let tiers = account.usage.tiers().into_iter().map(bytes).collect();
-            let Account { api_total, api_errors, .. } = *account;
+            let (api_total, api_errors) = account.api_counts();
             (name.as_str(), LocalUsage { tiers, api_total, api_errors })
         });
         usage.filter(|(_, usage)| !usage.tiers.is_empty()).collect()
@@ -419,23 +385,12 @@ impl JetStream {
         }
     }
 
-    /// Changes what the server has promised to streams.
-    pub(super) fn reserve(&self, config: &StreamConfig, sign: i64) {
-        if config.max_bytes > 0 {
-            self.usage.reserved.add(config.storage, config.max_bytes.saturating_mul(sign));
-        }
-    }
-
     /// Removes directories of an account that hold nothing any more.
     pub(super) fn remove_empty_account(&self, account: &str, out: &mut dyn Outside) {
-        let is_in_files = |id: &u64| {
-            let entry = self.streams.get(id);
-            entry.is_some_and(|entry| entry.stream.config().storage == StorageType::File)
-        };
-        if self.accounts.get(account).is_some_and(|state| state.streams.values().any(is_in_files)) {
-            // Its directory may list thousands.
-            return;
-        }
+        self.control.remove_unused_directories(account, || self.remove_empty_dirs(account, out));
+    }
+
+    fn remove_empty_dirs(&self, account: &str, out: &mut dyn Outside) {
         let streams = super::layout::streams(&self.settings.store_dir, account);
         let is_empty =
             |dir: &std::path::Path| self.disk.list(dir).is_ok_and(|entries| entries.is_empty());

@@ -4,7 +4,7 @@ use super::beside::{Beside, LONG_BODY};
 use super::held::{Awaited, HeldAnswer};
 use super::{ClientId, Incoming, JetStream, Outgoing, Outside};
 use crate::api::decode::{Object, decode, looks_like_json};
-use crate::api::responses::{Initiated, Nothing, Response};
+use crate::api::responses::{Nothing, Response};
 use crate::api::subjects::{Call, is_direct, is_for_cluster};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::api_level;
@@ -13,6 +13,7 @@ use crate::time::Timestamp;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Who sent a request.
@@ -81,6 +82,8 @@ pub(super) struct Request<'a> {
     pub subject: &'a str,
     pub header: &'a [u8],
     pub body: &'a Bytes,
+    /// The message of which subject, header and body are parts.
+    pub message: &'a Incoming,
     pub requester: &'a dyn Requester,
     /// What is done for it beside the engine.
     pub beside: Beside,
@@ -168,14 +171,29 @@ impl JetStream {
         let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
         let Some(call) = self.call(account, subject) else { return };
         let (header, body) = (&*message.header, &message.payload);
-        let request = Request { account, subject, header, body, requester, beside };
+        let request = Request { account, subject, header, body, message, requester, beside };
         let answer = self.answer(&call, &request, now, out);
-        let answers_in = self.settings.answers_in(account).to_owned();
         if request.beside.is_asked() {
             return self.go_beside(&request, message);
         }
         self.drop_beside(account, request.beside);
-        let Some(answer) = answer else { return };
+        if let Some(answer) = answer {
+            self.send_answer(account, message, requester, answer, now, out);
+        }
+    }
+
+    /// Sends, delays or holds the answer to a request, and counts it.
+    pub(super) fn send_answer(
+        &mut self,
+        account: &str,
+        message: &Incoming,
+        requester: &dyn Requester,
+        answer: Answer,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
+        let answers_in = self.settings.answers_in(account).to_owned();
         if answer.is_delayed && self.delayed.len() < MAX_DELAYED {
             self.delayed.push_back(Delayed {
                 at: now.saturating_add(OFFLINE_DELAY),
@@ -184,8 +202,8 @@ impl JetStream {
                 json: answer.json.clone(),
             });
         } else if !message.reply.is_empty() {
-            match answer.awaits {
-                Some(awaited) => {
+            match answer.awaits.and_then(|awaited| Some((awaited, Call::parse(subject)?))) {
+                Some((awaited, call)) => {
                     let (reply, json) = (message.reply.clone(), answer.json.clone());
                     let held = HeldAnswer::new(&call, &answers_in, reply, json);
                     self.hold(awaited, held.with_header(answer.header.clone()), out);
@@ -256,13 +274,13 @@ impl JetStream {
         }
         self.api_total += 1;
         self.api_errors += u64::from(is_error);
-        if let Some(account) = self.accounts.get_mut(account) {
-            account.api_total += 1;
-            account.api_errors += u64::from(is_error);
+        if let Some(account) = self.accounts.get(account) {
+            account.counters.api_total.fetch_add(1, Ordering::Relaxed);
+            account.counters.api_errors.fetch_add(u64::from(is_error), Ordering::Relaxed);
         }
     }
 
-    /// The answer; `None` for none at all.
+    /// The answer; `None` if there is none, or it is sent when the other shards have done their part.
     fn answer(
         &mut self,
         call: &Call<'_>,
@@ -271,30 +289,20 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> Option<Answer> {
         match call {
-            Call::AccountInfo => {
-                let outcome = self.admit(request).and_then(|()| {
-                    let info = self.account_info(request.account);
-                    info.ok_or_else(|| ErrorKind::NotEnabledForAccount.into())
-                });
-                let is_enabled = self.is_enabled(request.account);
-                let mut answer = answer_or_error(call, outcome);
-                answer.is_error &= is_enabled;
-                Some(answer)
-            }
+            Call::AccountInfo => self.account_info_request(request, now, out),
             Call::AccountPurge { account } => {
                 let is_system =
                     self.accounts.get(request.account).is_some_and(|account| account.is_system);
                 if !is_system {
                     return None;
                 }
-                let purged = self.purge_account(account, now, out);
-                Some(answer_or_error(call, purged.map(|()| Initiated { initiated: true })))
+                self.purge_account(account, request, now, out)
             }
             Call::System => {
                 Some(answer(call, Err(ErrorKind::NotEnabledForAccount.into()), Nothing {}))
             }
-            Call::StreamNames => Some(self.stream_names(call, request, out)),
-            Call::StreamList => Some(self.stream_list(call, request, now, out)),
+            Call::StreamNames => self.stream_names(request, now, out),
+            Call::StreamList => self.stream_list(request, now, out),
             Call::Stream { stream, call: what } => {
                 self.stream_call(call, stream, *what, request, now, out)
             }

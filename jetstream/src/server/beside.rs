@@ -11,12 +11,11 @@
 
 use super::api::{Outcome, Request};
 use super::commit::{Job, Owner};
+use super::shards::stream_of_request;
 use super::{Incoming, JetStream, Outside, Requester, StreamEntry, Target};
-use crate::api::subjects::Call;
 use crate::api_error::ErrorKind;
 use crate::config::{ConsumerConfig, StorageType};
 use crate::consumers::reset::sequence_of;
-use crate::consumers::subjects::reset_consumer;
 use crate::consumers::{Count, Counted};
 use crate::disk::DiskJob;
 use crate::error::StoreResult;
@@ -206,7 +205,7 @@ enum Then {
 }
 
 /// A client as it was when its message came.
-struct Noted(Value);
+pub(super) struct Noted(pub Value);
 
 impl Requester for Noted {
     fn info(&self) -> Value {
@@ -240,7 +239,8 @@ struct Waiting {
     done: Option<Done>,
 }
 
-fn size(message: &Incoming) -> usize {
+/// The memory that a waiting message takes.
+pub(super) fn size(message: &Incoming) -> usize {
     let Incoming { subject, reply, header, payload } = message;
     subject.len() + reply.len() + header.len() + payload.len() + OVERHEAD
 }
@@ -743,18 +743,7 @@ impl JetStream {
             | Target::FlowControl(id)
             | Target::Next(id)
             | Target::DeadLetter(id) => self.consumers.get(&id).map(|entry| entry.stream),
-            Target::Api => {
-                let name = reset_consumer(subject).map(|(stream, _)| stream);
-                let name =
-                    name.or_else(|| match Call::parse(std::str::from_utf8(subject).ok()?)? {
-                        Call::Stream { stream, .. }
-                        | Call::ConsumerCreate { stream }
-                        | Call::ConsumerDurableCreate { stream }
-                        | Call::Consumer { stream, .. } => Some(stream),
-                        _ => None,
-                    });
-                self.stream_id(account, name?)
-            }
+            Target::Api => self.stream_id(account, stream_of_request(subject)?),
             Target::SnapshotAck(_) | Target::Restore(_) | Target::Group(_) | Target::Cluster => {
                 None
             }

@@ -101,6 +101,7 @@ impl JetStream {
 
     /// Starts making durable what was stored. What need not wait for the disk leaves at once.
     pub fn start_commit(&mut self, now: Timestamp, out: &mut dyn Outside) {
+        self.debug_check();
         self.sync_vacated();
         for id in std::mem::take(&mut self.hurried) {
             self.write_consumer(id, now);

@@ -1,6 +1,7 @@
 //! What is dropped because more comes at once than may wait (spec 07a §A7.10, 07c §C1.3).
 //!
-//! Everything handed in at the same time waited together: that is what the limits count. A stream
+//! Everything handed in to a shard at the same time waited together: that is what the limits count.
+//! A stream
 //! has limits only where the operator set them, since connections whose messages wait are not read
 //! on. Requests have them always; here those within the limit are served, where the reference drops
 //! these too.
@@ -82,7 +83,8 @@ impl JetStream {
             let most = most(self.settings.request_queue_limit);
             (&mut requests.changes, most, &mut requests.dropped_changes)
         };
-        let takes = burst.takes(0, most, now);
+        let spans_shards = matches!(call, Call::AccountInfo | Call::StreamNames | Call::StreamList);
+        let takes = burst.takes(0, most, now) && !(spans_shards && self.exchange.is_full());
         *dropped += u64::from(!takes);
         takes
     }

@@ -6,7 +6,7 @@ use crate::api_error::ApiError;
 use crate::time::Timestamp;
 
 impl JetStream {
-    /// Makes what an account may do what is said of it now. An account that is not known is added,
+    /// Gives an account new limits on a server of one shard. An account that is not known is added,
     /// with the streams that are stored for it. One that may not use JetStream any more keeps its
     /// streams, which take and deliver nothing until it may again.
     ///
@@ -19,30 +19,58 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<(), ApiError> {
-        let AccountFacts { name, limits, .. } = &facts;
-        let Some(account) = self.accounts.get_mut(name) else {
-            return self.add_account(facts, now, out);
-        };
-        let enabled = limits.is_some();
-        let limits = limits.clone().unwrap_or_default();
-        let before = std::mem::take(&mut account.limits);
-        // What it was promised so far does not count beside what it is promised now.
-        if let Err(error) = self.check_promise(&limits) {
-            if let Some(account) = self.accounts.get_mut(name) {
-                account.limits = before;
-                if !account.enabled {
-                    self.set_api(name, false, out);
-                }
-            }
-            return Err(error);
+        let verdict = self.admit_account(&facts, out);
+        self.apply_account(facts, verdict.is_ok(), now, out);
+        verdict
+    }
+
+    /// The part of [`JetStream::set_account`] that one shard does for all: it decides whether the server has what
+    /// the account is promised. Reservations change at any time, so shards that each decided could disagree.
+    ///
+    /// # Errors
+    /// When the account is promised more than the server has.
+    pub fn admit_account(
+        &self,
+        facts: &AccountFacts,
+        out: &mut dyn Outside,
+    ) -> Result<(), ApiError> {
+        let Some(limits) = &facts.limits else { return Ok(()) };
+        self.check_promise(&facts.name, limits)?;
+        if !self.accounts.contains_key(&facts.name) {
+            self.remove_unpacked(&facts.name, out);
         }
-        let Some(account) = self.accounts.get_mut(name) else { return Ok(()) };
-        let same_tiers = before.keys().eq(limits.keys());
+        Ok(())
+    }
+
+    /// The part of [`JetStream::set_account`] that every shard does, with the verdict of
+    /// [`JetStream::admit_account`].
+    pub fn apply_account(
+        &mut self,
+        facts: AccountFacts,
+        is_admitted: bool,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        let name = &facts.name;
+        let Some(account) = self.accounts.get_mut(name) else {
+            if is_admitted {
+                self.insert_account(facts, now, out);
+            }
+            return;
+        };
+        if !is_admitted {
+            if !account.enabled {
+                self.set_api(name, false, out);
+            }
+            return;
+        }
+        let enabled = facts.limits.is_some();
+        let limits = facts.limits.unwrap_or_default();
+        let same_tiers = account.limits.keys().eq(limits.keys());
         let recovers = enabled && !account.enabled && account.streams.is_empty();
         account.enabled = enabled;
         self.accounts_changed = true;
-        account.usage.set_limits(&limits);
-        account.limits = limits;
+        account.set_limits(limits, self.shard.count);
         self.set_api(name, enabled || !facts.asks_elsewhere, out);
         if !same_tiers {
             self.count_usage(name);
@@ -50,7 +78,6 @@ impl JetStream {
         if recovers && self.settings.clustered.is_none() {
             self.recover_account(name, now, out);
         }
-        Ok(())
     }
 
     /// An account is deleted. Its streams are stopped; those in files are there again when it is
@@ -60,7 +87,13 @@ impl JetStream {
         for stream in account.streams.values().copied().collect::<Vec<_>>() {
             self.unload_stream(stream, now, out);
         }
-        self.accounts.remove(name);
+        // Another shard may keep the counters alive until the account is added again.
+        self.count_usage(name);
+        let offline = self.accounts.remove(name).map(|account| account.offline);
+        for stream in offline.unwrap_or_default().keys() {
+            self.control.assignments().unassign(name, stream);
+        }
+        self.control.forget_account(name);
         out.unsubscribe(name, &api_subject(), Target::Api);
     }
 
@@ -73,12 +106,12 @@ impl JetStream {
         }
     }
 
-    /// Counts anew what the account's streams hold: its tiers are others than before, or a stream is
+    /// Counts anew what the account's streams hold on this shard: its tiers are others than before, or a stream is
     /// in another one. This server holds one copy, whatever the stream is configured for.
     pub(super) fn count_usage(&mut self, account: &str) {
         let Some(state) = self.accounts.get(account) else { return };
         for tier in state.usage.tiers() {
-            tier.used.clear();
+            tier.used.clear_on(self.shard);
         }
         for id in state.streams.values() {
             let Some(entry) = self.streams.get_mut(id) else { continue };
@@ -86,7 +119,7 @@ impl JetStream {
             let (storage, tier) = (config.storage, state.usage.tier(config.num_replicas));
             let bytes = entry.stream.store().fast_state().bytes;
             if let Some(tier) = tier {
-                tier.used.add(storage, i64::try_from(bytes).unwrap_or(i64::MAX));
+                tier.used.add_on(self.shard, storage, i64::try_from(bytes).unwrap_or(i64::MAX));
             }
         }
     }

@@ -1,8 +1,9 @@
 //! JetStream of one server: accounts with their streams and consumers, and the API (spec 07a §A1,
 //! spec 07c).
 //!
-//! [`JetStream`] owns everything and does no input or output but through its disk and its
-//! [`Outside`]. Its driver
+//! A [`JetStream`] is one shard of the server: it owns the streams whose names hash to it, with their consumers
+//! ([`JetStream::shards`]). What spans streams is in `control`, which all shards share. A shard does no input or
+//! output but through its disk and its [`Outside`]. Its driver
 //! 1. adds the accounts ([`JetStream::add_account`]), which brings back what is stored, and tells of
 //!    changes of what they may do ([`JetStream::set_account`]);
 //! 2. hands in what arrives at its subscriptions ([`JetStream::received`]) and changes of the
@@ -12,12 +13,16 @@
 //!    stored becomes durable with one sync a stream, and is acknowledged and delivered then. Or it
 //!    calls [`JetStream::commit`], which does all of it while the driver waits;
 //! 4. calls [`JetStream::tick`] once [`JetStream::next_deadline`] has passed, and
-//!    [`JetStream::work`] as long as [`JetStream::has_work`].
+//!    [`JetStream::work`] as long as [`JetStream::has_work`];
+//! 5. with several shards, hands each request to the shard that [`shard_of_request`] names, gives all shards the
+//!    same accounts in the same order ([`JetStream::admit_account`]), and delivers their messages to each other
+//!    ([`JetStream::take_shard_messages`]).
 //!
-//! Ids of streams and consumers are never used twice, so that what arrives for one that is gone
+//! Ids of streams and consumers are never used twice in a shard, so that what arrives for one that is gone
 //! finds nothing.
 
 mod account;
+mod account_api;
 mod advisory;
 mod api;
 mod beside;
@@ -26,11 +31,13 @@ mod commit;
 mod consumer_api;
 mod consumer_replicas;
 mod consumers;
+mod control;
 mod files;
 mod held;
 mod hosting;
 mod info;
 mod ingest;
+mod invariants;
 mod layout;
 mod limits;
 mod monitor;
@@ -43,6 +50,7 @@ mod replicas;
 mod restores;
 mod schedule;
 mod settings;
+mod shards;
 mod snapshots;
 mod stored;
 mod stream_api;
@@ -57,6 +65,7 @@ pub use crate::spread::Spread;
 pub use account::AccountFacts;
 pub use api::{Answered, NoRequester, Requester};
 pub use commit::Job;
+pub use control::Assignments;
 pub use hosting::{Announcement, Asked};
 pub use info::StreamView;
 pub use monitor::{
@@ -65,6 +74,7 @@ pub use monitor::{
 pub use outside::{ClientId, Delivery, Incoming, Level, Outgoing, Outside, Target};
 pub use planning::{Catalogue, Planned, PlannedConsumer, Scope};
 pub use settings::{Commit, Keys, Settings};
+pub use shards::{Shard, ShardMessage, shard_of_request, shard_of_stream};
 pub use usage::Tiers;
 
 use crate::api::responses::ClusterInfo;
@@ -75,7 +85,6 @@ use crate::disk::{DiskJob, SharedDisk};
 use crate::error::StoreError;
 use crate::lent::LentStore;
 use crate::store::RandomSource;
-use crate::stream::context::BatchCount;
 use crate::stream::{DirectGet, Stream, SubscriptionId};
 use crate::time::Timestamp;
 use account::Account;
@@ -83,6 +92,7 @@ use ahash::RandomState;
 use api::Delayed;
 use beside::{LongWork, Meanwhile, Tasks, Upkeep};
 use consumer_replicas::Unsent;
+use control::Control;
 use files::{Files, Opened};
 use held::{HeldAnswer, Removal};
 use ingest::{Burst, Requests};
@@ -90,6 +100,7 @@ use pump::News;
 use replicas::ForCluster;
 use restores::Restoring;
 use schedule::Schedule;
+use shards::Exchange;
 use snapshots::Snapshot;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::path::PathBuf;
@@ -183,8 +194,11 @@ struct ConsumerEntry {
     cluster: Option<Box<ClusterInfo>>,
 }
 
-/// JetStream of one server. See the module for how to drive it.
+/// One shard of a server's JetStream. See the module for how to drive it.
 pub struct JetStream {
+    shard: Shard,
+    control: Arc<Control>,
+    exchange: Exchange,
     settings: Settings,
     disk: SharedDisk,
     secrets: Secrets,
@@ -195,7 +209,6 @@ pub struct JetStream {
     /// Boxed: a consumer is large, and a growing map has room for twice as many as there are.
     consumers: ById<Box<ConsumerEntry>>,
     usage: Arc<ServerUsage>,
-    batch_count: Arc<BatchCount>,
     random: Random,
     last_id: u64,
     schedule: Schedule,
@@ -251,7 +264,7 @@ pub struct JetStream {
     opened: Opened,
     for_cluster: ForCluster,
     /// Why nothing is taken any more.
-    failed: Option<StoreError>,
+    failed: Option<String>,
     api_total: u64,
     api_errors: u64,
 }
@@ -288,12 +301,50 @@ impl Random {
 }
 
 impl JetStream {
-    /// JetStream without accounts.
+    /// The only shard of a server, without accounts.
     pub fn new(settings: Settings, disk: SharedDisk, secrets: Secrets, seed: u64) -> JetStream {
-        let usage = ServerUsage::new(settings.max_memory, settings.max_store);
+        let control = JetStream::control(&settings, 1);
+        JetStream::of_shard(Shard::ONLY, control, settings, disk, secrets, seed)
+    }
+
+    /// The `count` shards of a server, without accounts. A server of a cluster must have one.
+    pub fn shards(
+        count: usize,
+        settings: &Settings,
+        disk: &SharedDisk,
+        secrets: &Secrets,
+        seed: u64,
+    ) -> Vec<JetStream> {
+        debug_assert!(count == 1 || settings.clustered.is_none());
+        let control = JetStream::control(settings, count);
+        let mut seeds = Random(seed);
+        let engine = |index| {
+            let (shard, control) = (Shard { index, count }, control.clone());
+            let (settings, disk, secrets) = (settings.clone(), disk.clone(), secrets.clone());
+            JetStream::of_shard(shard, control, settings, disk, secrets, seeds.next())
+        };
+        (0..count).map(engine).collect()
+    }
+
+    fn control(settings: &Settings, shards: usize) -> Arc<Control> {
+        let usage = ServerUsage::new(settings.max_memory, settings.max_store, shards);
         usage.set_max_consumers(settings.default_max_consumers);
+        Arc::new(Control::new(Arc::new(usage)))
+    }
+
+    fn of_shard(
+        shard: Shard,
+        control: Arc<Control>,
+        settings: Settings,
+        disk: SharedDisk,
+        secrets: Secrets,
+        seed: u64,
+    ) -> JetStream {
         JetStream {
-            usage: Arc::new(usage),
+            shard,
+            usage: control.usage.clone(),
+            control,
+            exchange: Exchange::default(),
             settings,
             disk,
             secrets,
@@ -301,7 +352,6 @@ impl JetStream {
             accounts_changed: false,
             streams: ById::default(),
             consumers: ById::default(),
-            batch_count: Arc::default(),
             random: Random(seed),
             last_id: 0,
             schedule: Schedule::default(),
@@ -377,14 +427,14 @@ impl JetStream {
         &self.usage
     }
 
-    /// Answers of the API, and how many of them were errors.
+    /// Answers of the API that this shard gave, and how many of them were errors.
     pub fn api_counts(&self) -> (u64, u64) {
         (self.api_total, self.api_errors)
     }
 
     /// Why nothing is taken any more, if that is so.
-    pub fn failed(&self) -> Option<&StoreError> {
-        self.failed.as_ref()
+    pub fn failed(&self) -> Option<&str> {
+        self.failed.as_deref()
     }
 
     /// Something arrived at a subscription.
@@ -523,7 +573,14 @@ impl JetStream {
 
     /// Nothing can be stored any more: clients are to find nobody who would.
     fn shut_down(&mut self, error: StoreError, out: &mut dyn Outside) {
-        self.failed = Some(error);
+        let reason = error.to_string();
+        self.announce_failure(&reason);
+        self.stop_serving(reason, out);
+    }
+
+    /// Takes nothing any more on this shard.
+    fn stop_serving(&mut self, reason: String, out: &mut dyn Outside) {
+        self.failed = Some(reason);
         self.leave(out);
     }
 

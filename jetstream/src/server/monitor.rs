@@ -170,8 +170,22 @@ impl Unhealthy {
     }
 }
 
+impl Totals {
+    /// Adds the totals of another shard, which has the same accounts.
+    #[must_use]
+    pub fn with_shard(self, other: Totals) -> Totals {
+        Totals {
+            accounts: self.accounts.max(other.accounts),
+            streams: self.streams + other.streams,
+            consumers: self.consumers + other.consumers,
+            messages: self.messages + other.messages,
+            bytes: self.bytes + other.bytes,
+        }
+    }
+}
+
 impl JetStream {
-    /// All accounts together.
+    /// All accounts together, on this shard.
     pub fn totals(&self) -> Totals {
         let mut totals = Totals::default();
         for account in self.accounts.values().filter(|account| account.enabled) {
@@ -221,7 +235,7 @@ impl JetStream {
         }
     }
 
-    /// What is wanted of an account, with at most `count` of its streams, those whose names come
+    /// What is wanted of an account, with at most `count` of its streams on this shard, those whose names come
     /// after `after`. Whoever wants all of them asks again and again, so that streams are served
     /// meanwhile.
     pub fn account_detail(
@@ -243,6 +257,7 @@ impl JetStream {
             // No limit shows as the largest number.
             limits.map_or(0, |limits| usage::storage_limit(limits, storage)).cast_unsigned()
         };
+        let (total, errors) = account.api_counts();
         let mut detail = AccountDetail {
             name: name.to_owned(),
             id: name.to_owned(),
@@ -252,7 +267,7 @@ impl JetStream {
             reserved_storage: limit(StorageType::File),
             accounts: 0,
             ha_assets: 0,
-            api: ApiDetail { level: 0, total: account.api_total, errors: account.api_errors },
+            api: ApiDetail { level: 0, total, errors },
             stream_detail: Vec::new(),
         };
         if wanted.streams {
@@ -307,7 +322,7 @@ impl JetStream {
         })
     }
 
-    /// Whether everything stored is there and works; empty names stand for all there are.
+    /// Whether everything stored for this shard is there and works; empty names stand for all there are.
     ///
     /// # Errors
     /// What is wrong, in the order in which it was found.
@@ -325,6 +340,9 @@ impl JetStream {
             if !state.enabled || (!account.is_empty() && name != account) {
                 continue;
             }
+            if !stream.is_empty() && !self.shard.holds(name, stream) {
+                continue;
+            }
             let is_known = state.streams.contains_key(stream) || state.offline.contains_key(stream);
             if !stream.is_empty() && !is_known {
                 wrong.push(Unhealthy::not_found([name, stream, ""]));
@@ -332,7 +350,8 @@ impl JetStream {
             }
             let dir = super::layout::streams(&self.settings.store_dir, name);
             for found in self.disk.list(&dir).unwrap_or_default() {
-                let is_wanted = stream.is_empty() || found.name == stream;
+                let is_wanted = (stream.is_empty() || found.name == stream)
+                    && self.shard.holds(name, &found.name);
                 let is_stream = found.is_dir && !found.name.starts_with('.');
                 let is_known = state.streams.contains_key(&found.name)
                     || state.offline.contains_key(&found.name)

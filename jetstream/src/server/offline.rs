@@ -4,7 +4,6 @@
 //! files stay as they are, for that server to find. The API shows that it is there and why it does
 //! not work, and can delete it.
 
-use super::account::Account;
 use super::api::Outcome;
 use super::held::Awaited;
 use super::{JetStream, Level, Outside, layout};
@@ -86,6 +85,7 @@ impl JetStream {
         let text = format!("  Stream '{account} > {name}' is offline: {}", stream.reason);
         out.log(Level::Warn, &text);
         if let Some(state) = self.accounts.get_mut(account) {
+            self.control.assignments().assign_offline(account, &stream.config);
             state.offline.insert(name, stream);
         }
     }
@@ -127,6 +127,7 @@ impl JetStream {
     ) -> Option<Outcome<Awaited>> {
         let found = self.accounts.get_mut(account)?.offline.remove(stream)?;
         let removed = remove_dir_if_exists(self.disk.as_ref(), &found.dir);
+        self.control.assignments().unassign(account, stream);
         self.remove_empty_account(account, out);
         let streams = layout::streams(&self.settings.store_dir, account);
         let removed = removed.map(|_| self.keep_removed(account, streams));
@@ -162,28 +163,21 @@ impl JetStream {
     }
 }
 
-impl Account {
-    /// Configurations of streams that do not work.
-    pub(super) fn offline_configs(&self) -> impl Iterator<Item = &StreamConfig> {
-        self.offline.values().map(|stream| &stream.config)
-    }
-}
-
 /// Assets by name, each with its id, or why it does not work.
-pub(super) type Listed = Vec<(String, Result<u64, String>)>;
+pub(super) type Listed<Id = u64> = Vec<(String, Result<Id, String>)>;
 
 /// A page of a list in which some do not work: those that do, up to `limit`, and the reasons of
 /// those that do not, among them.
-pub(super) struct MixedPage {
+pub(super) struct MixedPage<Id = u64> {
     pub page: Page,
-    pub online: Vec<u64>,
+    pub online: Vec<Id>,
     pub missing: Vec<String>,
     pub offline: BTreeMap<String, String>,
 }
 
-impl MixedPage {
+impl<Id> MixedPage<Id> {
     /// Takes the page out of all, which are in order.
-    pub fn of(all: Listed, offset: i64, limit: usize) -> MixedPage {
+    pub fn of(all: Listed<Id>, offset: i64, limit: usize) -> MixedPage<Id> {
         let (page, _) = Page::of(&all, offset, limit);
         let mut mixed =
             MixedPage { page, online: Vec::new(), missing: Vec::new(), offline: BTreeMap::new() };

@@ -16,7 +16,7 @@ impl ClientId {
 /// [`JetStream::received`](super::JetStream::received) with it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Target {
-    /// Requests to the API.
+    /// Requests to the API. Every shard subscribes to them, and the driver hands each request to one shard.
     Api,
     /// Messages for a stream.
     Publish(u64),

@@ -1,7 +1,7 @@
 //! Where an account's streams are looked for when a request for one is judged: the rules are the same on a
 //! single server and in a cluster.
 
-use super::JetStream;
+use super::{Assignments, JetStream};
 use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::api_level;
@@ -27,8 +27,8 @@ pub trait Catalogue {
 /// Where streams are looked for.
 #[derive(Clone, Copy)]
 pub enum Scope<'a> {
-    /// On this server, which has all there are.
-    Server,
+    /// On the shards of this server, which has all there are.
+    Server(&'a Assignments),
     /// On any server.
     Cluster(&'a dyn Catalogue),
 }

@@ -173,11 +173,12 @@ impl JetStream {
                 StreamEffect::SystemAdvisory { subject, json } => out.send_system(&subject, &json),
                 StreamEffect::Usage { delta } => {
                     let config = entry.stream.config();
-                    self.usage.used.add(config.storage, delta);
-                    if let Some(state) = self.accounts.get(account)
-                        && let Some(tier) = state.usage.tier(config.num_replicas)
-                    {
-                        tier.used.add(config.storage, delta);
+                    let (shard, storage) = (self.shard, config.storage);
+                    self.usage.used.add_on(shard, storage, delta);
+                    if let Some(state) = self.accounts.get(account) {
+                        state.usage.with_tier(config.num_replicas, |_, _, used| {
+                            used.add_on(shard, storage, delta);
+                        });
                     }
                 }
                 StreamEffect::Subscribe { id: source, subject } => {

@@ -15,11 +15,13 @@ const OPENED_TOGETHER: usize = 256;
 const PROGRESS: usize = 1_000;
 
 impl JetStream {
-    /// Brings back an account's streams, each with its consumers.
+    /// Brings back this shard's streams of an account, each with its consumers.
     pub(super) fn recover_account(&mut self, account: &str, now: Timestamp, out: &mut dyn Outside) {
         let dir = layout::streams(&self.settings.store_dir, account);
         let Ok(entries) = self.disk.list(&dir) else { return };
-        let entries = entries.into_iter().filter(|entry| entry.is_dir);
+        let shard = self.shard;
+        let is_own = |name: &str| shard.holds(account, name.strip_prefix('.').unwrap_or(name));
+        let entries = entries.into_iter().filter(|entry| entry.is_dir && is_own(&entry.name));
         let (cut_short, streams): (Vec<_>, Vec<_>) =
             entries.map(|entry| entry.name).partition(|name| name.starts_with('.'));
         // Streams whose deletion was cut short.
@@ -43,7 +45,10 @@ impl JetStream {
                 done += 1;
                 if done % PROGRESS == 0 && done < total {
                     let (done, total) = (text::comma(done as i64), text::comma(total as i64));
-                    let text = format!("  Recovered {done} of {total} streams of '{account}'");
+                    let mut text = format!("  Recovered {done} of {total} streams of '{account}'");
+                    if shard.count > 1 {
+                        text += &format!(" on shard {} of {}", shard.index + 1, shard.count);
+                    }
                     out.log(Level::Info, &text);
                 }
             }
@@ -60,6 +65,10 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> Result<(), String> {
         let FoundStream { meta, offline, consumers: found } = found;
+        if !self.shard.holds(account, &meta.config.name) {
+            let name = &meta.config.name;
+            return Err(format!("  Error recovering {path:?}: it holds the stream '{name}'"));
+        }
         let mut consumers = Vec::new();
         for found in found {
             match found {

@@ -16,7 +16,9 @@ use super::info::Shown;
 use super::schedule::Asset;
 use super::unpacking::{Complete, Placed, Plan, Unpacker, failed};
 use super::usage::Claim;
-use super::{ClientId, Incoming, JetStream, Level, Outgoing, Outside, Target, layout};
+use super::{
+    Assignments, ClientId, Incoming, JetStream, Level, Outgoing, Outside, Scope, Target, layout,
+};
 use crate::api::decode::is_empty;
 use crate::api::requests::RestoreRequest;
 use crate::api::responses::{Nothing, Response, RestoreStarted};
@@ -27,7 +29,6 @@ use crate::clock::ClockStep;
 use crate::config::StreamConfig;
 use crate::disk::remove_dir_if_exists;
 use crate::stream::Action;
-use crate::stream::config::validate;
 use crate::text::friendly_bytes;
 use crate::time::{DateTime, Timestamp};
 use bytes::Bytes;
@@ -116,9 +117,13 @@ impl JetStream {
             return Err(ErrorKind::StreamNameContainsPathSeparators.into());
         }
         let account = request.account;
-        let config = self
-            .with_config_context(account, &config, false, |context| validate(&config, context))?;
-        self.check_limits(account, &config, config.max_bytes.max(0), true)?;
+        let config = {
+            let assignments = self.control.assignments();
+            let scope = Scope::Server(&assignments);
+            let config = self.validate_in(scope, account, &config, false)?;
+            self.check_limits_in(scope, account, &config, config.max_bytes.max(0), true)?;
+            config
+        };
         if self.is_taken(account, name) {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
@@ -351,7 +356,11 @@ impl JetStream {
             return Err(ErrorKind::StreamNotFound.into());
         };
         // What was true when it began may not be so any more.
-        let config = self.check_restored(&restoring.account, &restoring.config)?;
+        let config = self.check_restored(
+            &self.control.assignments(),
+            &restoring.account,
+            &restoring.config,
+        )?;
         if let Some(restoring) = self.restores.get_mut(&id) {
             restoring.is_placed = true;
             restoring.config = config.clone();
@@ -365,17 +374,17 @@ impl JetStream {
     /// Whether there may be such a stream now; its configuration.
     fn check_restored(
         &self,
+        assignments: &Assignments,
         account: &str,
         requested: &StreamConfig,
     ) -> Result<StreamConfig, ApiError> {
         if self.is_taken(account, &requested.name) {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
-        let config = self.with_config_context(account, requested, false, |context| {
-            validate(requested, context)
-        })?;
-        self.check_limits(account, &config, config.max_bytes.max(0), true)?;
-        self.check_new_stream(account, &config)?;
+        let scope = Scope::Server(assignments);
+        let config = self.validate_in(scope, account, requested, false)?;
+        self.check_limits_in(scope, account, &config, config.max_bytes.max(0), true)?;
+        self.check_new_stream(assignments, account, &config)?;
         Ok(config)
     }
 
@@ -402,7 +411,12 @@ impl JetStream {
         let (account, config) = (restoring.account.clone(), restoring.config.clone());
         let (account, has_other_time) = (account.as_str(), restoring.created.is_some());
         // Other streams may have come meanwhile.
-        if let Err(error) = self.check_restored(account, &config) {
+        let assigned = {
+            let mut assignments = self.control.assignments();
+            let checked = self.check_restored(&assignments, account, &config);
+            checked.map(|_| assignments.assign(account, &config))
+        };
+        if let Err(error) = assigned {
             // The first error is the one to tell.
             let _ = store.delete();
             return Err(error);

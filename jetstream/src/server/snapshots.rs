@@ -10,6 +10,7 @@
 
 use super::advisory::TransferEvent;
 use super::api::{Outcome, Request};
+use super::control::AccountCounters;
 use super::offline::STREAM_CLOSED;
 use super::schedule::Asset;
 use super::{ClientId, Delivery, JetStream, Job, Level, Outgoing, Outside, Target, layout, usage};
@@ -31,6 +32,7 @@ use serde_json::Value;
 use std::fmt;
 use std::io::{self, Read};
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use sublist::subject::is_valid_publish_subject;
@@ -48,6 +50,36 @@ const INTEREST_WAIT: Duration = Duration::from_secs(2);
 const ACK_WAIT: Duration = Duration::from_secs(5);
 /// Bytes read by one job, and sent after it.
 const TURN_BYTES: usize = 1 << 20;
+
+/// A snapshot's part of what its account may have under way on all shards. Dropped, it counts no more.
+struct Allowance {
+    counters: Arc<AccountCounters>,
+    kept_bytes: i64,
+}
+
+impl Allowance {
+    /// `None` if the account has [`MOST_OF_ACCOUNT`] snapshots.
+    fn take(counters: &Arc<AccountCounters>) -> Option<Allowance> {
+        let one_more = |count| (count < MOST_OF_ACCOUNT).then_some(count + 1);
+        counters.snapshots.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+        Some(Allowance { counters: counters.clone(), kept_bytes: 0 })
+    }
+
+    /// The snapshot keeps so many bytes of removed messages.
+    fn keep(&mut self, bytes: i64) {
+        let more = bytes - std::mem::replace(&mut self.kept_bytes, bytes);
+        if more != 0 {
+            self.counters.kept_bytes.fetch_add(more, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for Allowance {
+    fn drop(&mut self) {
+        self.keep(0);
+        self.counters.snapshots.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 /// What a snapshot waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -100,6 +132,7 @@ pub(super) struct Snapshot {
     dir: Option<PathBuf>,
     /// What the stream had removed when it began.
     removed_before: u64,
+    allowance: Allowance,
     account: String,
     name: String,
     archive: Arc<Archive>,
@@ -209,10 +242,10 @@ impl JetStream {
         if !is_valid_publish_subject(asked.deliver_subject.as_bytes()) {
             return Err(ErrorKind::SnapshotDeliverSubjectInvalid.into());
         }
-        let of_account = self.snapshots.values().filter(|other| other.account == request.account);
-        if of_account.count() >= MOST_OF_ACCOUNT {
+        let account = self.accounts.get(request.account).ok_or(ErrorKind::NotEnabledForAccount)?;
+        let Some(allowance) = Allowance::take(&account.counters) else {
             return Err(ErrorKind::StreamSnapshot.with("too many snapshots in progress"));
-        }
+        };
         let label = format!("'{} > {name}'", request.account);
         let entry = self.streams.get(&stream).ok_or(ErrorKind::StreamNotFound)?;
         let config = entry.stream.config().clone();
@@ -244,6 +277,7 @@ impl JetStream {
             stream,
             dir,
             removed_before,
+            allowance,
             account: request.account.to_owned(),
             name: name.to_owned(),
             archive: Arc::new(Archive {
@@ -496,7 +530,8 @@ impl JetStream {
     }
 
     /// Whether snapshots of an account keep no more of what was removed than it may store: a client that
-    /// takes its time must not fill the disk. The one that keeps the most ends, if they do.
+    /// takes its time must not fill the disk. If they keep more, the one of this shard that keeps the most
+    /// ends.
     pub(super) fn bound_kept_messages(
         &mut self,
         stream: u64,
@@ -507,23 +542,22 @@ impl JetStream {
         let Some(state) = self.accounts.get(&entry.account) else { return };
         let config = entry.stream.config();
         let server = self.usage.max(config.storage);
-        let limit = state
-            .usage
-            .tier(config.num_replicas)
-            .map(|tier| usage::storage_limit(&tier.limits, config.storage));
+        let limit = state.usage.with_tier(config.num_replicas, |_, limits, _| {
+            usage::storage_limit(limits, config.storage)
+        });
         let limit = limit.filter(|limit| *limit >= 0).map_or(server, |limit| limit.min(server));
-        let of_account = self.snapshots.iter().filter(|(_, other)| other.account == entry.account);
+        let of_account =
+            self.snapshots.iter_mut().filter(|(_, other)| other.account == entry.account);
         let kept = of_account.filter_map(|(id, snapshot)| {
             snapshot.dir.as_ref()?;
             let removed = self.streams.get(&snapshot.stream)?.stream.removed_bytes();
-            let removed = removed.saturating_sub(snapshot.removed_before);
             // It has no more than the stream had.
-            Some((removed.min(snapshot.bytes), *id))
+            let kept = removed.saturating_sub(snapshot.removed_before).min(snapshot.bytes);
+            snapshot.allowance.keep(i64::try_from(kept).unwrap_or(i64::MAX));
+            (kept > 0).then_some((kept, *id))
         });
-        let kept: Vec<(u64, u64)> = kept.collect();
-        let all = kept.iter().fold(0_u64, |all, (bytes, _)| all.saturating_add(*bytes));
-        if i64::try_from(all).unwrap_or(i64::MAX) > limit
-            && let Some((_, id)) = kept.into_iter().max()
+        if let Some((_, id)) = kept.max()
+            && state.counters.kept_bytes.load(Ordering::Relaxed) > limit
         {
             let error = "more was removed from the stream meanwhile than can be kept";
             self.end_snapshot(id, End::Failed(error), now, out);

@@ -4,29 +4,26 @@ use super::api::{Answer, Outcome, Request, answer, answer_or_error};
 use super::held::Awaited;
 use super::info::{Shown, filter_of, page_of_subjects, subjects_of};
 use super::offline::{Listed, MixedPage, STREAM_CLOSED};
-use super::{JetStream, Outside, StreamEntry};
+use super::{JetStream, Outside, Scope, StreamEntry};
 use crate::api::decode::is_empty;
 use crate::api::requests::{
     MessageDeleteRequest, PageRequest, PurgeRequest, StreamConfigRequest, StreamInfoRequest,
 };
 use crate::api::responses::{
     ConsumerNames, LIST_LIMIT, List, MessageGet, NAMES_LIMIT, Nothing, Page, PagedStreamInfo,
-    Purged, Response, RestoreStarted, SUBJECTS_LIMIT, StoredMessageJson, StreamNames, Success,
+    Purged, Response, RestoreStarted, SUBJECTS_LIMIT, StoredMessageJson, Success,
 };
 use crate::api::shapes;
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
-use crate::config::StreamConfig;
 use crate::headers;
 use crate::store;
-use crate::stream::config::validate;
 use crate::stream::sourcing::StreamSourceInfo;
 use crate::stream::{GetRequest, PurgedStore};
 use crate::time::Timestamp;
 use crate::types::{StreamSequence, StreamState};
 use data_encoding::BASE64;
 use std::collections::BTreeMap;
-use sublist::subject::subjects_collide;
 
 /// The header that asks for the answer of a creation instead.
 const RESPONSE_TYPE: &str = "Nats-Response-Type";
@@ -46,67 +43,6 @@ impl JetStream {
         let id = self.find_stream(request, name)?;
         let entry = self.streams.get_mut(&id);
         entry.map(|entry| (id, entry)).ok_or_else(|| ErrorKind::StreamNotFound.into())
-    }
-
-    /// An account's streams that have a subject in common with the given one, by name: their ids,
-    /// or why they do not work.
-    fn streams_with(&self, account: &str, subject: &str) -> Listed {
-        let Some(state) = self.accounts.get(account) else { return Vec::new() };
-        let wanted = |config: &StreamConfig| {
-            subject.is_empty()
-                || config
-                    .subjects
-                    .iter()
-                    .any(|s| subjects_collide(s.as_bytes(), subject.as_bytes()))
-        };
-        let online = state.streams.values().filter_map(|id| Some((*id, self.streams.get(id)?)));
-        let online = online
-            .filter(|(_, entry)| wanted(entry.stream.config()))
-            .map(|(id, entry)| (entry.name.clone(), Ok(id)));
-        let offline = state.offline.iter().filter(|(_, stream)| wanted(&stream.config));
-        let offline = offline.map(|(name, stream)| (name.clone(), Err(stream.reason.clone())));
-        let mut all: Listed = online.chain(offline).collect();
-        all.sort_by(|(a, _), (b, _)| a.cmp(b));
-        all
-    }
-
-    pub(super) fn stream_names(
-        &mut self,
-        call: &Call<'_>,
-        request: &Request<'_>,
-        out: &mut dyn Outside,
-    ) -> Answer {
-        let outcome = self.admit(request).and_then(|()| {
-            let asked: PageRequest =
-                self.read_optional(request, &shapes::STREAM_NAMES_REQUEST, out)?;
-            let all = self.streams_with(request.account, &asked.subject);
-            let (page, part) = Page::of(&all, asked.offset, NAMES_LIMIT);
-            let names: Vec<String> = part.iter().map(|(name, _)| name.clone()).collect();
-            Ok(StreamNames { page, streams: (!names.is_empty()).then_some(names) })
-        });
-        answer(call, outcome, StreamNames::default())
-    }
-
-    pub(super) fn stream_list(
-        &mut self,
-        call: &Call<'_>,
-        request: &Request<'_>,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> Answer {
-        let asked: Outcome<PageRequest> = self
-            .admit(request)
-            .and_then(|()| self.read_optional(request, &shapes::STREAM_LIST_REQUEST, out));
-        let outcome = asked.map(|asked| {
-            let all = self.streams_with(request.account, &asked.subject);
-            let MixedPage { page, online, missing, offline } =
-                MixedPage::of(all, asked.offset, LIST_LIMIT);
-            let shown = Shown { domain: true, ..Shown::default() };
-            let infos = online.into_iter().filter_map(|id| self.stream_info(id, shown, now));
-            let assets = BTreeMap::from([("streams", infos.collect())]);
-            List { page, assets, missing, offline }
-        });
-        answer(call, outcome, List::empty("streams"))
     }
 
     pub(super) fn stream_call(
@@ -228,9 +164,9 @@ impl JetStream {
         let asked: StreamConfigRequest = self.read(request, &shapes::STREAM_CONFIG_REQUEST, out)?;
         if asked.config.name != name {
             // What is wrong with the configuration by itself is told first.
-            self.with_config_context(request.account, &asked.config, asked.pedantic, |context| {
-                validate(&asked.config, context)
-            })?;
+            let assignments = self.control.assignments();
+            let scope = Scope::Server(&assignments);
+            self.validate_in(scope, request.account, &asked.config, asked.pedantic)?;
             return Err(ErrorKind::StreamMismatch.into());
         }
         let id = self.update_stream(request, &asked.config, asked.pedantic, now, out)?;

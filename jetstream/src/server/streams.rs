@@ -1,6 +1,7 @@
 //! Streams come, change and go (spec 07a §A3.1, §A4, §A5).
 
 use super::api::Request;
+use super::control::{Assignments, check_overlap_with};
 use super::held::Awaited;
 use super::ingest::Burst;
 use super::planning::{Planned, Scope};
@@ -17,7 +18,6 @@ use crate::disk::SharedDisk;
 use crate::error::{StoreError, StoreResult};
 use crate::filestore::encryption::EncryptionConfig;
 use crate::filestore::{FileStore, FileStoreOptions, MAX_BLOCK_SIZE};
-use crate::overlaps::have_collision;
 use crate::steps;
 use crate::store::{RandomSource, Store};
 use crate::stream::config::{
@@ -37,9 +37,6 @@ const DIRECT_QUEUE: &str = "_sys_";
 /// The header that asks for traces, and its value where a message is not traced any further.
 const TRACE_DESTINATION: &[u8] = b"Nats-Trace-Dest";
 const TRACE_DISABLED: &[u8] = b"trace disabled";
-
-/// Subjects of other streams that are looked at one after the other before all are compared at once.
-const MOST_LOOKED_AT: usize = 200_000;
 
 /// Bytes of an answer to a direct get that are sent in one turn.
 const SENT_AT_ONCE: usize = 256 << 10;
@@ -117,35 +114,34 @@ impl SubjectChanges {
 
 /// The streams of one account as configurations refer to them.
 struct Visible<'a> {
-    engine: &'a JetStream,
     scope: Scope<'a>,
     account: &'a str,
 }
 
 impl StreamLookup for Visible<'_> {
     fn config(&self, name: &str) -> Option<&StreamConfig> {
-        if let Scope::Cluster(catalogue) = self.scope {
-            return catalogue.stream(self.account, name);
+        match self.scope {
+            Scope::Server(assignments) => assignments.config(self.account, name),
+            Scope::Cluster(catalogue) => catalogue.stream(self.account, name),
         }
-        let account = self.engine.accounts.get(self.account)?;
-        let entry = account.streams.get(name).and_then(|id| self.engine.streams.get(id));
-        let offline = || account.offline.get(name).map(|stream| &stream.config);
-        entry.map(|entry| entry.stream.config()).or_else(offline)
     }
 }
 
 impl JetStream {
-    /// What a configuration is checked against.
-    pub(super) fn with_config_context<T>(
+    /// Checks a configuration by itself and against the streams that it names. Returns it with its defaults.
+    pub(super) fn validate_in(
         &self,
+        scope: Scope<'_>,
         account: &str,
         requested: &StreamConfig,
         pedantic: bool,
-        f: impl FnOnce(&ConfigContext<'_>) -> T,
-    ) -> T {
-        self.with_context_in(Scope::Server, account, requested, pedantic, f)
+    ) -> Result<StreamConfig, ApiError> {
+        self.with_context_in(scope, account, requested, pedantic, |context| {
+            validate(requested, context)
+        })
     }
 
+    /// What a configuration is checked against.
     fn with_context_in<T>(
         &self,
         scope: Scope<'_>,
@@ -154,7 +150,7 @@ impl JetStream {
         pedantic: bool,
         f: impl FnOnce(&ConfigContext<'_>) -> T,
     ) -> T {
-        let streams = Visible { engine: self, scope, account };
+        let streams = Visible { scope, account };
         let limits = self
             .accounts
             .get(account)
@@ -200,7 +196,7 @@ impl JetStream {
         // Limits are looked at before the configuration is, as far as they can be.
         let existing = match scope {
             Scope::Cluster(catalogue) => catalogue.stream(account, &requested.name),
-            Scope::Server => {
+            Scope::Server(_) => {
                 let id = self.stream_id(account, &requested.name);
                 let entry = id.and_then(|id| self.streams.get(&id));
                 entry.map(|entry| entry.stream.config())
@@ -213,10 +209,8 @@ impl JetStream {
             self.check_limits_in(scope, account, &requested, added, true)?;
             requested.num_replicas = replicas;
         }
-        let mut config = self.with_context_in(scope, account, &requested, pedantic, |context| {
-            validate(&requested, context)
-        })?;
-        if matches!(scope, Scope::Server) {
+        let mut config = self.validate_in(scope, account, &requested, pedantic)?;
+        if matches!(scope, Scope::Server(_)) {
             check_replicas(&config)?;
             if self.is_offline(account, &config.name) || self.is_being_placed(account, &config.name)
             {
@@ -233,7 +227,7 @@ impl JetStream {
         // What was not said may have become a limit, or none.
         self.check_limits_in(scope, account, &config, config.max_bytes.max(0), true)?;
         check_origin_filters(&config)?;
-        self.check_overlap_in(scope, account, &config)?;
+        check_overlap_in(scope, account, &config)?;
         Ok(Planned::New(config))
     }
 
@@ -246,14 +240,22 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<u64, ApiError> {
-        let config = match self.plan_stream(Scope::Server, account, requested, pedantic)? {
+        let mut assignments = self.control.assignments();
+        let scope = Scope::Server(&assignments);
+        let config = match self.plan_stream(scope, account, requested, pedantic)? {
             Planned::New(config) => config,
             Planned::There(config) => {
                 let found = self.stream_id(account, &config.name);
                 return found.ok_or_else(|| ErrorKind::StreamNotFound.into());
             }
         };
-        self.open_new_stream(account, config, now, false, now, out)
+        assignments.assign(account, &config);
+        drop(assignments);
+        if config.storage == StorageType::File {
+            self.control.await_directory_removal();
+        }
+        let opened = self.open_new_stream(account, config, now, false, now, out);
+        opened.inspect_err(|_| self.control.assignments().unassign(account, &requested.name))
     }
 
     /// Creates a stream that was decided on, `created` being when.
@@ -296,57 +298,10 @@ impl JetStream {
         Ok(id)
     }
 
-    fn check_overlap_in(
-        &self,
-        scope: Scope<'_>,
-        account: &str,
-        config: &StreamConfig,
-    ) -> Result<(), ApiError> {
-        let Scope::Cluster(catalogue) = scope else { return self.check_overlap(account, config) };
-        let others = catalogue.streams(account).filter(|other| other.name != config.name);
-        let others = others.flat_map(|other| other.subjects.iter().map(String::as_bytes));
-        let overlaps = have_collision(config.subjects.iter().map(String::as_bytes), others)
-            .map_err(|error| ErrorKind::StreamInvalidConfig.with(error))?;
-        if overlaps { Err(ErrorKind::StreamSubjectOverlap.into()) } else { Ok(()) }
-    }
-
-    /// Whether no other stream of the account takes some of the same subjects.
-    fn check_overlap(&self, account: &str, config: &StreamConfig) -> Result<(), ApiError> {
-        let Some(state) = self.accounts.get(account) else { return Ok(()) };
-        let own = state.streams.get(&config.name);
-        // The subjects of a stream that is gone may still be there.
-        let is_own = |id: &u64| own == Some(id) || !self.streams.contains_key(id);
-        let mut left = MOST_LOOKED_AT;
-        let is_free = |subject: &String| {
-            let free = state.subjects.overlapping_within(subject.as_bytes(), &mut left, is_own);
-            free.ok_or(())
-        };
-        let found = config.subjects.iter().map(is_free).find(|free| *free != Ok(true));
-        steps::count(MOST_LOOKED_AT - left);
-        let subjects = || config.subjects.iter().map(String::as_bytes);
-        let is_other = |other: &&StreamConfig| other.name != config.name;
-        let overlaps = match found {
-            Some(Ok(_)) => true,
-            // With so many, all are compared at once.
-            Some(Err(())) => {
-                let others = self.configs(account).filter(is_other);
-                let others = others.flat_map(|other| other.subjects.iter().map(String::as_bytes));
-                have_collision(subjects(), others)
-                    .map_err(|error| ErrorKind::StreamInvalidConfig.with(error))?
-            }
-            None => {
-                let others = state.offline_configs().filter(is_other);
-                let others = others.flat_map(|other| other.subjects.iter().map(String::as_bytes));
-                have_collision(subjects(), others)
-                    .map_err(|error| ErrorKind::StreamInvalidConfig.with(error))?
-            }
-        };
-        if overlaps { Err(ErrorKind::StreamSubjectOverlap.into()) } else { Ok(()) }
-    }
-
     /// What is checked of a new stream last (spec 07a §A3.1).
     pub(super) fn check_new_stream(
         &self,
+        assignments: &Assignments,
         account: &str,
         config: &StreamConfig,
     ) -> Result<(), ApiError> {
@@ -354,7 +309,7 @@ impl JetStream {
             check_replicas(config)?;
         }
         check_origin_filters(config)?;
-        self.check_overlap(account, config)
+        assignments.check_overlap(account, config)
     }
 
     /// Takes a stream over that has its store, and subscribes for it.
@@ -404,12 +359,12 @@ impl JetStream {
             max_payload: self.settings.max_payload,
             max_pending: self.settings.max_pending,
             batches: self.settings.batches,
-            batch_count: self.batch_count.clone(),
+            batch_count: self.control.batch_count.clone(),
             resources: Arc::new(StreamResources { server: self.usage.clone(), account: usage }),
             staging,
             seed: self.random.next(),
         };
-        self.reserve(&config, 1);
+        self.control.assignments().start(account, &config, self.shard.stream_key(id));
         let name = config.name.clone();
         let mut stream = Stream::new(config, created, store, context);
         if is_copy {
@@ -484,21 +439,17 @@ impl JetStream {
         let Some(entry) = self.streams.get_mut(&id) else { return true };
         let Some(changes) = &mut entry.subject_changes else { return true };
         let (owner, target) = (&entry.account, Target::Publish(id));
-        let mut account = self.accounts.get_mut(owner);
+        let key = self.shard.stream_key(id);
         for _ in 0..SUBSCRIBED_AT_ONCE {
             steps::count(STEPS_OF_A_SUBSCRIPTION);
             if let Some(subject) = changes.dropped.pop_front() {
                 out.unsubscribe(owner, &subject, target);
-                if let Some(account) = &mut account {
-                    account.forget_subjects(id, [&subject].into_iter());
-                }
+                self.control.assignments().forget_subjects(owner, key, &[subject]);
             } else if let Some(subject) = changes.added.pop_front() {
                 out.subscribe(owner, ClientId(id), &subject, None, target);
-                if let Some(account) = &mut account {
-                    // Only subjects that can be kept are subscribed to.
-                    let _ = account.subjects.insert(subject.as_bytes(), id);
-                }
+                self.control.assignments().index_subject(owner, key, &subject);
             } else {
+                self.control.assignments().mark_indexed(owner, &entry.name, &entry.subjects);
                 entry.subject_changes = None;
                 if !entry.answers.is_empty() {
                     // They have waited for it.
@@ -572,27 +523,27 @@ impl JetStream {
         api_level::set_required(&mut requested.metadata, level);
         let old = match scope {
             Scope::Cluster(catalogue) => catalogue.stream(account, &requested.name),
-            Scope::Server => {
+            Scope::Server(_) => {
                 let found = self.stream_id(account, &requested.name);
                 let entry = found.and_then(|id| self.streams.get(&id));
                 entry.map(|entry| entry.stream.config())
             }
         };
         let Some(old) = old else {
-            self.with_context_in(scope, account, &requested, pedantic, |context| {
-                validate(&requested, context)
-            })?;
+            self.validate_in(scope, account, &requested, pedantic)?;
             self.check_online(account, &requested.name)?;
             return Err(ErrorKind::StreamNotFound.into());
         };
         let config = self.with_context_in(scope, account, &requested, pedantic, |context| {
             check_update(old, &requested, context)
         })?;
-        if config.num_replicas != old.num_replicas && matches!(scope, Scope::Server) {
+        if config.num_replicas != old.num_replicas && matches!(scope, Scope::Server(_)) {
             // A stream taken over from a cluster keeps its number until it is told another one.
             check_replicas(&config)?;
         }
-        let added = config.max_bytes.max(0).saturating_sub(old.max_bytes.max(0)).max(0);
+        // A request that is handled a second time has reserved its bytes the first time.
+        let reserved = Visible { scope, account }.config(&old.name).unwrap_or(old).max_bytes;
+        let added = config.max_bytes.max(0).saturating_sub(reserved.max(0)).max(0);
         // With more replicas, a stream is new in its tier.
         let is_new = config.num_replicas > old.num_replicas;
         self.check_limits_in(scope, account, &config, added, is_new)?;
@@ -605,7 +556,7 @@ impl JetStream {
                     .map(|(name, (threshold, pending))| (name, threshold, pending))
                     .collect()
             }
-            Scope::Server => {
+            Scope::Server(_) => {
                 let id = self.stream_id(account, &config.name).unwrap_or_default();
                 self.consumer_configs(id)
                     .map(|(name, config)| (name, limits(config)))
@@ -614,7 +565,7 @@ impl JetStream {
             }
         };
         check_consumer_limits(old, &config, consumers)?;
-        self.check_overlap_in(scope, account, &config)?;
+        check_overlap_in(scope, account, &config)?;
         Ok(config)
     }
 
@@ -628,8 +579,18 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> Result<u64, ApiError> {
         let account = request.account;
-        let config = self.plan_stream_update(Scope::Server, account, requested, pedantic)?;
-        let found = self.stream_id(account, &config.name);
+        let found = self.stream_id(account, &requested.name);
+        let mut assignments = self.control.assignments();
+        let scope = Scope::Server(&assignments);
+        let planned = self.plan_stream_update(scope, account, requested, pedantic);
+        // The store may take long to follow, and no other stream must take the subjects or bytes meanwhile.
+        // A request that fails when it is handled a second time gives them back.
+        let running = found.and_then(|id| self.streams.get(&id)).map(|entry| entry.stream.config());
+        if let Some(config) = planned.as_ref().ok().or(running) {
+            assignments.assign(account, config);
+        }
+        drop(assignments);
+        let config = planned?;
         let id = found.ok_or(ErrorKind::StreamNotFound)?;
         let wanted = config.clone();
         let updated = self.on_store(request, id, move |store| store.update_config(wanted, now))?;
@@ -648,8 +609,7 @@ impl JetStream {
     ) {
         let Some(entry) = self.streams.get(&id) else { return };
         let (account, old) = (entry.account.clone(), entry.stream.config().clone());
-        self.reserve(&old, -1);
-        self.reserve(&config, 1);
+        self.control.assignments().assign(&account, &config);
         let changes_tier = old.num_replicas != config.num_replicas;
         let becomes_interest =
             old.retention != config.retention && config.retention == RetentionPolicy::Interest;
@@ -697,7 +657,7 @@ impl JetStream {
         if self.settings.clustered.is_none() {
             out.limit_rate(&entry.account, &entry.name, None);
         }
-        self.reserve(entry.stream.config(), -1);
+        self.control.assignments().unassign(&entry.account, &entry.name);
         if let Some(state) = self.accounts.get_mut(&entry.account) {
             state.streams.remove(&entry.name);
             self.accounts_changed |= state.streams.is_empty();
@@ -729,11 +689,13 @@ impl JetStream {
         }
         self.held = self.held.saturating_sub(entry.held);
         let config = entry.stream.config();
-        self.usage.used.add(config.storage, -bytes);
-        self.reserve(config, -1);
+        self.usage.used.add_on(self.shard, config.storage, -bytes);
         if let Some(state) = self.accounts.get_mut(&entry.account) {
-            state.forget_stream(&entry.name, id, &entry.subjects);
+            state.streams.remove(&entry.name);
         }
+        let mut assignments = self.control.assignments();
+        assignments.unassign(&entry.account, &entry.name);
+        assignments.forget_subjects(&entry.account, self.shard.stream_key(id), &entry.subjects);
     }
 
     /// Forgets the subjects of a stream that is gone, a bounded part of them.
@@ -743,9 +705,7 @@ impl JetStream {
         let gone = subjects.get(rest..*left).unwrap_or_default();
         *left = rest;
         steps::count(gone.len());
-        if let Some(account) = self.accounts.get_mut(account) {
-            account.forget_subjects(id, gone.iter());
-        }
+        self.control.assignments().forget_subjects(account, self.shard.stream_key(id), gone);
         if rest == 0 {
             self.gone_subjects.remove(&id);
         } else {
@@ -882,6 +842,17 @@ impl JetStream {
 fn inbound(message: Incoming, from: Origin) -> Inbound {
     let Incoming { subject, reply, header, payload } = message;
     Inbound { subject, reply, header, payload, from }
+}
+
+fn check_overlap_in(
+    scope: Scope<'_>,
+    account: &str,
+    config: &StreamConfig,
+) -> Result<(), ApiError> {
+    match scope {
+        Scope::Server(assignments) => assignments.check_overlap(account, config),
+        Scope::Cluster(catalogue) => check_overlap_with(config, catalogue.streams(account)),
+    }
 }
 
 /// A single server holds one copy.

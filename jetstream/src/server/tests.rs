@@ -17,6 +17,7 @@ mod origins;
 mod publishing;
 mod recovering;
 mod retaining;
+mod sharding;
 
 use super::*;
 use crate::api::responses::AccountLimits;

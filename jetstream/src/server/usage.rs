@@ -1,13 +1,19 @@
 //! What accounts and the server hold, what they may hold, and what they promised (spec 07a §A1.2
 //! to §A1.5).
+//!
+//! Every stored message changes these numbers and is checked against them, on all shards at once. So each shard
+//! counts in a cache line of its own, and takes a *lease* on somewhat more than it holds. While the sum of the
+//! leases is within a limit, a check reads only that sum, which changes once in [`LEASE_BYTES`]. Nearer to the limit
+//! it adds up the exact counts. Shards that store at the same moment can pass a limit by one message each.
 
+use super::Shard;
 use crate::api::responses::AccountLimits;
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::{StorageType, StreamConfig};
 use crate::stream::context::Resources;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 
 /// The name of the limits of an account without tiers.
 pub const UNTIERED: &str = "";
@@ -15,13 +21,59 @@ pub const UNTIERED: &str = "";
 /// The limits of an account: under one name without tiers, or one set a tier.
 pub type Tiers = BTreeMap<String, AccountLimits>;
 
-/// Bytes in memory and in files.
+/// How much more than it holds a shard leases, and how much its count changes before it leases anew.
+pub const LEASE_BYTES: i64 = 256 << 10;
+
+/// One number for memory and one for files.
 #[derive(Debug, Default)]
-pub struct Bytes {
+struct ByStorage {
     memory: AtomicI64,
     files: AtomicI64,
-    /// What the other servers of a cluster hold, in memory and in files.
-    remote: [AtomicI64; 2],
+}
+
+impl ByStorage {
+    fn of(&self, storage: StorageType) -> &AtomicI64 {
+        match storage {
+            StorageType::Memory => &self.memory,
+            StorageType::File => &self.files,
+        }
+    }
+
+    fn get(&self, storage: StorageType) -> i64 {
+        self.of(storage).load(Ordering::Relaxed)
+    }
+
+    fn add(&self, storage: StorageType, delta: i64) {
+        self.of(storage).fetch_add(delta, Ordering::Relaxed);
+    }
+
+    fn set(&self, memory: i64, files: i64) {
+        self.memory.store(memory, Ordering::Relaxed);
+        self.files.store(files, Ordering::Relaxed);
+    }
+}
+
+/// The count of one shard, which alone writes it. Processors fetch cache lines in pairs.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct Share {
+    held: ByStorage,
+    /// At least `held`.
+    leased: ByStorage,
+}
+
+/// Bytes in memory and in files. Every shard reads it for every message, so it shares its cache lines with nothing.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub struct Bytes {
+    /// What no shard counts: reservations, and archives that are being restored.
+    common: ByStorage,
+    /// By shard; one that has stored nothing here has none.
+    shares: Box<[OnceLock<Box<Share>>]>,
+    /// The sum of the shards' leases.
+    leased: ByStorage,
+    /// What the other servers of a cluster hold.
+    remote: ByStorage,
 }
 
 /// What an account holds of one tier on one server.
@@ -47,41 +99,61 @@ pub struct LocalUsage {
 }
 
 impl Bytes {
-    fn of(&self, storage: StorageType) -> &AtomicI64 {
-        match storage {
-            StorageType::Memory => &self.memory,
-            StorageType::File => &self.files,
-        }
+    /// None yet, on any of so many shards.
+    pub fn for_shards(count: usize) -> Bytes {
+        Bytes { shares: (0..count).map(|_| OnceLock::new()).collect(), ..Bytes::default() }
     }
 
-    /// How many there are.
+    /// How many there are on this server.
     pub fn get(&self, storage: StorageType) -> i64 {
-        self.of(storage).load(Ordering::Relaxed)
+        let shares = self.shares.iter().filter_map(OnceLock::get);
+        shares
+            .map(|share| share.held.get(storage))
+            .fold(self.common.get(storage), i64::saturating_add)
     }
 
     /// How many there are on all servers.
     pub fn everywhere(&self, storage: StorageType) -> i64 {
-        let [memory, files] = &self.remote;
-        let remote = if storage == StorageType::Memory { memory } else { files };
-        self.get(storage).saturating_add(remote.load(Ordering::Relaxed))
+        self.get(storage).saturating_add(self.remote.get(storage))
+    }
+
+    /// Whether all servers together hold more than `limit`.
+    fn exceed(&self, storage: StorageType, limit: i64) -> bool {
+        let parts = [&self.common, &self.leased, &self.remote];
+        let at_most = parts.iter().map(|part| part.get(storage)).fold(0, i64::saturating_add);
+        at_most > limit && self.everywhere(storage) > limit
     }
 
     /// Sets how many there are on the other servers.
     pub fn set_remote(&self, memory: i64, files: i64) {
-        for (remote, bytes) in self.remote.iter().zip([memory, files]) {
-            remote.store(bytes, Ordering::Relaxed);
-        }
+        self.remote.set(memory, files);
     }
 
-    /// None any more.
-    pub fn clear(&self) {
-        self.memory.store(0, Ordering::Relaxed);
-        self.files.store(0, Ordering::Relaxed);
-    }
-
-    /// Adds some, or takes some away.
+    /// Adds some that belong to no shard, or takes some away.
     pub fn add(&self, storage: StorageType, delta: i64) {
-        self.of(storage).fetch_add(delta, Ordering::Relaxed);
+        self.common.add(storage, delta);
+    }
+
+    /// Adds some on the calling shard, or takes some away.
+    pub(super) fn add_on(&self, shard: Shard, storage: StorageType, delta: i64) {
+        let Some(share) = self.shares.get(shard.index) else { return self.add(storage, delta) };
+        let share = share.get_or_init(Box::default);
+        let (held, leased) =
+            (share.held.get(storage).saturating_add(delta), share.leased.get(storage));
+        if held > leased || leased.saturating_sub(held) > 2 * LEASE_BYTES {
+            let change = held.saturating_add(LEASE_BYTES).saturating_sub(leased);
+            self.leased.add(storage, change);
+            share.leased.add(storage, change);
+        }
+        share.held.of(storage).store(held, Ordering::Relaxed);
+    }
+
+    /// The calling shard holds none any more.
+    pub(super) fn clear_on(&self, shard: Shard) {
+        let Some(share) = self.shares.get(shard.index).and_then(OnceLock::get) else { return };
+        for storage in [StorageType::Memory, StorageType::File] {
+            self.add_on(shard, storage, share.held.get(storage).saturating_neg());
+        }
     }
 }
 
@@ -93,15 +165,15 @@ pub struct ServerUsage {
     /// What it promised to streams.
     pub reserved: Bytes,
     /// The most it may hold.
-    max: Bytes,
+    max: ByStorage,
     /// Consumers of a stream for which nobody else sets a limit.
     max_consumers: AtomicI64,
 }
 
 impl ServerUsage {
-    /// Nothing yet, of so many bytes.
-    pub fn new(max_memory: i64, max_store: i64) -> ServerUsage {
-        let usage = ServerUsage::default();
+    /// Nothing yet, of so many bytes, on so many shards.
+    pub fn new(max_memory: i64, max_store: i64, shards: usize) -> ServerUsage {
+        let usage = ServerUsage { used: Bytes::for_shards(shards), ..ServerUsage::default() };
         usage.set_max(max_memory, max_store);
         usage
     }
@@ -123,14 +195,14 @@ impl ServerUsage {
 
     /// Changes the most it may hold.
     pub fn set_max(&self, memory: i64, store: i64) {
-        self.max.memory.store(memory, Ordering::Relaxed);
-        self.max.files.store(store, Ordering::Relaxed);
+        self.max.set(memory, store);
     }
 }
 
 /// What an account holds and may hold, tier by tier. The limits may change while its streams look at
-/// them.
+/// them. Each shard has its own, because a look writes to the lock; the shards share the tiers' [`Bytes`].
 #[derive(Debug, Default)]
+#[repr(align(128))]
 pub struct AccountUsage {
     tiers: RwLock<BTreeMap<String, (AccountLimits, Arc<Bytes>)>>,
 }
@@ -147,36 +219,37 @@ pub struct Tier {
 }
 
 impl AccountUsage {
-    /// Nothing yet, within these limits.
-    pub fn new(limits: &Tiers) -> AccountUsage {
-        let usage = AccountUsage::default();
-        usage.set_limits(limits);
-        usage
-    }
-
     fn read(&self) -> RwLockReadGuard<'_, BTreeMap<String, (AccountLimits, Arc<Bytes>)>> {
         // Nothing panics while it holds the lock, and the map is whole at all times.
         self.tiers.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the limits. Tiers that stay keep what they hold; others hold nothing yet.
-    pub fn set_limits(&self, limits: &Tiers) {
-        let mut tiers = self.tiers.write().unwrap_or_else(PoisonError::into_inner);
-        let mut before = std::mem::take(&mut *tiers);
-        for (name, limits) in limits {
-            let used = before.remove(name).map(|(_, used)| used).unwrap_or_default();
-            tiers.insert(name.clone(), (*limits, used));
-        }
+    /// Replaces the limits. `used` gives what all shards hold in the tier of a name.
+    pub fn set_limits(&self, limits: &Tiers, used: impl Fn(&str) -> Arc<Bytes>) {
+        let tiers = limits.iter().map(|(name, limits)| (name.clone(), (*limits, used(name))));
+        let tiers = tiers.collect();
+        *self.tiers.write().unwrap_or_else(PoisonError::into_inner) = tiers;
     }
 
     /// The tier for streams of so many replicas.
     pub fn tier(&self, replicas: i64) -> Option<Tier> {
+        self.with_tier(replicas, |name, limits, used| Tier {
+            name: name.to_owned(),
+            limits: *limits,
+            used: used.clone(),
+        })
+    }
+
+    /// Looks at that tier on the path of a message, where a clone would write to a count that shards share.
+    pub(super) fn with_tier<T>(
+        &self,
+        replicas: i64,
+        look: impl FnOnce(&str, &AccountLimits, &Arc<Bytes>) -> T,
+    ) -> Option<T> {
         let tiers = self.read();
-        let named = |name: String| {
-            let (limits, used) = tiers.get(&name)?;
-            Some(Tier { name, limits: *limits, used: used.clone() })
-        };
-        named(UNTIERED.to_owned()).or_else(|| named(tier_name(replicas)))
+        let found = tiers.get_key_value(UNTIERED);
+        let (name, (limits, used)) = found.or_else(|| tiers.get_key_value(&tier_name(replicas)))?;
+        Some(look(name, limits, used))
     }
 
     /// Whether there are tiers.
@@ -278,7 +351,7 @@ pub struct StreamResources {
 impl Resources for StreamResources {
     fn server_exhausted(&self, storage: StorageType) -> bool {
         let max = self.server.max(storage);
-        max >= 0 && self.server.used.get(storage) > max
+        max >= 0 && self.server.used.exceed(storage, max)
     }
 
     fn account_allows(
@@ -287,20 +360,21 @@ impl Resources for StreamResources {
         replicas: i64,
         bytes: u64,
     ) -> Result<(), ApiError> {
-        let Some(Tier { name, limits, used }) = self.account.tier(replicas) else {
-            return Err(ErrorKind::NoLimits.into());
+        let exceeds = |name: &str, limits: &AccountLimits, used: &Arc<Bytes>| {
+            let limit = storage_limit(limits, storage);
+            if limit < 0 {
+                return false;
+            }
+            let copies = replicas.max(1);
+            let bytes = i64::try_from(bytes).unwrap_or(i64::MAX).saturating_mul(copies);
+            let limit = if name == UNTIERED { limit } else { limit.saturating_mul(copies) };
+            used.exceed(storage, limit - bytes)
         };
-        let limit = storage_limit(&limits, storage);
-        if limit < 0 {
-            return Ok(());
+        match self.account.with_tier(replicas, exceeds) {
+            None => Err(ErrorKind::NoLimits.into()),
+            Some(true) => Err(ErrorKind::AccountResourcesExceeded.into()),
+            Some(false) => Ok(()),
         }
-        let copies = replicas.max(1);
-        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX).saturating_mul(copies);
-        let limit = if name == UNTIERED { limit } else { limit.saturating_mul(copies) };
-        if used.everywhere(storage).saturating_add(bytes) > limit {
-            return Err(ErrorKind::AccountResourcesExceeded.into());
-        }
-        Ok(())
     }
 }
 
@@ -321,10 +395,25 @@ mod tests {
 
     fn resources(tiers: &[(&str, AccountLimits)]) -> StreamResources {
         let tiers: Tiers = tiers.iter().map(|(name, l)| ((*name).to_owned(), *l)).collect();
-        StreamResources {
-            server: Arc::new(ServerUsage::new(100, 1_000)),
-            account: Arc::new(AccountUsage::new(&tiers)),
+        let account = Arc::new(AccountUsage::default());
+        account.set_limits(&tiers, |_| Arc::new(Bytes::for_shards(1)));
+        StreamResources { server: Arc::new(ServerUsage::new(100, 1_000, 1)), account }
+    }
+
+    #[test]
+    fn limits_are_exact_although_shards_seldom_write_what_they_share() {
+        let (bytes, storage) = (Bytes::for_shards(3), StorageType::File);
+        let (mut total, mut shared_writes) = (0, 0);
+        for step in 0..60_000 {
+            let delta = if step < 30_000 { 128 } else { -128 };
+            let before = bytes.leased.get(storage);
+            bytes.add_on(Shard { index: step % 3, count: 3 }, storage, delta);
+            shared_writes += i64::from(bytes.leased.get(storage) != before);
+            total += delta;
+            assert_eq!(bytes.get(storage), total);
+            assert!(bytes.exceed(storage, total - 1) && !bytes.exceed(storage, total));
         }
+        assert!(shared_writes <= 60_000 * 128 / LEASE_BYTES + 3, "{shared_writes}");
     }
 
     #[test]

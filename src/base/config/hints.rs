@@ -57,7 +57,7 @@ const IN_BLOCKS: &str = "\
     reconnect_delay reconnect_interval reject_qos2_publish reject_unknown \
     reject_unknown_cluster remotes request_isolation request_queue_limit response \
     response_max_time response_threshold response_time response_type routes same_origin \
-    sampling save_interval seed service share srk_password store store_dir \
+    sampling save_interval seed service shards share srk_password store store_dir \
     store_max_stream_bytes storedir stream stream_replicas streams strict sub subject \
     subscribe sync sync_interval threshold timeout tls to token token_cookie tpm trace_dest \
     ttl type unique_tag unknown_is_good url urls user user_cookie username users verify \

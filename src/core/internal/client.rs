@@ -16,6 +16,13 @@ pub struct Client {
     kind: Kind,
     account: Arc<Account>,
     inbox: Arc<Inbox>,
+    router: Option<Arc<dyn Router>>,
+}
+
+/// Chooses an inbox for each message, for a part of this server that has several.
+pub trait Router: Send + Sync {
+    /// The inbox for a message of that subject. It runs on the publisher's thread and must not wait.
+    fn inbox(&self, account: &Account, subject: &[u8]) -> &Arc<Inbox>;
 }
 
 /// Where messages of an internal subscription go.
@@ -39,6 +46,8 @@ pub struct Manner {
     pub is_service: bool,
     /// Every server of the cluster has the like for its own clients: the others are not told of it.
     pub is_everywhere: bool,
+    /// The client's [`Router`] chooses the inbox of each message.
+    pub is_routed: bool,
 }
 
 /// A subscription of an internal client, with what it has in other accounts. It lasts until it is
@@ -83,7 +92,20 @@ impl Client {
         inbox: &Arc<Inbox>,
     ) -> Arc<Client> {
         let id = server.next_cid();
-        Arc::new(Client { id, kind, account: account.clone(), inbox: inbox.clone() })
+        Arc::new(Client { id, kind, account: account.clone(), inbox: inbox.clone(), router: None })
+    }
+
+    /// A client of a part of this server that has several inboxes, each with a client of the same `id`: none of them
+    /// gets what another one sends. Messages arrive in `inbox`, unless their subscription is routed.
+    pub fn with_router(
+        id: u64,
+        kind: Kind,
+        account: &Arc<Account>,
+        inbox: &Arc<Inbox>,
+        router: Arc<dyn Router>,
+    ) -> Arc<Client> {
+        let (account, inbox) = (account.clone(), inbox.clone());
+        Arc::new(Client { id, kind, account, inbox, router: Some(router) })
     }
 
     /// Its id, of the series of connection ids.
@@ -165,10 +187,14 @@ impl Endpoint {
         if self.manner.refuses.is_some_and(|refuses| refuses(message.subject)) {
             return false;
         }
-        if own || subscription.is_closed() || !client.inbox.takes(origin.kind.is_connection()) {
+        let inbox = match &client.router {
+            Some(router) if self.manner.is_routed => router.inbox(&client.account, message.subject),
+            _ => &client.inbox,
+        };
+        if own || subscription.is_closed() || !inbox.takes(origin.kind.is_connection()) {
             return false;
         }
-        let batch = stager.parcel(&client.inbox);
+        let batch = stager.parcel(inbox);
         let Some(batch) = batch.downcast_mut::<super::Batch>() else { return false };
         batch.push(subscription, origin, message, share);
         stager.account(message.subject.len() + message.payload_crlf.len());

@@ -89,6 +89,11 @@ impl<T> Mail<T> {
         &self.inbox
     }
 
+    /// Whether no order waits.
+    pub fn is_empty(&self) -> bool {
+        self.orders.lock().is_empty()
+    }
+
     /// All orders that have come.
     pub fn take(&self) -> Vec<T> {
         std::mem::take(&mut *self.orders.lock())

@@ -30,8 +30,14 @@ const GO_MAX_CONSUMERS: usize = 1000;
 /// Directories that systems empty.
 const TEMPORARY: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/run"];
 /// Keys that a Go server refuses as unknown fields, as [`Places::find`] takes them.
-const OWN_KEYS: [&str; 5] =
-    ["log_format", "read_permissions", "http_gateway", "authorization.oidc", "*.rate_limit"];
+const OWN_KEYS: [&str; 6] = [
+    "jetstream.shards",
+    "log_format",
+    "read_permissions",
+    "http_gateway",
+    "authorization.oidc",
+    "*.rate_limit",
+];
 const STORE_KEYS: &str = "jetstream.store_dir|store_dir|storedir|jetstream";
 
 /// The kinds of notes, in the order in which they are printed.

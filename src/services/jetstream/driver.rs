@@ -1,5 +1,6 @@
-//! The engine's outside: the server's accounts, reached through the worker's publisher.
+//! A shard's outside: the server's accounts, reached through the worker's publisher.
 
+use super::routing::ApiRouter;
 use crate::base::logging::{About, line};
 use crate::base::nkey::{self, KeyType};
 use crate::core::account::Account;
@@ -33,6 +34,9 @@ const ENDED_AT_ONCE: usize = 500;
 /// What the engine has asked for so far.
 pub(super) struct Subscriptions {
     inbox: Arc<Inbox>,
+    router: Arc<ApiRouter>,
+    /// This shard holds the subscriptions to the API for all shards.
+    holds_api: bool,
     accounts: Map<String, Arc<Account>>,
     clients: Map<(String, ClientId), Arc<Client>>,
     system: Option<Arc<Client>>,
@@ -56,7 +60,9 @@ pub(super) struct Subscriptions {
 /// kept for them.
 fn tag_of(target: Target) -> Option<u64> {
     let (kind, id) = match target {
-        Target::Api | Target::Cluster | Target::Source(..) => return None,
+        Target::Cluster | Target::Source(..) => return None,
+        // All shards know it by the same tag.
+        Target::Api => (14, 0),
         Target::Publish(id) => (1, id),
         Target::DirectGet(id) => (2, id),
         Target::DirectGetLast(id) => (3, id),
@@ -86,19 +92,28 @@ fn target_of(tag: u64) -> Option<Target> {
         8 => Target::SnapshotAck(id),
         9 => Target::Restore(id),
         10 => Target::Group(id),
+        14 => Target::Api,
         15 => Target::DeadLetter(id),
         _ => return None,
     })
 }
 
 impl Subscriptions {
-    pub fn new(server: &ServerCore, inbox: &Arc<Inbox>, clustered: bool) -> Subscriptions {
-        let system = server.system_account();
+    /// None yet, for the shard with that inbox. `system` is JetStream's client in the system account.
+    pub fn new(
+        server: &ServerCore,
+        router: &Arc<ApiRouter>,
+        inbox: &Arc<Inbox>,
+        system: Option<Arc<Client>>,
+        clustered: bool,
+    ) -> Subscriptions {
         Subscriptions {
             inbox: inbox.clone(),
+            router: router.clone(),
+            holds_api: router.inboxes().first().is_some_and(|first| Arc::ptr_eq(first, inbox)),
             accounts: server.accounts().into_iter().map(|a| (a.name.clone(), a)).collect(),
             clients: Map::default(),
-            system: system.map(|account| Client::new(server, Kind::System, account, inbox)),
+            system,
             last_tag: 0,
             tags: Map::default(),
             targets: Map::default(),
@@ -149,8 +164,10 @@ impl Subscriptions {
                         found
                     }
                 };
-                let kind = if id == ClientId::API { Kind::System } else { Kind::JetStream };
-                let client = Client::new(server, kind, &found, &self.inbox);
+                let client = match id {
+                    ClientId::API => self.router.client(server, &found, &self.inbox),
+                    _ => Client::new(server, Kind::JetStream, &found, &self.inbox),
+                };
                 self.clients.insert(key, client.clone());
                 client
             }
@@ -201,8 +218,8 @@ fn has_interest(account: &Account, subject: &[u8]) -> bool {
 
 impl Outside for Driver<'_> {
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
-        let server = self.publisher.server().clone();
-        let Some(client) = self.subscriptions.client(&server, account, from) else {
+        // No clone of the server here: all shards would write its reference count for every message.
+        let Some(client) = self.subscriptions.client(self.publisher.server(), account, from) else {
             return false;
         };
         let sent = Message {
@@ -245,6 +262,9 @@ impl Outside for Driver<'_> {
         let server = self.publisher.server().clone();
         let subscriptions = &mut *self.subscriptions;
         let Some(client) = subscriptions.client(&server, account, from) else { return };
+        if target == Target::Api && !subscriptions.holds_api {
+            return;
+        }
         let tag = subscriptions.tag(target);
         // Requests that only a stream or consumer answers find no responder without it.
         let is_service = target == Target::Api;
@@ -255,6 +275,7 @@ impl Outside for Driver<'_> {
             stores: matches!(target, Target::Publish(_)),
             is_service,
             is_everywhere: is_service && !is_system && subscriptions.clustered,
+            is_routed: is_service,
         };
         let queue = queue.map(str::as_bytes);
         match client.subscribe_as(subject.as_bytes(), queue, tag, manner) {
@@ -268,14 +289,15 @@ impl Outside for Driver<'_> {
     fn unsubscribe(&mut self, account: &str, subject: &str, target: Target) {
         let tag = self.subscriptions.known_tag(target);
         let Some(tag) = tag else { return };
-        let Some(held) = self.subscriptions.held.get_mut(&(tag >> KIND_BITS)) else { return };
         let is_it = |interest: &Interest| {
             interest.tag() == tag
                 && interest.subscription().subject() == subject.as_bytes()
                 && interest.account().name == account
         };
         // Of very many, those that came last go first.
-        if let Some(at) = held.iter().rposition(is_it) {
+        if let Some(held) = self.subscriptions.held.get_mut(&(tag >> KIND_BITS))
+            && let Some(at) = held.iter().rposition(is_it)
+        {
             held.swap_remove(at).end();
         }
         if target == Target::Api {
@@ -393,7 +415,8 @@ mod tests {
         for target in targets.into_iter().flat_map(|target| [target(1), target(1 << 40)]) {
             assert_eq!(tag_of(target).and_then(target_of), Some(target));
         }
-        assert_eq!(tag_of(Target::Api), None);
+        assert_eq!(tag_of(Target::Api).and_then(target_of), Some(Target::Api));
+        assert_eq!(tag_of(Target::Cluster), None);
         assert_eq!(target_of(3 << KIND_BITS), None, "it is looked up");
     }
 }

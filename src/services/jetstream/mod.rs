@@ -1,15 +1,16 @@
-//! JetStream of this server: from its configuration to its thread (spec 07a §A1).
+//! JetStream of this server: from its configuration to its threads (spec 07a §A1).
 //!
-//! The engine ([`jetstream::server::JetStream`]) belongs to one worker thread. What streams and
-//! consumers subscribe to arrives in the worker's inbox; it hands all of it to the engine, commits
-//! once, and sends what the engine says: one sync a stream for everything that was queued.
-//! Others ask the worker by [`Handle::ask`], and read counters that it keeps.
+//! The streams are spread over shards, each an engine ([`jetstream::server::JetStream`]) with an inbox and a
+//! worker. What a shard's streams and consumers subscribe to arrives in its inbox; the worker hands all of it to
+//! the engine, commits once, and sends what the engine says: one sync a stream for everything that was queued.
+//! Other threads ask the workers by [`Handle::ask`] and [`Handle::ask_all`], and read counters that these keep.
 
 mod domain;
 mod driver;
 mod measured;
 mod relocation;
 mod requester;
+mod routing;
 mod settings;
 mod store_lock;
 pub mod survey;
@@ -28,10 +29,10 @@ use jetstream::server::usage::ServerUsage;
 use jetstream::server::{AccountFacts, AccountsInUse, Level, Outside, Settings};
 use jetstream::time::Timestamp;
 use parking_lot::{Condvar, Mutex};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::time::Duration;
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 use store_lock::StoreLock;
 
 /// How long monitoring waits for the worker.
@@ -47,21 +48,68 @@ type Question = Box<dyn FnOnce(&mut Member, Timestamp, &mut dyn Outside) + Send>
 pub struct Handle {
     settings: Settings,
     usage: Arc<ServerUsage>,
-    questions: Mail<Question>,
-    /// Streams, consumers and answers of the API, as of the last pass of the worker.
-    counts: Counts,
-    /// The same for accounts.
-    accounts: Mutex<Arc<AccountsInUse>>,
-    /// The same for the meta group of a cluster.
+    /// By shard; at least one.
+    shards: Box<[ShardHandle]>,
+    /// Held while an order goes to all shards, so that all get such orders in the same sequence.
+    broadcasting: Mutex<()>,
+    /// The accounts in use as of the last pass of each shard.
+    accounts: Mutex<Accounts>,
+    /// The meta group of a cluster, as of a recent pass.
     meta: Mutex<Option<MetaReport>>,
     failed: Mutex<Option<String>>,
     disabled: AtomicBool,
     syncs: Arc<Histogram>,
-    /// Held until the worker has ended.
+    /// Held until all workers have ended.
     lock: Mutex<Option<StoreLock>>,
-    /// Whether the worker has ended.
-    ended: Mutex<bool>,
+    /// Workers that have not ended.
+    running: Mutex<usize>,
     end: Condvar,
+}
+
+/// One shard as other threads see it. Its worker writes here in every pass, so no cache line is shared.
+#[repr(align(128))]
+struct ShardHandle {
+    questions: Mail<Question>,
+    /// As of its last pass.
+    counts: Counts,
+}
+
+/// Which accounts use JetStream, on each shard and on all together.
+struct Accounts {
+    by_shard: Vec<AccountsInUse>,
+    merged: Arc<AccountsInUse>,
+}
+
+/// New limits of accounts, on their way to all shards.
+struct AccountChanges<F: FnOnce()> {
+    /// Each with whether it is admitted, which the first shard to get there decides for all.
+    accounts: Vec<(AccountFacts, OnceLock<bool>)>,
+    /// Shards that have not applied them yet, and what the last one calls.
+    left: Mutex<(usize, Option<F>)>,
+}
+
+impl<F: FnOnce()> AccountChanges<F> {
+    fn apply(&self, engine: &mut Member, now: Timestamp, out: &mut dyn Outside) {
+        for (facts, verdict) in &self.accounts {
+            let is_admitted = *verdict.get_or_init(|| {
+                let Err(error) = engine.admit_account(facts, out) else { return true };
+                let name = &facts.name;
+                let text = format!("Error configuring jetstream for account [{name}]: {error}");
+                out.log(Level::Error, &text);
+                false
+            });
+            engine.apply_account(facts.clone(), is_admitted, now, out);
+        }
+        engine.accounts_changed(now, out);
+        let done = {
+            let (left, done) = &mut *self.left.lock();
+            *left -= 1;
+            done.take_if(|_| *left == 0)
+        };
+        if let Some(done) = done {
+            done();
+        }
+    }
 }
 
 /// Numbers that monitoring shows.
@@ -77,22 +125,27 @@ impl Handle {
     fn new(
         settings: Settings,
         usage: Arc<ServerUsage>,
-        inbox: Arc<Inbox>,
+        inboxes: &[Arc<Inbox>],
         syncs: Arc<Histogram>,
         lock: Option<StoreLock>,
     ) -> Handle {
+        let shard = |inbox: &Arc<Inbox>| ShardHandle {
+            questions: Mail::new(inbox.clone()),
+            counts: Counts::default(),
+        };
+        let by_shard = vec![AccountsInUse::default(); inboxes.len()];
         Handle {
             settings,
             usage,
-            questions: Mail::new(inbox),
-            counts: Counts::default(),
-            accounts: Mutex::default(),
+            shards: inboxes.iter().map(shard).collect(),
+            broadcasting: Mutex::new(()),
+            accounts: Mutex::new(Accounts { by_shard, merged: Arc::default() }),
             meta: Mutex::new(None),
             failed: Mutex::new(None),
             disabled: AtomicBool::new(false),
             syncs,
             lock: Mutex::new(lock),
-            ended: Mutex::new(false),
+            running: Mutex::new(inboxes.len()),
             end: Condvar::new(),
         }
     }
@@ -107,9 +160,9 @@ impl Handle {
         &self.usage
     }
 
-    /// Messages and requests that wait for the worker.
+    /// Messages and requests that wait for the workers.
     pub fn waiting(&self) -> usize {
-        self.questions.inbox().waiting()
+        self.shards.iter().map(|shard| shard.questions.inbox().waiting()).sum()
     }
 
     /// How long the disk took to make something durable, each time.
@@ -120,12 +173,24 @@ impl Handle {
     /// Answers of the API, and how many of them were errors.
     pub fn api_counts(&self) -> (u64, u64) {
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
-        (load(&self.counts.api_total), load(&self.counts.api_errors))
+        self.shards.iter().fold((0, 0), |(total, errors), ShardHandle { counts, .. }| {
+            (total + load(&counts.api_total), errors + load(&counts.api_errors))
+        })
     }
 
     /// Which accounts use it, or may.
     pub fn accounts(&self) -> Arc<AccountsInUse> {
-        self.accounts.lock().clone()
+        self.accounts.lock().merged.clone()
+    }
+
+    /// A shard tells which accounts use it now.
+    fn publish_accounts(&self, shard: usize, in_use: AccountsInUse) {
+        let Accounts { by_shard, merged } = &mut *self.accounts.lock();
+        by_shard[shard] = in_use;
+        *merged = Arc::new(AccountsInUse {
+            enabled: by_shard.iter().map(|shard| shard.enabled).max().unwrap_or(0),
+            with_streams: by_shard.iter().flat_map(|shard| &shard.with_streams).cloned().collect(),
+        });
     }
 
     /// The meta group as the worker last published it, a fraction of a second ago; `None` on a single server.
@@ -143,40 +208,63 @@ impl Handle {
         !self.disabled.load(Ordering::Relaxed)
     }
 
-    /// Has the worker look at the engine between two passes. `None` if it does not come to it in
-    /// time, or has ended.
+    /// How many shards there are.
+    pub fn shard_count(&self) -> usize {
+        self.shards.len()
+    }
+
+    /// Asks the first shard, which like all knows the accounts, and in a cluster is the only one. See
+    /// [`Handle::ask_shard`].
     pub fn ask<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Send + 'static,
     ) -> Option<T> {
-        let (answer, answered): (SyncSender<T>, _) = sync_channel(1);
-        let question: Question = Box::new(move |engine, now, out| {
-            // Whoever asked may have given up.
-            let _ = answer.send(question(engine, now, out));
-        });
-        self.questions.send(question).ok()?;
-        answered.recv_timeout(ANSWER_TIMEOUT).ok()
+        self.ask_shard(0, question)
     }
 
-    /// Tells the worker what an account may do from now on. When it knows, it calls `done`; `false`
-    /// if it has ended.
+    /// Has a shard's worker look at its engine between two passes. `None` if it does not come to it in
+    /// time, or has ended.
+    pub fn ask_shard<T: Send + 'static>(
+        &self,
+        shard: usize,
+        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Send + 'static,
+    ) -> Option<T> {
+        self.shards.get(shard)?.post(question)?.recv_timeout(ANSWER_TIMEOUT).ok()
+    }
+
+    /// Asks all shards at once. The answers by shard; `None` unless all answer in time.
+    pub fn ask_all<T: Send + 'static>(
+        &self,
+        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Clone + Send + 'static,
+    ) -> Option<Vec<T>> {
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let wait = |answer: Receiver<T>| {
+            answer.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
+        };
+        self.broadcast(question)?.into_iter().map(wait).collect()
+    }
+
+    /// Leaves a question for every shard. `None` if one has ended.
+    fn broadcast<T: Send + 'static>(
+        &self,
+        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Clone + Send + 'static,
+    ) -> Option<Vec<Receiver<T>>> {
+        let _in_sequence = self.broadcasting.lock();
+        self.shards.iter().map(|shard| shard.post(question.clone())).collect()
+    }
+
+    /// Tells all shards what accounts may do from now on. The last one to know calls `done`; `false`
+    /// if they have ended.
     pub fn set_accounts(
         &self,
         accounts: Vec<AccountFacts>,
         done: impl FnOnce() + Send + 'static,
     ) -> bool {
-        let question: Question = Box::new(move |engine, now, out| {
-            for facts in accounts {
-                let name = facts.name.clone();
-                if let Err(error) = engine.set_account(facts, now, out) {
-                    let text = format!("Error configuring jetstream for account [{name}]: {error}");
-                    out.log(Level::Error, &text);
-                }
-            }
-            engine.accounts_changed(now, out);
-            done();
+        let changes = Arc::new(AccountChanges {
+            accounts: accounts.into_iter().map(|facts| (facts, OnceLock::new())).collect(),
+            left: Mutex::new((self.shards.len(), Some(done))),
         });
-        self.questions.send(question).is_ok()
+        self.broadcast(move |engine, now, out| changes.apply(engine, now, out)).is_some()
     }
 
     /// In a cluster, hands over everything that this server leads. Returns when the successors have been told.
@@ -189,45 +277,63 @@ impl Handle {
     /// Tells the worker about a leafnode connection to a hub.
     pub fn hub_event(&self, event: HubEvent) {
         // A worker that has ended leads nothing.
-        let _ = self.questions.send(Box::new(move |member, now, out| match event {
+        self.shards[0].post(move |member, now, out| match event {
             HubEvent::SharesDomain(shares) => member.set_extends_domain(shares, now, out),
             HubEvent::Down(account, delay) => {
                 member.observe_account(&account, Some(delay), now, out)
             }
             HubEvent::Up(account) => member.observe_account(&account, None, now, out),
-        }));
+        });
     }
 
-    /// Tells the worker that an account is deleted.
+    /// Tells all shards that an account is deleted.
     pub fn remove_account(&self, name: String) {
         // A worker that has ended has nothing to remove.
-        let _ = self.questions.send(Box::new(move |engine, now, out| {
+        self.broadcast(move |engine, now, out| {
             engine.remove_account(&name, now, out);
             engine.accounts_changed(now, out);
-        }));
+        });
     }
 
     /// Ends it: everything is stored, and nothing subscribed to, when this returns.
     pub fn stop(&self) {
         self.disabled.store(true, Ordering::Relaxed);
-        self.questions.inbox().close();
-        let mut ended = self.ended.lock();
-        while !*ended {
-            self.end.wait(&mut ended);
+        self.shards.iter().for_each(|shard| shard.questions.inbox().close());
+        let mut running = self.running.lock();
+        while *running > 0 {
+            self.end.wait(&mut running);
         }
     }
 
-    /// The worker has ended.
+    /// The worker of a shard has ended.
     fn note_end(&self) {
-        *self.lock.lock() = None;
-        *self.ended.lock() = true;
-        self.end.notify_all();
+        let mut running = self.running.lock();
+        *running -= 1;
+        if *running == 0 {
+            *self.lock.lock() = None;
+            self.end.notify_all();
+        }
     }
 
-    /// It takes nothing any more, for this reason.
-    pub fn disable(&self, error: &str) {
-        *self.failed.lock() = Some(error.to_owned());
-        self.disabled.store(true, Ordering::Relaxed);
+    /// It takes nothing any more, for this reason. False if that was known.
+    fn disable(&self, error: &str) -> bool {
+        self.failed.lock().get_or_insert_with(|| error.to_owned());
+        !self.disabled.swap(true, Ordering::Relaxed)
+    }
+}
+
+impl ShardHandle {
+    /// Leaves a question for the worker. Returns where the answer will come; `None` if the worker has ended.
+    fn post<T: Send + 'static>(
+        &self,
+        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Send + 'static,
+    ) -> Option<Receiver<T>> {
+        let (answer, answered) = sync_channel(1);
+        let question: Question = Box::new(move |engine, now, out| {
+            // Whoever asked may have given up, or wants no answer.
+            let _ = answer.send(question(engine, now, out));
+        });
+        self.questions.send(question).ok().map(|()| answered)
     }
 }
 
@@ -260,7 +366,7 @@ pub fn follow_accounts(server: &ServerServices) {
     // What some give up may be promised to others.
     accounts.sort_by_key(|facts| facts.limits.is_some());
     let names: Vec<String> = accounts.iter().map(|facts| facts.name.clone()).collect();
-    handle.ask(move |engine, now, out| {
+    handle.ask_all(move |engine, now, out| {
         engine.keep_accounts(&names, now, out);
         engine.accounts_changed(now, out);
     });

@@ -1,7 +1,7 @@
 //! The settings of JetStream, from the options and the machine (spec 07a §A1.1, §A1.2).
 
 use crate::base::config::options::Options;
-use crate::base::config::options::jetstream::{JetStreamOptions, StoreCipher};
+use crate::base::config::options::jetstream::{JetStreamOptions, MAX_SHARDS, StoreCipher};
 use crate::base::process::limits;
 use crate::base::process::version::VERSION;
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
@@ -102,6 +102,16 @@ fn is_clustered(options: &Options) -> bool {
     options.is_clustered() || options.may_extend_domain()
 }
 
+/// How many shards hold the streams: as configured, else one for each processor. A server of a cluster has one,
+/// because its RAFT groups and its part of the meta layer share one engine.
+pub(super) fn shards(options: &Options) -> usize {
+    if is_clustered(options) {
+        return 1;
+    }
+    let processors = || std::thread::available_parallelism().map_or(1, usize::from);
+    options.jetstream.shards.unwrap_or_else(processors).clamp(1, MAX_SHARDS)
+}
+
 /// Refuses a cluster whose servers could not find each other, or could not talk.
 pub(super) fn check_cluster(server: &ServerCore, options: &Options) -> Result<(), StartError> {
     let has_others = !options.routes.is_empty()
@@ -109,6 +119,8 @@ pub(super) fn check_cluster(server: &ServerCore, options: &Options) -> Result<()
         || options.shares_system_account_with_hub();
     let problem = if !is_clustered(options) {
         return Ok(());
+    } else if options.jetstream.shards.is_some_and(|shards| shards > 1) {
+        "JetStream cluster does not support more than one shard"
     } else if server.system_account().is_none() {
         "JetStream cluster requires a system account"
     } else if !has_others {

@@ -1,6 +1,9 @@
-//! The threads that drive the engine.
+//! The threads that drive the shards.
 //!
-//! The engine goes from hand to hand: a few threads own it together, one at a time, and none of them
+//! Each shard is an engine with its own inbox, lock, subscriptions and threads. A thread serves one shard and never
+//! takes the lock of another: what shards tell each other goes through their mail.
+//!
+//! A shard's engine goes from hand to hand: a few threads own it together, one at a time, and none of them
 //! keeps it while it waits for the disk. A turn takes everything that has come, hands it to the
 //! engine, starts the commits, delivers, hands over; then the thread puts the engine down and runs
 //! one of the jobs the engine has for the disk (a sync, mostly), takes it up again and tells of the
@@ -18,13 +21,15 @@
 use super::driver::{Driver, Subscriptions};
 use super::measured::MeasuredDisk;
 use super::requester::Sender;
+use super::routing::ApiRouter;
 use super::settings::{self, StartError, accounts, encryption_name};
 use super::store_lock::StoreLock;
-use super::{Counts, Handle};
+use super::{Counts, Handle, Question};
 use crate::base::histogram::FIRST_NANOS;
 use crate::base::histogram::Histogram;
 use crate::base::process::banner;
-use crate::core::internal::{self, Batch, Inbox, Publisher};
+use crate::core::delivery::Kind;
+use crate::core::internal::{Batch, Client, Inbox, Publisher};
 use crate::core::message_trace::{self, Tracer};
 use crate::services::server::ServerServices;
 use cluster::raft::types::PeerId;
@@ -32,11 +37,13 @@ use cluster::server::{Member, Work};
 use eventloop::{Egress, HOLD_UNTIL_BYTES};
 use jetstream::api_level::API_LEVEL;
 use jetstream::clock::WallClock;
+use jetstream::disk::SharedDisk;
 use jetstream::server::{Commit, Incoming, JetStream, Secrets, Settings};
 use jetstream::store::RandomSource;
 use jetstream::time::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::Scope;
@@ -46,8 +53,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 const HOLD: Duration = Duration::from_millis(10);
 /// How often slow clients are looked at meanwhile.
 const HOLD_CHECK: Duration = Duration::from_millis(1);
-/// Threads that take turns. All but one can wait for the disk at the same time: syncs of different
-/// streams share the journal's commit.
+/// Most threads that take turns at one shard. All but one can wait for the disk at the same time: syncs of
+/// different streams share the journal's commit. A shard starts with one, and gets another whenever its last free
+/// thread takes a job.
 const THREADS: usize = 10;
 
 /// Randomness of the system.
@@ -123,7 +131,7 @@ fn take_part<'scope>(
     }
 }
 
-/// What the threads own together.
+/// What the threads of one shard own together.
 struct Crew {
     worker: Mutex<Worker>,
     inbox: Arc<Inbox>,
@@ -136,11 +144,15 @@ struct Worker {
     subscriptions: Subscriptions,
     publisher: Publisher,
     handle: Arc<Handle>,
+    /// The number of the shard.
+    shard: usize,
     batches: VecDeque<Box<Batch>>,
     slow: Vec<(Arc<Egress>, Instant)>,
     changed: Vec<(u64, bool)>,
     /// Threads that have not ended.
     threads: usize,
+    /// Threads that were started to take turns.
+    turn_takers: usize,
     /// Those of them that run a job.
     in_jobs: usize,
     /// When the thread that looks after the time is woken.
@@ -169,45 +181,77 @@ pub(super) fn start(
     let secrets: Secrets = Arc::new(|| Box::new(SystemRandom));
     let seed = server.random_below(u64::MAX);
     let syncs = Arc::new(Histogram::new(FIRST_NANOS));
-    let disk = Arc::new(MeasuredDisk::new(&syncs));
+    let disk: SharedDisk = Arc::new(MeasuredDisk::new(&syncs));
     let clustered = settings.clustered.is_some();
-    let mut engine = JetStream::new(settings.clone(), disk, secrets, seed);
-    let idle = AtomicUsize::new(THREADS - 1);
-    engine.set_spread(Arc::new(move |count, call| spread(&idle, count, call)));
-    let inbox = Inbox::new();
-    let usage = engine.usage().clone();
-    let handle = Arc::new(Handle::new(settings, usage, inbox.clone(), syncs, lock));
-    let mut worker = Worker {
-        engine: Member::alone(engine),
-        clock: Clock::start(),
-        subscriptions: Subscriptions::new(server, &inbox, clustered),
-        publisher: Publisher::new(server.core().clone()),
-        handle: handle.clone(),
-        batches: VecDeque::new(),
-        slow: Vec::new(),
-        changed: Vec::new(),
-        threads: 0,
-        in_jobs: 0,
-        armed: None,
-        traces: Vec::new(),
-        meta_published: None,
+    let router = ApiRouter::new(settings::shards(&server.options()));
+    let inboxes = router.inboxes();
+    let engines = JetStream::shards(inboxes.len(), &settings, &disk, &secrets, seed);
+    let (Some(first), Some(first_inbox)) = (engines.first(), inboxes.first()) else {
+        return Err(StartError("JetStream needs a shard".to_owned()));
     };
-    worker.recover().map_err(StartError)?;
-    worker.threads = THREADS + 1;
-    let crew = Arc::new(Crew { worker: Mutex::new(worker), inbox: inbox.clone() });
-    for number in 0..=THREADS {
-        let crew = crew.clone();
-        let run = move || if number == 0 { crew.keep_time() } else { crew.take_turns() };
-        internal::spawn_owner(server, &format!("jetstream-{number}"), inbox.clone(), run)
-            .map_err(|error| StartError(error.to_string()))?;
+    let handle = Arc::new(Handle::new(settings, first.usage().clone(), inboxes, syncs, lock));
+    let system = server.system_account();
+    let system = system.map(|account| Client::new(server, Kind::System, account, first_inbox));
+    let idle = Arc::new(AtomicUsize::new(THREADS - 1));
+    let worker = |(mut engine, inbox): (JetStream, &Arc<Inbox>)| {
+        let idle = idle.clone();
+        engine.set_spread(Arc::new(move |count, call| spread(&idle, count, call)));
+        Worker {
+            shard: engine.shard().index,
+            engine: Member::alone(engine),
+            clock: Clock::start(),
+            subscriptions: Subscriptions::new(server, &router, inbox, system.clone(), clustered),
+            publisher: Publisher::new(server.core().clone()),
+            handle: handle.clone(),
+            batches: VecDeque::new(),
+            slow: Vec::new(),
+            changed: Vec::new(),
+            threads: 0,
+            turn_takers: 0,
+            in_jobs: 0,
+            armed: None,
+            traces: Vec::new(),
+            meta_published: None,
+        }
+    };
+    let mut workers: Vec<Worker> = engines.into_iter().zip(inboxes).map(worker).collect();
+    recover(server, &mut workers).map_err(StartError)?;
+    for (worker, inbox) in workers.into_iter().zip(inboxes) {
+        let crew = Arc::new(Crew { worker: Mutex::new(worker), inbox: inbox.clone() });
+        crew.start().map_err(|error| StartError(error.to_string()))?;
     }
-    // What the recovery left to do.
-    inbox.wake();
     server.log.noticef(format_args!(
         "Took {} to start JetStream",
         crate::base::format::GoDuration(began.elapsed())
     ));
     Ok(handle)
+}
+
+/// Brings back what is stored, account by account.
+fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String> {
+    for account in accounts(server, &server.options()) {
+        if let Some(first) = workers.first_mut() {
+            let admitted = first.drive(|engine, _, out| engine.admit_account(&account, out));
+            admitted.map_err(|error| error.to_string())?;
+        }
+        for worker in &mut *workers {
+            worker
+                .drive(|engine, time, out| engine.apply_account(account.clone(), true, time, out));
+        }
+    }
+    if let Some(settings) = settings::of_cluster(server, &server.options())
+        && let [only] = workers
+    {
+        let seed = server.random_below(u64::MAX);
+        let joined = only.drive(|engine, time, out| engine.join_cluster(settings, seed, time, out));
+        joined.map_err(|error| error.to_string())?;
+    }
+    for worker in workers {
+        worker.drive(|engine, time, out| engine.commit(time, out));
+        worker.publisher.hand_over();
+        worker.publish_counts();
+    }
+    Ok(())
 }
 
 fn announce(server: &ServerServices, settings: &Settings) {
@@ -229,8 +273,27 @@ fn announce(server: &ServerServices, settings: &Settings) {
 }
 
 impl Crew {
+    /// Starts the thread that looks after the time, and the first one that takes turns.
+    fn start(self: &Arc<Crew>) -> io::Result<()> {
+        let mut worker = self.worker.lock();
+        worker.publisher.server().lifetime.add_inbox(self.inbox.clone());
+        let crew = self.clone();
+        worker.spawn(move || crew.keep_time())?;
+        self.add_turn_taker(&mut worker)?;
+        // What the recovery left to do.
+        self.inbox.wake();
+        Ok(())
+    }
+
+    fn add_turn_taker(self: &Arc<Crew>, worker: &mut Worker) -> io::Result<()> {
+        let crew = self.clone();
+        worker.spawn(move || crew.take_turns())?;
+        worker.turn_takers += 1;
+        Ok(())
+    }
+
     /// A thread that serves and syncs.
-    fn take_turns(&self) {
+    fn take_turns(self: &Arc<Crew>) {
         while self.inbox.wait_for_turn() {
             self.turn(self.worker.lock());
         }
@@ -254,13 +317,17 @@ impl Crew {
         self.end();
     }
 
-    fn turn<'a>(&'a self, mut worker: MutexGuard<'a, Worker>) {
+    fn turn<'a>(self: &'a Arc<Crew>, mut worker: MutexGuard<'a, Worker>) {
         loop {
             let more = worker.pass(&self.inbox);
             if worker.can_run_job()
                 && let Some(mut job) = worker.next_job()
             {
                 worker.in_jobs += 1;
+                if worker.in_jobs == worker.turn_takers {
+                    // Where the system gives no thread, the shard is served when a job has ended.
+                    let _ = self.add_turn_taker(&mut worker);
+                }
                 let more = more || worker.can_run_job();
                 drop(worker);
                 self.inbox.pass_on(more);
@@ -302,22 +369,11 @@ impl Worker {
         call(engine, time, &mut Driver { subscriptions, publisher })
     }
 
-    /// Brings back what is stored, account by account.
-    fn recover(&mut self) -> Result<(), String> {
-        let server = self.publisher.server().clone();
-        for account in accounts(&server, &server.options()) {
-            let added = self.drive(|engine, time, out| engine.add_account(account, time, out));
-            added.map_err(|error| error.to_string())?;
-        }
-        if let Some(settings) = settings::of_cluster(&server, &server.options()) {
-            let seed = server.random_below(u64::MAX);
-            let joined =
-                self.drive(|engine, time, out| engine.join_cluster(settings, seed, time, out));
-            joined.map_err(|error| error.to_string())?;
-        }
-        self.drive(|engine, time, out| engine.commit(time, out));
-        self.publisher.hand_over();
-        self.publish_counts();
+    /// Starts a thread of this shard; shutdown waits for it.
+    fn spawn(&mut self, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        let name = format!("jetstream-{}.{}", self.shard, self.threads);
+        self.publisher.server().lifetime.spawn(&name, run)?;
+        self.threads += 1;
         Ok(())
     }
 
@@ -335,6 +391,8 @@ impl Worker {
     /// Hands in everything that has come, and carries out a bounded part of what follows. Whether
     /// there is more to do that need not wait for anything.
     fn pass(&mut self, inbox: &Inbox) -> bool {
+        // Before the inbox: an answer then counts every message that was handed over before the question was asked.
+        let questions = self.handle.shards[self.shard].questions.take();
         if !self.engine.is_congested() {
             inbox.take(&mut self.batches);
         }
@@ -364,20 +422,33 @@ impl Worker {
             let heavy = self.publisher.take_heavy();
             self.slow.extend(heavy.into_iter().map(|egress| (egress, since)));
         }
-        for question in self.handle.questions.take() {
+        for question in questions {
             let Worker { engine, subscriptions, publisher, .. } = self;
             question(&mut *engine, time, &mut Driver { subscriptions, publisher });
         }
         self.publish_counts();
         self.publisher.hand_over();
+        self.send_shard_messages();
+        // Taking the inbox has consumed the wake-up for a question that came just before.
+        let is_asked = !self.handle.shards[self.shard].questions.is_empty();
         let ends = self.subscriptions.end_some();
         let delivers = self.engine.has_work() && self.slow.is_empty();
         let is_due = self.engine.next_deadline().is_some_and(|deadline| deadline <= time);
-        if ends || delivers || is_due || self.engine.has_uncommitted() {
+        if is_asked || ends || delivers || is_due || self.engine.has_uncommitted() {
             return true;
         }
         self.set_clock(inbox);
         false
+    }
+
+    /// Delivers what the engine has for other shards.
+    fn send_shard_messages(&mut self) {
+        for (to, message) in self.engine.take_shard_messages() {
+            let question: Question =
+                Box::new(move |engine, now, out| engine.shard_message(message, now, out));
+            // A shard that has ended needs no message: the server is stopping.
+            let _ = self.handle.shards[to].questions.send(question);
+        }
     }
 
     fn take(&mut self, batch: &Batch, time: Timestamp) {
@@ -440,19 +511,18 @@ impl Worker {
     fn publish_counts(&mut self) {
         self.publish_meta();
         if let Some(accounts) = self.engine.changed_accounts() {
-            *self.handle.accounts.lock() = Arc::new(accounts);
+            self.handle.publish_accounts(self.shard, accounts);
         }
-        let Counts { api_total, api_errors } = &self.handle.counts;
+        let Counts { api_total, api_errors } = &self.handle.shards[self.shard].counts;
         let (total, errors) = self.engine.api_counts();
         api_total.store(total, Ordering::Relaxed);
         api_errors.store(errors, Ordering::Relaxed);
-        let failure = self.engine.failed().map(ToString::to_string);
         if self.handle.is_enabled()
-            && let Some(error) = failure.as_deref().or(self.engine.disabled_reason())
+            && let Some(error) = self.engine.failed().or(self.engine.disabled_reason())
+            && self.handle.disable(error)
         {
             let server = self.publisher.server();
             server.log.errorf(format_args!("JetStream is shut down: {error}"));
-            self.handle.disable(error);
             server.change_info(|info| info.jetstream = false);
         }
     }

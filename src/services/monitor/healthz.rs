@@ -215,10 +215,15 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     } else {
         Vec::new()
     };
-    let health =
-        handle.ask(move |member, now, _| member.check_assets([&account, &stream, &consumer], now));
+    let health = handle
+        .ask_all(move |member, now, _| member.check_assets([&account, &stream, &consumer], now));
     let Some(health) = health else { return Err(unavailable(whole(NO_ANSWER))) };
-    let mut wrong = health.err().unwrap_or_default();
+    let mut wrong: Vec<_> = health.into_iter().filter_map(Result::err).flatten().collect();
+    if handle.shard_count() > 1 {
+        wrong.sort_by(|a, b| (&a.account, &a.stream).cmp(&(&b.account, &b.stream)));
+        // Every shard reports an account that is missing.
+        wrong.dedup();
+    }
     // An account that has expired must not keep the whole server from being ready.
     wrong.retain(|wrong| {
         !server.account(&wrong.account).is_some_and(|account| account.is_expired())

@@ -175,5 +175,6 @@ pub fn running(server: &ServerServices) -> Option<Arc<Handle>> {
 
 /// The numbers of all accounts; nothing if JetStream is too busy to tell.
 pub fn totals(handle: &Handle) -> Totals {
-    handle.ask(|engine, _, _| engine.totals()).unwrap_or_default()
+    let shards = handle.ask_all(|engine, _, _| engine.totals()).unwrap_or_default();
+    shards.into_iter().fold(Totals::default(), Totals::with_shard)
 }

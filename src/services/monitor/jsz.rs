@@ -129,10 +129,14 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
     };
     let handle = &*handle;
     let raft = options.wanted.raft;
-    let answer = handle.ask(move |member, now, _| {
+    let answers = handle.ask_all(move |member, now, _| {
         let led = if raft { member.leader_counts() } else { (0, 0) };
         (member.totals(), led, member.meta_report(now))
     });
+    let answer =
+        answers.into_iter().flatten().reduce(|(totals, led, meta), (more, also_led, _)| {
+            (totals.with_shard(more), (led.0 + also_led.0, led.1 + also_led.1), meta)
+        });
     let (totals, led, meta) = answer.unwrap_or_else(|| (Totals::default(), (0, 0), handle.meta()));
     if options.leader_only && meta.as_ref().is_some_and(|meta| !meta.is_leader) {
         return Err(NOT_LEADER.to_owned());
@@ -155,7 +159,7 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
 /// Streams that are looked at between two passes of the worker.
 const STREAMS_AT_ONCE: usize = 64;
 
-/// What is wanted of accounts, with at most that many streams in all. The worker is asked again and
+/// What is wanted of accounts, with at most that many streams in all. Each shard is asked again and
 /// again: what it does is not held up by the whole of it.
 pub fn account_details(
     server: &ServerServices,
@@ -171,31 +175,19 @@ pub fn account_details(
     let mut details = Vec::new();
     for name in accounts {
         let mut whole: Option<AccountDetail> = None;
-        loop {
-            let count = STREAMS_AT_ONCE.min(streams_left);
-            let after = whole.as_ref().and_then(|detail| detail.stream_detail.last());
-            let after = after.map(|stream| stream.name.clone());
-            let (account, wanted) = (name.clone(), wanted.clone());
-            let part = handle.ask(move |engine, now, out| {
-                let mut part =
-                    engine.account_detail(&account, &wanted, after.as_deref(), count, now, out)?;
-                engine.add_cluster_details(&mut part, wanted.raft, now);
-                Some(part)
-            });
+        // Every shard knows the account's own numbers.
+        let shards = if wanted.streams { handle.shard_count() } else { 1 };
+        for shard in 0..shards {
             // JetStream has ended, or does not come to it: what is there is shown.
-            let Some(part) = part else { return details };
-            let Some(mut part) = part else { break };
-            let got = part.stream_detail.len();
-            streams_left = streams_left.saturating_sub(got);
-            match &mut whole {
-                None => whole = Some(part),
-                Some(whole) => whole.stream_detail.append(&mut part.stream_detail),
-            }
-            if got < STREAMS_AT_ONCE || streams_left == 0 {
-                break;
-            }
+            let Some(part) = detail_of_shard(handle, shard, &name, wanted, streams_left) else {
+                return details;
+            };
+            add_part(&mut whole, part);
         }
         if let Some(mut detail) = whole {
+            detail.stream_detail.sort_by(|a, b| a.name.cmp(&b.name));
+            detail.stream_detail.truncate(streams_left);
+            streams_left -= detail.stream_detail.len();
             tag(server, &mut detail);
             if wanted.led_streams_only && handle.settings().clustered.is_some() {
                 let own = &server.info().server_name;
@@ -208,6 +200,46 @@ pub fn account_details(
         }
     }
     details
+}
+
+/// An account with the first `max_streams` of its streams on one shard. `None` if the shard does not answer,
+/// `Some(None)` if the account has no JetStream.
+fn detail_of_shard(
+    handle: &Handle,
+    shard: usize,
+    account: &str,
+    wanted: &Wanted,
+    max_streams: usize,
+) -> Option<Option<AccountDetail>> {
+    let mut whole: Option<AccountDetail> = None;
+    let mut streams_left = max_streams;
+    loop {
+        let count = STREAMS_AT_ONCE.min(streams_left);
+        let after = whole.as_ref().and_then(|detail| detail.stream_detail.last());
+        let after = after.map(|stream| stream.name.clone());
+        let (account, wanted) = (account.to_owned(), wanted.clone());
+        let part = handle.ask_shard(shard, move |engine, now, out| {
+            let mut part =
+                engine.account_detail(&account, &wanted, after.as_deref(), count, now, out)?;
+            engine.add_cluster_details(&mut part, wanted.raft, now);
+            Some(part)
+        })?;
+        let got = part.as_ref().map_or(0, |part| part.stream_detail.len());
+        streams_left = streams_left.saturating_sub(got);
+        add_part(&mut whole, part);
+        if got < STREAMS_AT_ONCE || streams_left == 0 {
+            return Some(whole);
+        }
+    }
+}
+
+/// Adds more streams of the same account.
+fn add_part(whole: &mut Option<AccountDetail>, part: Option<AccountDetail>) {
+    match (whole, part) {
+        (Some(whole), Some(mut part)) => whole.stream_detail.append(&mut part.stream_detail),
+        (whole @ None, part) => *whole = part,
+        (Some(_), None) => {}
+    }
 }
 
 /// Shows the name for people, if the account has one.

@@ -65,7 +65,12 @@ pub struct JetStreamOptions {
     pub meta_compact_sync: bool,
     /// `max_concurrent_io`.
     pub max_concurrent_io: i64,
+    /// `shards`, from 1 to [`MAX_SHARDS`]; `None` is one for each processor. The reference does not have it.
+    pub shards: Option<usize>,
 }
+
+/// The most shards of JetStream. Each has two threads or more, and every list of streams asks all of them.
+pub const MAX_SHARDS: usize = 256;
 
 impl JetStreamOptions {
     /// Bytes that streams may hold in memory; `None` leaves it to the machine.
@@ -222,6 +227,13 @@ impl Loader<'_> {
                 "max_buffered_msgs" => jetstream.max_buffered_messages = count(key, value)?,
                 "request_queue_limit" => jetstream.request_queue_limit = count(key, value)?,
                 "info_queue_limit" => jetstream.info_queue_limit = count(key, value)?,
+                "shards" => {
+                    let number = integer(value).ok().and_then(|n| usize::try_from(n).ok());
+                    let number = number.filter(|n| (1..=MAX_SHARDS).contains(n));
+                    let range = format!(" between 1 and {MAX_SHARDS}");
+                    jetstream.shards =
+                        Some(number.ok_or_else(|| not_absolute(key, value, &range))?);
+                }
                 "meta_compact" => {
                     let number = integer(value).ok().and_then(|n| u64::try_from(n).ok());
                     jetstream.meta_compact = number.ok_or_else(|| not_absolute(key, value, ""))?;

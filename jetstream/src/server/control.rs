@@ -1,0 +1,295 @@
+//! Control: what the shards of one server decide together (DESIGN.md §6).
+//!
+//! [`Assignments`] has the configuration of every stream of the server. A shard that creates, updates or restores
+//! a stream locks them, checks the request against all streams (limits, reservations, subject overlap, cycles of
+//! sources) and records the result before it unlocks. It touches stores and subscriptions only afterwards. So of
+//! two requests that exclude each other, exactly one succeeds.
+//!
+//! Publishes, acknowledgements, pulls, direct gets and requests about consumers never come here.
+//!
+//! Invariants: a stream is assigned from before its files are made until its subscriptions have ended; nobody
+//! waits for the disk or takes another lock while the assignments are locked.
+
+use super::usage::{Bytes, ServerUsage};
+use crate::api_error::{ApiError, ErrorKind};
+use crate::config::{StorageType, StreamConfig};
+use crate::overlaps::have_collision;
+use crate::steps;
+use crate::stream::context::BatchCount;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use sublist::gsl::GenericSublist;
+
+/// Subjects of other streams that are looked at one after the other before all are compared at once.
+const MOST_LOOKED_AT: usize = 200_000;
+
+/// The state that all shards of a server share.
+pub(super) struct Control {
+    pub usage: Arc<ServerUsage>,
+    pub batch_count: Arc<BatchCount>,
+    assignments: Mutex<Assignments>,
+    /// An entry lives as long as some shard has the account.
+    counters: Mutex<BTreeMap<String, Weak<AccountCounters>>>,
+    directories: Mutex<()>,
+}
+
+/// What all shards count together for one account.
+#[derive(Debug, Default)]
+pub(super) struct AccountCounters {
+    /// Answers of the API.
+    pub api_total: AtomicU64,
+    /// Those that were errors.
+    pub api_errors: AtomicU64,
+    /// Snapshots under way.
+    pub snapshots: AtomicUsize,
+    /// Bytes of removed messages that those keep.
+    pub kept_bytes: AtomicI64,
+    /// An entry lives as long as some shard has the tier.
+    tiers: Mutex<BTreeMap<String, Weak<Bytes>>>,
+}
+
+/// The streams of all shards, by account.
+pub struct Assignments {
+    usage: Arc<ServerUsage>,
+    accounts: BTreeMap<String, AccountStreams>,
+}
+
+#[derive(Default)]
+struct AccountStreams {
+    by_name: BTreeMap<String, Assignment>,
+    /// The subjects that streams are subscribed to, with the keys of the streams. Shards add and remove them a
+    /// bounded part at a time, so a stream that is gone may still have some here.
+    subjects: GenericSublist<u64>,
+    /// The keys of the streams that run.
+    running: BTreeSet<u64>,
+    /// Streams whose configurations have subjects that `subjects` may lack.
+    unindexed: BTreeSet<String>,
+}
+
+struct Assignment {
+    config: StreamConfig,
+    /// Its key in the subject index, once it runs.
+    key: Option<u64>,
+    /// It is not opened, and reserves nothing of the server.
+    is_offline: bool,
+}
+
+/// Every change under these locks is complete before anything can panic.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The value that other holders have under that name, or a new one.
+fn shared<T>(all: &Mutex<BTreeMap<String, Weak<T>>>, name: &str, new: impl Fn() -> T) -> Arc<T> {
+    let mut all = lock(all);
+    all.get(name).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let made = Arc::new(new());
+        all.insert(name.to_owned(), Arc::downgrade(&made));
+        made
+    })
+}
+
+impl Control {
+    pub fn new(usage: Arc<ServerUsage>) -> Control {
+        Control {
+            assignments: Mutex::new(Assignments {
+                usage: usage.clone(),
+                accounts: BTreeMap::new(),
+            }),
+            usage,
+            batch_count: Arc::default(),
+            counters: Mutex::default(),
+            directories: Mutex::default(),
+        }
+    }
+
+    /// Locks the assignments.
+    pub fn assignments(&self) -> MutexGuard<'_, Assignments> {
+        lock(&self.assignments)
+    }
+
+    /// The counters of an account.
+    pub fn counters(&self, account: &str) -> Arc<AccountCounters> {
+        shared(&self.counters, account, AccountCounters::default)
+    }
+
+    /// A shard has dropped an account.
+    pub fn forget_account(&self, account: &str) {
+        let mut counters = lock(&self.counters);
+        if counters.get(account).is_some_and(|found| found.strong_count() == 0) {
+            counters.remove(account);
+        }
+    }
+
+    /// Runs `remove`, which removes the directories of an account, unless the account has a stream in files.
+    ///
+    /// A stream that is assigned meanwhile makes its files afterwards ([`Control::await_directory_removal`]).
+    pub fn remove_unused_directories<T>(
+        &self,
+        account: &str,
+        remove: impl FnOnce() -> T,
+    ) -> Option<T> {
+        let is_used =
+            || self.assignments().configs(account).any(|found| found.storage == StorageType::File);
+        // Most calls end here, without waiting for another account's removal.
+        if is_used() {
+            return None;
+        }
+        let _removing = lock(&self.directories);
+        (!is_used()).then(remove)
+    }
+
+    /// Waits for a removal of directories that another shard began before the caller's stream was assigned.
+    pub fn await_directory_removal(&self) {
+        drop(lock(&self.directories));
+    }
+}
+
+impl AccountCounters {
+    /// The bytes that `shards` shards hold in a tier.
+    pub fn tier(&self, name: &str, shards: usize) -> Arc<Bytes> {
+        shared(&self.tiers, name, || Bytes::for_shards(shards))
+    }
+}
+
+impl Assignment {
+    /// Adds to what the server has promised to streams, or with a negative `sign` takes it back.
+    fn reserve(&self, usage: &ServerUsage, sign: i64) {
+        if self.config.max_bytes > 0 && !self.is_offline {
+            usage.reserved.add(self.config.storage, self.config.max_bytes.saturating_mul(sign));
+        }
+    }
+}
+
+impl Assignments {
+    /// The configuration of a stream.
+    pub(super) fn config(&self, account: &str, name: &str) -> Option<&StreamConfig> {
+        Some(&self.accounts.get(account)?.by_name.get(name)?.config)
+    }
+
+    /// The configurations of an account's streams, offline ones included.
+    pub(super) fn configs<'a>(
+        &'a self,
+        account: &str,
+    ) -> impl Iterator<Item = &'a StreamConfig> + use<'a> {
+        let streams = self.accounts.get(account).into_iter();
+        streams.flat_map(|streams| streams.by_name.values()).map(|found| &found.config)
+    }
+
+    /// Records a new stream or a new configuration, and reserves its bytes.
+    pub(super) fn assign(&mut self, account: &str, config: &StreamConfig) {
+        self.insert(account, config, false);
+    }
+
+    /// Records a stream that is not opened.
+    pub(super) fn assign_offline(&mut self, account: &str, config: &StreamConfig) {
+        self.insert(account, config, true);
+    }
+
+    fn insert(&mut self, account: &str, config: &StreamConfig, is_offline: bool) {
+        let streams = self.accounts.entry(account.to_owned()).or_default();
+        let before = streams.by_name.get(&config.name);
+        if before.is_none_or(|before| before.config.subjects != config.subjects) {
+            streams.unindexed.insert(config.name.clone());
+        }
+        let key = before.and_then(|before| before.key);
+        let assignment = Assignment { config: config.clone(), key, is_offline };
+        // In this order the reservation never looks smaller than it is.
+        assignment.reserve(&self.usage, 1);
+        if let Some(before) = streams.by_name.insert(config.name.clone(), assignment) {
+            before.reserve(&self.usage, -1);
+        }
+    }
+
+    /// A shard runs the stream, and indexes its subjects under `key`.
+    pub(super) fn start(&mut self, account: &str, config: &StreamConfig, key: u64) {
+        self.assign(account, config);
+        let Some(streams) = self.accounts.get_mut(account) else { return };
+        if let Some(assignment) = streams.by_name.get_mut(&config.name) {
+            assignment.key = Some(key);
+            streams.running.insert(key);
+        }
+    }
+
+    /// Frees the name, subjects and reservation of a stream.
+    pub(super) fn unassign(&mut self, account: &str, name: &str) {
+        let Some(streams) = self.accounts.get_mut(account) else { return };
+        let Some(assignment) = streams.by_name.remove(name) else { return };
+        assignment.reserve(&self.usage, -1);
+        streams.unindexed.remove(name);
+        if let Some(key) = assignment.key {
+            streams.running.remove(&key);
+        }
+        if streams.by_name.is_empty() && streams.subjects.count() == 0 {
+            self.accounts.remove(account);
+        }
+    }
+
+    /// A stream has subscribed to a subject.
+    pub(super) fn index_subject(&mut self, account: &str, key: u64, subject: &str) {
+        if let Some(streams) = self.accounts.get_mut(account) {
+            // Only subjects that can be kept are subscribed to.
+            let _ = streams.subjects.insert(subject.as_bytes(), key);
+        }
+    }
+
+    /// A stream is not subscribed to these subjects any more.
+    pub(super) fn forget_subjects(&mut self, account: &str, key: u64, subjects: &[String]) {
+        let Some(streams) = self.accounts.get_mut(account) else { return };
+        for subject in subjects {
+            // One that was not there is gone too.
+            let _ = streams.subjects.remove(subject.as_bytes(), &key);
+        }
+        if streams.by_name.is_empty() && streams.subjects.count() == 0 {
+            self.accounts.remove(account);
+        }
+    }
+
+    /// The index has all of `subjects` for a stream.
+    pub(super) fn mark_indexed(&mut self, account: &str, name: &str, subjects: &[String]) {
+        if let Some(streams) = self.accounts.get_mut(account)
+            && streams.by_name.get(name).is_some_and(|found| *found.config.subjects == *subjects)
+        {
+            streams.unindexed.remove(name);
+        }
+    }
+
+    /// Checks that no other stream of the account takes some of the same subjects.
+    pub(super) fn check_overlap(
+        &self,
+        account: &str,
+        config: &StreamConfig,
+    ) -> Result<(), ApiError> {
+        let Some(streams) = self.accounts.get(account) else { return Ok(()) };
+        let own = streams.by_name.get(&config.name).and_then(|found| found.key);
+        let is_ignored = |key: &u64| own == Some(*key) || !streams.running.contains(key);
+        let mut left = MOST_LOOKED_AT;
+        let is_free = |subject: &String| {
+            streams.subjects.overlapping_within(subject.as_bytes(), &mut left, is_ignored)
+        };
+        let found = config.subjects.iter().map(is_free).find(|free| *free != Some(true));
+        steps::count(MOST_LOOKED_AT - left);
+        match found {
+            Some(Some(_)) => Err(ErrorKind::StreamSubjectOverlap.into()),
+            // With so many, all are compared at once.
+            Some(None) => check_overlap_with(config, self.configs(account)),
+            None => {
+                let unindexed = streams.unindexed.iter();
+                check_overlap_with(config, unindexed.filter_map(|name| self.config(account, name)))
+            }
+        }
+    }
+}
+
+/// Checks that none of `streams` with another name takes some of the subjects of `config`.
+pub(super) fn check_overlap_with<'a>(
+    config: &'a StreamConfig,
+    streams: impl Iterator<Item = &'a StreamConfig>,
+) -> Result<(), ApiError> {
+    let others = streams.filter(|other| other.name != config.name);
+    let others = others.flat_map(|other| other.subjects.iter().map(String::as_bytes));
+    let overlaps = have_collision(config.subjects.iter().map(String::as_bytes), others)
+        .map_err(|error| ErrorKind::StreamInvalidConfig.with(error))?;
+    if overlaps { Err(ErrorKind::StreamSubjectOverlap.into()) } else { Ok(()) }
+}

@@ -1,0 +1,53 @@
+//! What holds for a shard between any two calls of its driver.
+
+use super::JetStream;
+
+/// Streams and consumers up to which debug builds check in every turn: a check visits all of them.
+const CHECKED_IN_EVERY_TURN: usize = 32;
+
+impl JetStream {
+    /// Checks that accounts, streams, consumers, counters and assignments agree with each other.
+    ///
+    /// # Panics
+    /// When they do not: that is a defect of the engine.
+    pub fn check_invariants(&self) {
+        let assignments = self.control.assignments();
+        for (account, state) in &self.accounts {
+            for (name, id) in &state.streams {
+                let entry = self.streams.get(id);
+                let is_it = entry.is_some_and(|e| e.account == *account && e.name == *name);
+                assert!(is_it, "'{account} > {name}' is listed and does not run");
+            }
+            for name in state.streams.keys().chain(state.offline.keys()) {
+                assert!(
+                    self.shard.holds(account, name),
+                    "'{account} > {name}' is on the wrong shard"
+                );
+                let is_assigned = assignments.config(account, name).is_some();
+                assert!(is_assigned, "'{account} > {name}' has no assignment");
+            }
+        }
+        for (id, entry) in &self.streams {
+            for (name, consumer) in &entry.consumers {
+                let parent = self.consumers.get(consumer).map(|found| found.stream);
+                assert_eq!(parent, Some(*id), "consumer '{name}' of {}", entry.label());
+            }
+        }
+        let streams = || self.streams.values();
+        let consumers: usize = streams().map(|entry| entry.consumers.len()).sum();
+        assert_eq!(self.consumers.len(), consumers, "every consumer belongs to one stream");
+        let busy = streams().filter(|entry| entry.meanwhile.is_some()).count();
+        assert_eq!(self.busy, busy, "streams whose messages have to wait");
+        assert_eq!(self.held, streams().map(|entry| entry.held).sum::<usize>(), "held answers");
+    }
+
+    /// Checks the invariants of a small shard in debug builds.
+    pub(super) fn debug_check(&self) {
+        if cfg!(debug_assertions)
+            && self.accounts.len() + self.streams.len() + self.consumers.len()
+                <= CHECKED_IN_EVERY_TURN
+        {
+            self.check_invariants();
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! The engines of one server and the messages between them (DESIGN.md §6).
+//!
+//! A server runs one [`JetStream`] engine for each shard. Account and name decide which shard holds a stream,
+//! with its consumers, and the driver hands every request about a stream to that shard ([`shard_of_request`]).
+//! So a client's publishes and requests for one stream keep their order.
+//!
+//! A shard never touches another one. For an answer that needs all of them it sends each a [`ShardMessage`]
+//! and goes on; the answers come back the same way ([`JetStream::gather`]). The driver must deliver the messages
+//! from one shard to another in order.
+
+use super::{JetStream, Outside};
+use crate::api::subjects::Call;
+use crate::consumers::subjects::reset_consumer;
+use crate::time::Timestamp;
+use std::any::Any;
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::Arc;
+
+/// Gatherings of one shard that the others work on at the same time. A part can be a page of stream infos.
+const MAX_ACTIVE: usize = 16;
+/// Bytes of requests that may wait for a gathering on one shard; further ones are dropped.
+const MAX_WAITING_BYTES: usize = 64 << 20;
+
+/// The place of an engine among those of its server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Shard {
+    /// Its number, from 0.
+    pub index: usize,
+    /// How many shards the server has; at least 1.
+    pub count: usize,
+}
+
+impl Shard {
+    /// The engine of a server that has no other.
+    pub const ONLY: Shard = Shard { index: 0, count: 1 };
+
+    /// Whether the stream of that name belongs to this shard.
+    pub fn holds(self, account: &str, stream: &str) -> bool {
+        shard_of_stream(account, stream, self.count) == self.index
+    }
+
+    /// Makes the id of one of this shard's streams unique in the server.
+    pub(super) fn stream_key(self, id: u64) -> u64 {
+        id * self.count as u64 + self.index as u64
+    }
+
+    fn others(self) -> impl Iterator<Item = usize> {
+        (0..self.count).filter(move |index| *index != self.index)
+    }
+}
+
+/// Which of `count` shards holds a stream. Nothing on the disk depends on it: `count` may differ at each start.
+pub fn shard_of_stream(account: &str, stream: &str, count: usize) -> usize {
+    if count <= 1 {
+        return 0;
+    }
+    let sum = crc32c::crc32c_append(crc32c::crc32c(account.as_bytes()), stream.as_bytes());
+    // A CRC is linear: unmixed, names that differ in a digit would crowd some shards.
+    let mixed = super::Random(u64::from(sum)).next();
+    usize::try_from(mixed % count as u64).unwrap_or(0)
+}
+
+/// Which of `count` shards answers a request to the API: that of the stream which the subject names, else one
+/// that the account decides.
+pub fn shard_of_request(account: &str, subject: &[u8], count: usize) -> usize {
+    shard_of_stream(account, stream_of_request(subject).unwrap_or_default(), count)
+}
+
+/// The stream that the subject of a request names.
+pub(super) fn stream_of_request(subject: &[u8]) -> Option<&str> {
+    if let Some((stream, _)) = reset_consumer(subject) {
+        return Some(stream);
+    }
+    match Call::parse(std::str::from_utf8(subject).ok()?)? {
+        Call::Stream { stream, .. }
+        | Call::ConsumerCreate { stream }
+        | Call::ConsumerDurableCreate { stream }
+        | Call::Consumer { stream, .. } => Some(stream),
+        _ => None,
+    }
+}
+
+/// One shard's contribution to a gathering; the shard that asked knows the type.
+type Part = Box<dyn Any + Send>;
+type Query = Arc<dyn Fn(&mut JetStream, Timestamp, &mut dyn Outside) -> Part + Send + Sync>;
+type Completion = Box<dyn FnOnce(&mut JetStream, Vec<Part>, Timestamp, &mut dyn Outside) + Send>;
+
+/// What one shard tells another. The driver gives it to [`JetStream::shard_message`] of the receiver.
+pub struct ShardMessage(Content);
+
+enum Content {
+    /// Shard `from` asks for a part of its gathering `number`.
+    Query { from: usize, number: u64, query: Query },
+    /// The answer to that.
+    Part { number: u64, part: Part },
+    /// The sender cannot store anything any more, and JetStream ends on all shards.
+    Failed(String),
+}
+
+impl fmt::Debug for ShardMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ShardMessage")
+    }
+}
+
+/// A query to all shards, and what the asking shard does with their answers.
+struct Gathering {
+    number: u64,
+    query: Query,
+    parts: Vec<Part>,
+    completion: Completion,
+    /// Memory of the request that waits for it.
+    bytes: usize,
+}
+
+/// What a shard has under way with the others.
+#[derive(Default)]
+pub(super) struct Exchange {
+    /// Messages that the driver has not taken yet, with the numbers of their receivers.
+    outbox: Vec<(usize, ShardMessage)>,
+    /// Gatherings in the order in which they began and will complete. The first `active` were sent out.
+    gatherings: VecDeque<Gathering>,
+    active: usize,
+    last_number: u64,
+    waiting_bytes: usize,
+}
+
+impl Exchange {
+    /// Whether so many requests wait for the other shards that another one must be dropped. Holding back the
+    /// inbox instead would let one account's lists stop the publishers of all.
+    pub fn is_full(&self) -> bool {
+        self.waiting_bytes > MAX_WAITING_BYTES
+    }
+}
+
+impl JetStream {
+    /// The place of this engine among those of its server.
+    pub fn shard(&self) -> Shard {
+        self.shard
+    }
+
+    /// Takes the messages for other shards, with the numbers of their receivers.
+    pub fn take_shard_messages(&mut self) -> Vec<(usize, ShardMessage)> {
+        std::mem::take(&mut self.exchange.outbox)
+    }
+
+    /// Handles a message of another shard.
+    pub fn shard_message(&mut self, message: ShardMessage, now: Timestamp, out: &mut dyn Outside) {
+        match message.0 {
+            Content::Query { from, number, query } => {
+                let part = query(self, now, out);
+                self.exchange.outbox.push((from, ShardMessage(Content::Part { number, part })));
+            }
+            Content::Part { number, part } => {
+                let mut gatherings = self.exchange.gatherings.iter_mut();
+                if let Some(gathering) = gatherings.find(|found| found.number == number) {
+                    gathering.parts.push(part);
+                }
+                self.advance_gatherings(now, out);
+            }
+            Content::Failed(reason) => self.stop_serving(reason, out),
+        }
+    }
+
+    /// Tells the other shards that JetStream ends.
+    pub(super) fn announce_failure(&mut self, reason: &str) {
+        let failed = |to| (to, ShardMessage(Content::Failed(reason.to_owned())));
+        self.exchange.outbox.extend(self.shard.others().map(failed));
+    }
+
+    /// Runs `query` on every shard, then `completion` here with the results in any order. Without other shards
+    /// both have run when this returns. `bytes` is the memory that `completion` holds meanwhile.
+    pub(super) fn gather<T: Send + 'static>(
+        &mut self,
+        bytes: usize,
+        query: impl Fn(&mut JetStream, Timestamp, &mut dyn Outside) -> T + Send + Sync + 'static,
+        completion: impl FnOnce(&mut JetStream, Vec<T>, Timestamp, &mut dyn Outside) + Send + 'static,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        let exchange = &mut self.exchange;
+        exchange.last_number += 1;
+        exchange.waiting_bytes += bytes;
+        exchange.gatherings.push_back(Gathering {
+            number: exchange.last_number,
+            query: Arc::new(move |engine, now, out| Box::new(query(engine, now, out))),
+            parts: Vec::new(),
+            completion: Box::new(move |engine, parts, now, out| {
+                let typed = |part: Part| part.downcast().ok().map(|part| *part);
+                completion(engine, parts.into_iter().filter_map(typed).collect(), now, out);
+            }),
+            bytes,
+        });
+        self.advance_gatherings(now, out);
+    }
+
+    /// Completes the gatherings that have all their parts, and sends out those that wait.
+    fn advance_gatherings(&mut self, now: Timestamp, out: &mut dyn Outside) {
+        let Shard { index: from, count } = self.shard;
+        loop {
+            let exchange = &mut self.exchange;
+            if exchange.gatherings.front().is_some_and(|first| first.parts.len() == count)
+                && let Some(complete) = exchange.gatherings.pop_front()
+            {
+                exchange.active -= 1;
+                exchange.waiting_bytes -= complete.bytes;
+                (complete.completion)(self, complete.parts, now, out);
+                continue;
+            }
+            let at = exchange.active;
+            let Some(next) = exchange.gatherings.get(at).filter(|_| at < MAX_ACTIVE) else {
+                return;
+            };
+            let (number, query) = (next.number, next.query.clone());
+            exchange.active += 1;
+            let ask =
+                |to| (to, ShardMessage(Content::Query { from, number, query: query.clone() }));
+            exchange.outbox.extend(self.shard.others().map(ask));
+            let own = query(self, now, out);
+            if let Some(next) = self.exchange.gatherings.get_mut(at) {
+                next.parts.push(own);
+            }
+        }
+    }
+}

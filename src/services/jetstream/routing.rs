@@ -1,0 +1,56 @@
+//! The one subscription to `$JS.API.>` that an account has, however many shards there are.
+//!
+//! The thread that delivers a request puts it into the inbox of the stream's shard, where the stream's messages go
+//! too. So a connection's publishes and requests for one stream arrive in the order in which it sent them.
+
+use crate::core::account::Account;
+use crate::core::delivery::Kind;
+use crate::core::internal::{Client, Inbox, Router};
+use crate::core::server::ServerCore;
+use jetstream::server::shard_of_request;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// The inboxes of all shards.
+pub(super) struct ApiRouter {
+    /// By shard; at least one.
+    inboxes: Vec<Arc<Inbox>>,
+    /// The id that the API has in each account, on all shards. So the API never takes an answer of its own for a
+    /// request, whatever reply subject a client has chosen.
+    client_ids: Mutex<HashMap<String, u64>>,
+}
+
+impl ApiRouter {
+    /// Empty inboxes for so many shards.
+    pub fn new(shards: usize) -> Arc<ApiRouter> {
+        let inboxes = (0..shards.max(1)).map(|_| Inbox::new()).collect();
+        Arc::new(ApiRouter { inboxes, client_ids: Mutex::default() })
+    }
+
+    /// The inboxes, by shard.
+    pub fn inboxes(&self) -> &[Arc<Inbox>] {
+        &self.inboxes
+    }
+
+    /// The API's client in an account, for the shard with that inbox.
+    pub fn client(
+        self: &Arc<ApiRouter>,
+        server: &ServerCore,
+        account: &Arc<Account>,
+        inbox: &Arc<Inbox>,
+    ) -> Arc<Client> {
+        let mut ids = self.client_ids.lock();
+        let id = *ids.entry(account.name.clone()).or_insert_with(|| server.next_cid());
+        Client::with_router(id, Kind::System, account, inbox, self.clone())
+    }
+}
+
+impl Router for ApiRouter {
+    fn inbox(&self, account: &Account, subject: &[u8]) -> &Arc<Inbox> {
+        match self.inboxes.as_slice() {
+            [only] => only,
+            all => &all[shard_of_request(&account.name, subject, all.len())],
+        }
+    }
+}

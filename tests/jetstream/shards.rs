@@ -1,0 +1,99 @@
+//! Streams on several shards, however many processors the machine has.
+
+use super::{api, client, request, start};
+use serde_json::{Value, json};
+
+const STREAMS: usize = 24;
+
+fn names() -> Vec<String> {
+    (0..STREAMS).map(|n| format!("S{n:02}")).collect()
+}
+
+fn publication(subject: &str, body: &str) -> String {
+    format!("PUB {subject} inbox {}\r\n{body}\r\n", body.len())
+}
+
+#[test]
+fn pipelined_publishes_and_requests_for_one_stream_keep_their_order() {
+    let store = tempfile::tempdir().unwrap();
+    let server = start(store.path(), "shards: 5", "");
+    let mut wire = client(&server, "");
+    for name in names() {
+        let config = json!({"name": name, "storage": "memory"}).to_string();
+        api(&mut wire, &format!("STREAM.CREATE.{name}"), &config);
+    }
+    let round = |name: &String| {
+        format!("PUB {name} 0\r\n\r\n{}", publication(&format!("$JS.API.STREAM.INFO.{name}"), ""))
+    };
+    wire.send(names().iter().map(round).collect::<String>().repeat(20));
+    let mut seen = std::collections::BTreeMap::new();
+    for _ in 0..20 * STREAMS {
+        let info: Value = serde_json::from_slice(&wire.message().1).unwrap();
+        let count = seen.entry(info["config"]["name"].to_string()).or_insert(0);
+        *count += 1;
+        assert_eq!(info["state"]["messages"], *count, "{info}");
+    }
+}
+
+#[test]
+fn of_streams_that_are_created_together_on_one_subject_one_succeeds() {
+    let store = tempfile::tempdir().unwrap();
+    let server = start(store.path(), "shards: 5", "");
+    let mut wire = client(&server, "");
+    let create = |name: &String| {
+        let config = json!({"name": name, "subjects": ["contested"]}).to_string();
+        publication(&format!("$JS.API.STREAM.CREATE.{name}"), &config)
+    };
+    wire.send(names().iter().map(create).collect::<String>());
+    let answers = (0..STREAMS).map(|_| serde_json::from_slice(&wire.message().1).unwrap());
+    let refused = answers.filter(|answer: &Value| answer["error"]["err_code"] == 10065);
+    assert_eq!(refused.count(), STREAMS - 1);
+    assert_eq!(api(&mut wire, "STREAM.NAMES", "")["total"], 1);
+}
+
+#[test]
+fn lists_and_monitoring_show_all_shards_also_after_their_number_has_changed() {
+    let store = tempfile::tempdir().unwrap();
+    for (before, shards) in [5, 1, 3].into_iter().enumerate() {
+        let server = start(store.path(), &format!("shards: {shards}"), "");
+        let mut wire = client(&server, "");
+        for name in names() {
+            api(&mut wire, &format!("STREAM.CREATE.{name}"), &json!({"name": name}).to_string());
+            let ack: Value = serde_json::from_str(&request(&mut wire, &name, "x")).unwrap();
+            assert_eq!(ack["seq"], before + 1);
+        }
+        assert_eq!(api(&mut wire, "STREAM.NAMES", "")["streams"], json!(names()));
+        let info = api(&mut wire, "INFO", "");
+        assert_eq!(
+            (&info["streams"], &info["api"]["total"]),
+            (&json!(STREAMS), &json!(STREAMS + 1))
+        );
+        let jsz = server.monitor("/jsz?accounts=true&streams=true");
+        assert_eq!(jsz["messages"], STREAMS * (before + 1));
+        assert_eq!(jsz["storage"], info["storage"]);
+        let details = jsz["account_details"][0]["stream_detail"].as_array().unwrap();
+        let shown: Vec<&str> =
+            details.iter().filter_map(|detail| detail["name"].as_str()).collect();
+        assert_eq!(shown, names());
+        assert_eq!(server.monitor("/healthz")["status"], "ok");
+    }
+}
+
+/// An answer goes to whatever reply subject the client names. One shard's answer must not be another one's request:
+/// the client may have no permission to send that.
+#[test]
+fn an_answer_of_the_api_is_no_request_to_another_shard() {
+    let store = tempfile::tempdir().unwrap();
+    let server = start(store.path(), "shards: 5\n strict: false", "");
+    let mut wire = client(&server, "");
+    for name in names() {
+        let config = json!({"name": name, "storage": "memory"}).to_string();
+        api(&mut wire, &format!("STREAM.CREATE.{name}"), &config);
+        request(&mut wire, &name, "x");
+        wire.send(format!("PUB $JS.API.STREAM.INFO.S00 $JS.API.STREAM.PURGE.{name} 0\r\n\r\n"));
+    }
+    api(&mut wire, "STREAM.INFO.S00", "");
+    let list = api(&mut wire, "STREAM.LIST", "");
+    let kept = list["streams"].as_array().unwrap().iter().filter(|s| s["state"]["messages"] == 1);
+    assert_eq!(kept.count(), STREAMS);
+}
