@@ -6,7 +6,7 @@
 //! `BENCH_SHARDS`. `--test` runs each scenario briefly.
 
 use jetstream::server::shard_of_stream;
-use nats_server::base::config::options::Options;
+use nats_server::base::config::options::{Options, listen::Port};
 use nats_server::base::logging::Logger;
 use nats_server::core::delivery::Kind;
 use nats_server::core::internal::{Client, Context, Inbox, Outgoing, Wake};
@@ -131,7 +131,7 @@ fn main() -> Fallible<()> {
     let is_test = std::env::args().any(|argument| argument == "--test");
     let store = tempfile::tempdir()?;
     let mut options = Options::with_defaults();
-    (options.host, options.port) = ("127.0.0.1".to_owned(), -1);
+    (options.host, options.port) = ("127.0.0.1".to_owned(), Port::RANDOM);
     options.store_dir = store.path().display().to_string();
     options.jetstream.enabled = true;
     options.jetstream.shards = std::env::var("BENCH_SHARDS").ok().map(|n| n.parse()).transpose()?;

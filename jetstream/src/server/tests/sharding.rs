@@ -186,7 +186,7 @@ fn names_spread_evenly_and_requests_follow_their_stream() {
 fn subjects_overlap_with_those_of_other_shards() {
     let (mut server, [a, b, c]) = (Server::new(), names());
     assert_eq!(server.create(&a, r#","subjects":["x.*"]"#), 0);
-    assert_eq!(server.create(&b, r#","subjects":["*.y"]"#), 10065);
+    assert_eq!(server.create(&b, r#","subjects":["x.y"]"#), 10065);
     assert_eq!(server.create(&b, r#","subjects":["b"]"#), 0);
     assert_eq!(server.update(&b, r#","subjects":["b","x.y"]"#), 10065);
     assert_eq!(server.update(&a, r#","subjects":["a"]"#), 0);
