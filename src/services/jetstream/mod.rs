@@ -316,7 +316,7 @@ impl Handle {
     }
 
     /// It takes nothing any more, for this reason. False if that was known.
-    fn disable(&self, error: &str) -> bool {
+    pub fn disable(&self, error: &str) -> bool {
         self.failed.lock().get_or_insert_with(|| error.to_owned());
         !self.disabled.swap(true, Ordering::Relaxed)
     }
