@@ -488,6 +488,10 @@ impl Consumer {
     /// Those of writing; it is tried again.
     pub fn end_write(&mut self) -> StoreResult<()> {
         let written = self.store.end_write();
+        if written.is_ok() && self.store.is_written() {
+            // Acknowledgements that came during the write changed nothing, so no further write will follow.
+            self.confirmations.start_write();
+        }
         for subject in self.confirmations.end_write(written.is_ok()) {
             self.send_confirmation(subject);
         }

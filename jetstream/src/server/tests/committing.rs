@@ -217,3 +217,22 @@ fn a_disk_that_does_not_keep_up_ends_the_intake() {
     bench.finish(&jobs);
     assert!(!bench.engine.is_congested());
 }
+
+/// An acknowledgement that changed nothing and came during a write waited for the next write, and there was none.
+#[test]
+fn an_acknowledgement_that_changes_nothing_is_confirmed_by_the_write_under_way() {
+    let mut bench = Bench::new();
+    bench.create("S", "");
+    bench.consumer("S", "c", r#","max_deliver":1,"metadata":{"dead_letter_subject":"dead"}"#);
+    bench.request("S", "one");
+    bench.request("S", "two");
+    bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "2");
+    let replies = bench.world.sent.iter().map(|(_, reply, ..)| reply.clone());
+    let acks: Vec<String> = replies.filter(|reply| reply.starts_with("$JS.ACK.")).collect();
+    bench.publish_in("$G", &acks[0], "first", "", "+ACK");
+    let write = bench.start_commit();
+    bench.publish_in("$G", &acks[1], "second", "", "-NAK");
+    assert_eq!((write.len(), bench.got("second").len()), (1, 0));
+    bench.finish(&write);
+    assert_eq!((bench.got("first").len(), bench.got("second").len()), (1, 1));
+}
