@@ -88,6 +88,11 @@ impl<T> Mail<T> {
         &self.inbox
     }
 
+    /// Whether no order waits.
+    pub fn is_empty(&self) -> bool {
+        self.orders.lock().is_empty()
+    }
+
     /// Takes all queued orders.
     pub fn take(&self) -> Vec<T> {
         std::mem::take(&mut *self.orders.lock())

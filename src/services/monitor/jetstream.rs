@@ -175,5 +175,6 @@ pub fn running(server: &ServerServices) -> Option<Arc<Handle>> {
 
 /// The totals over all accounts; zero if JetStream is too busy to answer.
 pub fn totals(handle: &Handle) -> Totals {
-    handle.ask(|engine, _, _| engine.totals()).unwrap_or_default()
+    let shards = handle.ask_all(|engine, _, _| engine.totals()).unwrap_or_default();
+    shards.into_iter().fold(Totals::default(), Totals::with_shard)
 }
