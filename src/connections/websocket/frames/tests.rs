@@ -83,7 +83,9 @@ fn messages(mut stream: Vec<u8>, deflate: bool) -> (Vec<u8>, Vec<usize>) {
         if last && compressed {
             let mut inflating = Inflating::new(std::mem::take(&mut message), 1 << 30);
             let mut out = vec![0; 1 << 20];
-            let n = inflating.read(&mut out).expect("what was compressed can be inflated");
+            let n = inflating
+                .read(&mut out, &mut (1 << 30))
+                .expect("what was compressed can be inflated");
             assert!(inflating.is_ended());
             all.extend_from_slice(&out[..n]);
         } else if last {
