@@ -190,7 +190,7 @@ fn a_newer_client_of_the_same_id_wins() {
 
 #[test]
 fn the_answer_to_connect_comes_first() {
-    let server = start("", "ping_interval: \"50ms\"");
+    let server = start("", "ping_interval: \"50ms\", ping_max: 10000");
     let mut device = Device::connect(&server, &Hello::new("device"));
     device.subscribe(&[("flood", 0)]);
     device.leave();
