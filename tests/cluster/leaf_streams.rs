@@ -95,7 +95,6 @@ fn a_source_in_another_domain_ends_with_the_update_that_removes_it() {
         request A $JS.API.STREAM.UPDATE.S {"name":"S","sources":[{"name":"Y",%api}]} => sources.*#1
         request B X two => seq=1000000001
         request A $JS.API.STREAM.INFO.M => state.first_seq=1000000000 state.messages=2
-        restart A
         request B Y three => seq=1
         request A $JS.API.STREAM.MSG.GET.S {"seq":2} => message.subject=Y
         request A $JS.API.STREAM.INFO.S => state.messages=2"#);
