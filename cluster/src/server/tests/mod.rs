@@ -12,6 +12,7 @@ mod foreign_entries;
 mod garbage;
 mod markers;
 mod messages;
+mod mixed;
 mod moving;
 mod net;
 mod operating;
