@@ -469,7 +469,18 @@ impl Fanout {
         let members = group.members();
         let exports = self.hops.is_empty();
         let start = self.pick(members.len());
+        // A client of this server is taken without comparing the members.
+        let mut refused = None;
+        if let Some(first) = members.get(start)
+            && let Destination::Client(client) = &first.to
+        {
+            if self.serve_client(stager, account, first, client, origin, message, &mut *share) {
+                return true;
+            }
+            refused = Some(first);
+        }
         let deliver = |sub: &'m Arc<Subscription>| match &sub.to {
+            _ if refused.is_some_and(|refused| Arc::ptr_eq(refused, sub)) => false,
             Destination::Client(client) => {
                 self.serve_client(stager, account, sub, client, origin, message, &mut *share)
             }

@@ -5,6 +5,7 @@ use crate::core::internal::Endpoint;
 use crate::core::peers::ClientShared;
 use crate::core::peers::mqtt::MqttReceiver;
 use crate::core::peers::{Link, Remote};
+use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 
@@ -46,7 +47,8 @@ impl Shadow {
 /// One subscription, shared by the sublist, its connection and the caches of all reactors.
 pub struct Subscription {
     /// Subject, queue group and sid, concatenated; the sid has a blank on both sides.
-    text: Box<[u8]>,
+    /// A short one is inline, which saves a cache miss when a subject is compared.
+    text: SmallVec<[u8; 24]>,
     subject_len: u32,
     /// Length of the queue group plus one; zero without one.
     queue_len: u32,
@@ -67,14 +69,14 @@ impl Subscription {
     /// A subscription for `to`. `sid` is the client's name for it.
     pub fn new(subject: &[u8], queue: Option<&[u8]>, sid: &[u8], to: Destination) -> Subscription {
         let q = queue.unwrap_or_default();
-        let mut text = Vec::with_capacity(subject.len() + q.len() + sid.len() + 2);
+        let mut text = SmallVec::with_capacity(subject.len() + q.len() + sid.len() + 2);
         text.extend_from_slice(subject);
         text.extend_from_slice(q);
         text.push(b' ');
         text.extend_from_slice(sid);
         text.push(b' ');
         Subscription {
-            text: text.into_boxed_slice(),
+            text,
             subject_len: subject.len() as u32,
             queue_len: queue.map_or(0, |q| q.len() as u32 + 1),
             to,
