@@ -23,7 +23,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
-const MESSAGES: usize = 200_000;
+/// Unoptimised builds only show that the bench runs, so they store less.
+const MILLION: u64 = if cfg!(debug_assertions) { 20_000 } else { 1_000_000 };
+const MESSAGES: usize = MILLION as usize / 5;
 const PAYLOAD: [u8; 128] = [b'x'; 128];
 
 #[derive(Debug)]
@@ -201,7 +203,6 @@ fn filled<S: AsRef<str>>(
 }
 
 fn searching(criterion: &mut Criterion) {
-    const MANY: u64 = 1_000_000;
     let mut group = criterion.benchmark_group("load_next");
     group.sample_size(10);
     let mut search = |name: &str, store: &mut FileStore, filter: &str, start: u64, found: bool| {
@@ -222,7 +223,7 @@ fn searching(criterion: &mut Criterion) {
     search("filter_of_the_stream/start=10", &mut store, "foo.*", 10, true);
 
     let scratch = tempfile::tempdir().expect("a directory");
-    let mut store = filled(scratch.path(), 8192, (0..MANY).map(|_| "foo.bar"));
+    let mut store = filled(scratch.path(), 8192, (0..MILLION).map(|_| "foo.bar"));
     search("nothing/start=1", &mut store, "foo.baz", 1, false);
     search("nothing/start=10", &mut store, "foo.baz", 10, false);
     put(&mut store, "foo.baz");
@@ -231,18 +232,18 @@ fn searching(criterion: &mut Criterion) {
 
     let scratch = tempfile::tempdir().expect("a directory");
     let ends = || std::iter::once("foo.baz");
-    let names = ends().chain((0..MANY).map(|_| "foo.bar")).chain(ends());
+    let names = ends().chain((0..MILLION).map(|_| "foo.bar")).chain(ends());
     let mut store = filled(scratch.path(), 8192, names);
     search("first_and_last/start=2", &mut store, "foo.baz", 2, true);
 
     let scratch = tempfile::tempdir().expect("a directory");
-    let names = (0..MANY).map(|number| format!("foo.{}.bar", number * 7919 % 100_000 + 2));
+    let names = (0..MILLION).map(|number| format!("foo.{}.bar", number * 7919 % 100_000 + 2));
     let names = std::iter::once("foo.1.baz".to_owned()).chain(names);
     let mut store = filled(scratch.path(), 0, names);
     search("wildcard/nothing_behind/start=2", &mut store, "foo.*.baz", 2, false);
     put(&mut store, "foo.1.baz");
     search("wildcard/first_and_last/start=2", &mut store, "foo.*.baz", 2, true);
-    search("wildcard/near_the_end", &mut store, "foo.*.baz", MANY - 10, true);
+    search("wildcard/near_the_end", &mut store, "foo.*.baz", MILLION - 10, true);
     group.finish();
 }
 
@@ -260,7 +261,7 @@ fn searching_past_blocks(criterion: &mut Criterion) {
                 NewMessage { subject: b"foo.fill", payload: &large, ..NewMessage::default() };
             store.store_message(message, NOW).expect("no limit refuses");
         }
-        for number in 0..1_000_000 {
+        for number in 0..MILLION {
             put(&mut store, &format!("foo.{}.bar", number % count));
         }
         let filter = SubjectFilter::any(["foo.*.bar", "zzz.nope"]);

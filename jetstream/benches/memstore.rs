@@ -9,6 +9,8 @@ use jetstream::time::Timestamp;
 use jetstream::types::{MessageTtl, StreamSequence};
 use std::hint::black_box;
 
+/// Unoptimised builds only show that the bench runs, so they store less.
+const MILLION: usize = if cfg!(debug_assertions) { 20_000 } else { 1_000_000 };
 const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
 
 fn store(config: StreamConfig) -> MemoryStore {
@@ -26,11 +28,11 @@ fn put(store: &mut MemoryStore, subject: &str, payload: &[u8]) {
 }
 
 fn storing(criterion: &mut Criterion) {
-    const MESSAGES: usize = 1_000_000;
+    const MESSAGES: usize = MILLION;
     let mut group = criterion.benchmark_group("store");
     group.sample_size(10);
     group.throughput(Throughput::Elements(MESSAGES as u64));
-    for count in [1, 1_000, 1_000_000] {
+    for count in [1, 1_000, MILLION] {
         let subjects: Vec<String> = (0..count).map(|n| format!("orders.region.{n}")).collect();
         group.bench_function(format!("subjects={count}/size=128"), |bencher| {
             bencher.iter_batched(
@@ -65,13 +67,13 @@ fn storing(criterion: &mut Criterion) {
 fn loading(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("load");
     let mut one = store(StreamConfig::default());
-    for _ in 0..1_000_000 {
+    for _ in 0..MILLION {
         put(&mut one, "orders", &[b'x'; 128]);
     }
     let mut at = 0;
     group.bench_function("by_sequence/messages=1000000", |bencher| {
         bencher.iter(|| {
-            at = at % 1_000_000 + 1;
+            at = at % MILLION as u64 + 1;
             black_box(one.load(StreamSequence::new(at)).expect("held"))
         });
     });
@@ -81,7 +83,7 @@ fn loading(criterion: &mut Criterion) {
         ("literal/every=100000", "foo.baz.0", 100_000),
     ] {
         let mut store = store(StreamConfig::default());
-        for n in 0..10_000_000 {
+        for n in 0..10 * MILLION {
             if n % every != 0 {
                 put(&mut store, "foo.bar", b"ok");
             } else if filter.ends_with('*') {
@@ -99,7 +101,7 @@ fn loading(criterion: &mut Criterion) {
                     start = message.sequence().next();
                     count += 1;
                 }
-                assert_eq!(count, 10_000_000 / every);
+                assert_eq!(count, 10 * MILLION / every);
             });
         });
     }

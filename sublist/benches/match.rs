@@ -148,7 +148,9 @@ fn miss(c: &mut Criterion) {
             b.iter(|| list.match_subject(black_box(turn.next().unwrap())));
         });
     };
-    for count in [100_000, 1_000_000] {
+    // Unoptimised builds only show that the bench runs.
+    let most = if cfg!(debug_assertions) { 1_000 } else { 1_000_000 };
+    for count in [most / 10, most] {
         let list = scattered_list(count, scattered);
         scattered_bench("literal", count, &list, &published(count, scattered));
         let list = scattered_list(count, wild);

@@ -11,7 +11,8 @@ use std::hint::black_box;
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
 use sublist::stree::{SubjectTree, lazy_intersect};
 
-const SUBJECTS: u64 = 1_000_000;
+/// Unoptimised builds only show that the bench runs, so they store less.
+const SUBJECTS: u64 = if cfg!(debug_assertions) { 50_000 } else { 1_000_000 };
 
 /// A multiplicative scramble: the same subjects in every run, in no order the tree could exploit.
 fn scrambled(n: u64) -> u64 {
