@@ -76,6 +76,7 @@ impl RandomSource for Zeros {
 
 fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> JetStream {
     let settings = Settings {
+        snapshot_sources: false,
         clustered: None,
         default_max_consumers: 0,
         tar_backups: false,
