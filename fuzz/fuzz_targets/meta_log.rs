@@ -11,14 +11,9 @@ fuzz_target!(|data: &[u8]| {
     if let Ok(op) = Op::decode(data) {
         assert_eq!(Op::decode(&op.encode()).as_ref(), Ok(&op));
         state.apply(op);
-        // The first round trip drops a `client` that has no fields left, so the second one is compared.
-        let restored = |snapshot: &[u8]| {
-            let mut again = Assignments::default();
-            again.restore(snapshot).expect("its own snapshot");
-            again.snapshot()
-        };
-        let first = restored(&state.snapshot());
-        assert_eq!(restored(&first), first);
+        let mut again = Assignments::default();
+        again.restore(&state.snapshot()).expect("its own snapshot");
+        assert_eq!(again.snapshot(), state.snapshot());
     }
     let before = state.clone();
     if state.restore(data).is_err() {

@@ -55,6 +55,14 @@ impl Requester {
         self.encode(Detail::Proposal)
     }
 
+    /// Adds the field `client` to an assignment, unless it would be empty.
+    fn add_to(&self, assignment: &mut Object, detail: Detail) {
+        let json = self.encode(detail);
+        if json != b"{}" {
+            assignment.raw("client", &json);
+        }
+    }
+
     fn encode(&self, detail: Detail) -> Vec<u8> {
         let mut object = Object::new();
         object
@@ -267,9 +275,7 @@ impl StreamAssignment {
 
     pub(super) fn write(&self, detail: Detail) -> Object {
         let mut object = Object::new();
-        if self.client != Requester::default() {
-            object.raw("client", &self.client.encode(detail));
-        }
+        self.client.add_to(&mut object, detail);
         object
             .field("created", &self.created)
             .raw("stream", &self.stream.json)
@@ -341,9 +347,7 @@ impl ConsumerAssignment {
 
     pub(super) fn write(&self, detail: Detail) -> Vec<u8> {
         let mut object = Object::new();
-        if self.client != Requester::default() {
-            object.raw("client", &self.client.encode(detail));
-        }
+        self.client.add_to(&mut object, detail);
         object
             .field("created", &self.created)
             .field("name", &self.name)

@@ -156,3 +156,15 @@ fn loads_count_streams_and_those_with_copies() {
     assert_eq!(counts(*b"cnrtt3eg"), Some((2, 1)));
     assert_eq!(counts(*b"S1Nunr6R"), Some((1, 1)));
 }
+
+#[test]
+fn a_snapshot_is_the_same_after_a_restore_when_it_keeps_nothing_of_the_client() {
+    let json = STREAM
+        .replace(r#""acc":"APP","#, "")
+        .replace(r#","cluster":"rec"},"created""#, r#"},"created""#);
+    let (mut state, mut again) = (Assignments::default(), Assignments::default());
+    state.apply(Op::AssignStream(StreamAssignment::decode(json.as_bytes()).expect("a stream")));
+    again.restore(&state.snapshot()).expect("a snapshot");
+    assert!(again.stream("", "REC").is_some());
+    assert_eq!(again.snapshot(), state.snapshot());
+}
