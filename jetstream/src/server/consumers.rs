@@ -217,38 +217,23 @@ impl JetStream {
         if stream.stream.config().retention == RetentionPolicy::WorkQueue {
             admission::check_partition(&config, self.consumer_configs(stream_id))?;
         }
-        self.change_consumer(id, config, now, out)
+        self.change_consumer(id, config, Consumer::update_config, now, out)
     }
 
-    /// Changes a consumer as it was decided.
+    /// Changes a consumer by `apply`: [`Consumer::update_config`] for a request, [`Consumer::follow_config`] for a
+    /// decision of the meta group.
     pub(super) fn change_consumer(
         &mut self,
         id: u64,
         config: ConsumerConfig,
+        apply: fn(&mut Consumer, &mut Turn<'_>, ConsumerConfig) -> Result<(), ApiError>,
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<(), ApiError> {
         let old = self.consumers.get(&id).map(|entry| entry.consumer.config().clone());
         let old = old.ok_or(ErrorKind::ConsumerDoesNotExist)?;
         let updated = self
-            .with_consumer(id, now, out, |entry, turn| entry.consumer.update_config(turn, config));
-        updated.unwrap_or(Ok(()))?;
-        self.refresh_consumer(id, &old, now, out);
-        Ok(())
-    }
-
-    /// Changes a consumer as the meta group has decided.
-    pub(super) fn follow_consumer(
-        &mut self,
-        id: u64,
-        config: ConsumerConfig,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> Result<(), ApiError> {
-        let old = self.consumers.get(&id).map(|entry| entry.consumer.config().clone());
-        let old = old.ok_or(ErrorKind::ConsumerDoesNotExist)?;
-        let updated = self
-            .with_consumer(id, now, out, |entry, turn| entry.consumer.follow_config(turn, config));
+            .with_consumer(id, now, out, |entry, turn| apply(&mut entry.consumer, turn, config));
         updated.unwrap_or(Ok(()))?;
         self.refresh_consumer(id, &old, now, out);
         Ok(())

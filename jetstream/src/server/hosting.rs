@@ -11,7 +11,7 @@ use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::{ConsumerConfig, StreamConfig};
 use crate::consumer::ConsumerStore;
-use crate::consumers::{AlwaysInterested, ConsumerInfo};
+use crate::consumers::{AlwaysInterested, Consumer, ConsumerInfo};
 use crate::disk::remove_dir_if_exists;
 use crate::error::{StoreError, StoreResult};
 use crate::headers;
@@ -178,7 +178,7 @@ impl JetStream {
     ) -> Result<u64, ApiError> {
         if let Some(id) = self.hosted_consumer(stream, name) {
             if self.consumers.get(&id).is_some_and(|entry| *entry.consumer.config() != config) {
-                self.follow_consumer(id, config, now, out)?;
+                self.change_consumer(id, config, Consumer::follow_config, now, out)?;
                 if self.consumers.get(&id).is_some_and(|entry| entry.consumer.is_replica()) {
                     self.store_replica_config(id, now, out);
                 }
