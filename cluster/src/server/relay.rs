@@ -30,7 +30,7 @@ const INTEREST_WAIT: (Time, Time) = (Time::from_millis(100), Time::from_millis(1
 struct Waiting {
     account: String,
     reply: Bytes,
-    /// It creates or updates a stream or consumer.
+    /// See [`creates`].
     creates: bool,
 }
 
@@ -84,9 +84,7 @@ impl Relay {
             return Bytes::new();
         }
         self.last += 1;
-        let verbs = ["STREAM.CREATE.", "STREAM.UPDATE.", "CONSUMER.CREATE.", "CONSUMER.DURABLE."];
-        let call = request.subject.strip_prefix(PREFIX.as_bytes()).unwrap_or_default();
-        let creates = verbs.iter().any(|verb| call.starts_with(verb.as_bytes()));
+        let creates = creates(&request.subject);
         let (account, reply) = (account.to_owned(), request.reply.clone());
         self.waiting.insert(self.last, Waiting { account, reply, creates });
         self.sent.push_back((now, self.last));
@@ -160,9 +158,25 @@ fn deliver(client: &Waiting, answer: &Incoming, out: &mut dyn Outside) {
     out.send(&client.account, ClientId::API, Outgoing { header: &answer.header, ..message });
 }
 
-/// A subject that the client may publish to as soon as it has this info of a stream or consumer.
+/// Whether a request makes a server subscribe: it creates or updates a stream or consumer, or starts a restore.
+fn creates(subject: &[u8]) -> bool {
+    let verbs = [
+        "STREAM.CREATE.",
+        "STREAM.UPDATE.",
+        "STREAM.RESTORE.",
+        "CONSUMER.CREATE.",
+        "CONSUMER.DURABLE.",
+    ];
+    let call = subject.strip_prefix(PREFIX.as_bytes()).unwrap_or_default();
+    verbs.iter().any(|verb| call.starts_with(verb.as_bytes()))
+}
+
+/// A subject that the client may publish to as soon as it has the answer to such a request.
 fn first_subject(info: &[u8]) -> Option<String> {
     let info: Value = serde_json::from_slice(info).ok()?;
+    if let Some(chunks) = info.get("deliver_subject").and_then(Value::as_str) {
+        return Some(chunks.to_owned());
+    }
     let config = info.get("config")?;
     if let Some(stream) = info.get("stream_name").and_then(Value::as_str) {
         let name =
@@ -173,4 +187,18 @@ fn first_subject(info: &[u8]) -> Option<String> {
     let subject = config.get("subjects")?.as_array()?.last()?.as_str()?;
     let literal = |token| if matches!(token, "*" | ">") { "_" } else { token };
     Some(subject.split('.').map(literal).collect::<Vec<_>>().join("."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use jetstream::api::responses::RestoreStarted;
+
+    #[test]
+    fn the_answer_to_a_restore_waits_for_interest_in_its_chunks() {
+        let chunks = "$JS.SNAPSHOT.RESTORE.S.x";
+        let answer = serde_json::to_vec(&RestoreStarted { deliver_subject: chunks.to_owned() });
+        assert!(creates(b"$JS.API.STREAM.RESTORE.S") && !creates(b"$JS.API.STREAM.INFO.S"));
+        assert_eq!(first_subject(&answer.expect("JSON")).as_deref(), Some(chunks));
+    }
 }
