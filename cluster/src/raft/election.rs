@@ -12,6 +12,10 @@ use super::quorum::{Outcome, Tally, Vote};
 use super::refused::Refused;
 use super::types::{HardState, Inbox, PeerId, Position, Term, VoteRequest, VoteResponse};
 
+/// A server outside the group campaigns once it has refused candidates for so many terms. One lost election does
+/// not show that the members need it.
+const REFUSED_TERMS: u64 = 2;
+
 /// The state of a candidate.
 pub(super) struct Candidate {
     votes: Tally,
@@ -117,14 +121,9 @@ impl Raft {
 
     /// Handles the election timeout.
     pub(super) fn campaign_if_allowed(&mut self, now: Time, effects: &mut Effects) {
-        // A member that is being removed may be the only one with the removal entry. Then no other member can be
-        // elected, and the removal completes only if this member leads once more. Its own vote does not count. The
-        // reference waits forever in this case.
-        let outside = !self.members.contains(self.id)
-            && !self.members.at(self.commit).peers.contains(&self.id);
         if self.observer || (self.applied < self.commit && !self.campaigns_unapplied) {
             self.election_due = now + self.parameters.campaign_retry;
-        } else if outside {
+        } else if !self.is_needed_as_candidate() {
             self.become_follower(now, effects);
             self.election_due = now + self.parameters.election_timeout.0;
         } else {
@@ -132,8 +131,24 @@ impl Raft {
         }
     }
 
+    /// Whether this server is a member, or the group may not get a leader without it. A server outside the group
+    /// does not count its own vote, and hands over as soon as it has committed an entry.
+    fn is_needed_as_candidate(&self) -> bool {
+        // A member that is being removed may be the only one with the removal entry. Then no other member can be
+        // elected, and the removal completes only if this member leads once more. The reference waits forever.
+        let is_member =
+            self.members.contains(self.id) || self.members.at(self.commit).peers.contains(&self.id);
+        // The commit index is forgotten in a restart, so the server may not know that others still count on it. And
+        // a damaged member votes for nobody whose log is worse than that of any server it has heard from.
+        let blocks_elections = self
+            .refusing_since
+            .is_some_and(|since| self.hard_state.term.0 >= since.0 + REFUSED_TERMS);
+        is_member || blocks_elections
+    }
+
     fn start_campaign(&mut self, now: Time, effects: &mut Effects) {
         self.become_follower(now, effects);
+        self.refusing_since = None;
         self.overrun = false;
         self.role = Role::Candidate(Candidate { votes: Tally::default(), repeat_due: Time::MAX });
         self.election_due = now + self.random.between(self.parameters.election_timeout);
@@ -155,7 +170,6 @@ impl Raft {
             && candidate.repeat_due == Time::MAX
         {
             candidate.repeat_due = now;
-            // A member that restarted while it joined must not be elected by another one that joins.
             let is_empty = self.recovery.is_some() || self.votes_empty();
             let own = if is_empty { Vote::Empty } else { Vote::Full };
             self.request_votes(now, effects);
@@ -185,7 +199,12 @@ impl Raft {
     /// Whether this member marks its votes as empty, because its log may lack confirmed entries.
     fn votes_empty(&self) -> bool {
         let damaged = self.recovery.is_some() && self.guards(Safeguard::DamagedVotesAreEmpty);
-        damaged || (self.log.last() == Position::START && !self.initializing)
+        damaged || self.missed_the_beginning()
+    }
+
+    /// Whether the log is empty although the group may have entries.
+    fn missed_the_beginning(&self) -> bool {
+        self.log.last() == Position::START && !self.initializing
     }
 
     pub(super) fn on_vote_request(
@@ -222,6 +241,7 @@ impl Raft {
         }
         if request.term == self.hard_state.term && vote.is_none() {
             // This member's log is more up to date. Unless it campaigns, candidates with worse logs keep trying.
+            self.refusing_since.get_or_insert(request.term);
             self.campaign(now);
         }
         let response = refuse(self.hard_state.term, self.id, self.votes_empty());
@@ -243,8 +263,9 @@ impl Raft {
         if response.term == self.hard_state.term && response.voter != self.id {
             let vote = match (response.granted, response.empty) {
                 (false, _) => Vote::Refused,
-                (true, true) => Vote::Empty,
-                (true, false) => Vote::Full,
+                (true, false) if !self.missed_the_beginning() => Vote::Full,
+                // New members vote for an empty log. They must not elect one that restarted while it joined.
+                (true, _) => Vote::Empty,
             };
             self.count(response.voter, vote, now, effects);
         }

@@ -56,6 +56,8 @@ pub struct Raft {
     pub(super) observer: bool,
     /// Until it knows a leader, this member campaigns even if it has not applied all that is committed.
     pub(super) campaigns_unapplied: bool,
+    /// The first term since the last leader in which this member refused a candidate for its worse log.
+    pub(super) refusing_since: Option<Term>,
     /// The member is an observer only until its log has an entry.
     joining: bool,
     /// The member is new, so its empty log is not a sign of loss and its votes count fully.
@@ -110,6 +112,7 @@ impl Raft {
             Condition::Damaged(damage) => Some(damage),
         };
         let base = recovered.peers.clone();
+        let is_empty = recovered.log.last() == Position::START;
         let mut raft = Raft {
             id: config.id,
             group: config.group,
@@ -125,11 +128,11 @@ impl Raft {
             applied: recovered.snapshot.index,
             role: Role::Follower(Follower::default()),
             election_due: Time::ZERO,
-            observer: config.joining,
+            observer: config.joining && is_empty,
             campaigns_unapplied: false,
-            joining: config.joining,
-            initializing: (config.initializing || config.joining)
-                && recovered.log.last() == Position::START,
+            refusing_since: None,
+            joining: config.joining && is_empty,
+            initializing: config.initializing && is_empty,
             transfer: false,
             waiting_candidate: None,
             recovery: damage
@@ -147,7 +150,7 @@ impl Raft {
         }
         effects.events.push(Event::Subscribe(raft.vote_inbox.clone()));
         effects.events.push(Event::Subscribe(raft.append_inbox.clone()));
-        if raft.log.last() == Position::START && raft.hard_state == HardState::default() {
+        if is_empty && raft.hard_state == HardState::default() {
             raft.log.write(LogWrite::Peers(recovered.peers.clone()), effects);
         }
         if raft.recovery.is_some() {

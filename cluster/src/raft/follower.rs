@@ -213,6 +213,7 @@ impl Raft {
             follower.stop_catch_up(effects);
             *follower = Follower::default();
             self.campaigns_unapplied = false;
+            self.refusing_since = None;
             effects.events.push(Event::Leader(Some(id)));
         }
         follower.leader = Some(KnownLeader { id, reply: reply.clone(), heard: now });

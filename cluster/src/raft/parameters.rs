@@ -17,7 +17,7 @@ pub struct Config {
     /// The members as the meta layer has assigned them, those on their way out included. Unknown,
     /// and empty, in `_meta_`. See [`Raft::assign`](super::Raft::assign).
     pub assigned: Vec<PeerId>,
-    /// The group is being created: an empty log is no sign of a loss.
+    /// This member starts for the first time: its empty log is no sign of a loss.
     pub initializing: bool,
     /// The group exists already and this member is to join it: it does not campaign before it has
     /// something in its log.

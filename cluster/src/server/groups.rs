@@ -211,7 +211,7 @@ impl Groups {
         let Some(group) = self.groups.get(&id) else { return };
         let (mut config, mut options) = (*group.origin).clone();
         config.seed = config.seed.wrapping_add(1);
-        (config.initializing, config.joining, options.was_member) = (false, false, true);
+        (config.initializing, options.was_member) = (false, true);
         if config.managed {
             config.assigned.clone_from(&group.raft.members().peers);
         }

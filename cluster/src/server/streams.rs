@@ -72,8 +72,11 @@ impl Cluster {
         config.parameters = self.settings.raft.clone();
         config.assigned.clone_from(&group.peers);
         config.initializing = !self.meta.is_starting;
-        config.joining =
-            group.scale_up && !self.meta.is_starting && group.preferred != Some(self.own);
+        // The preferred peer may have the only copy of the data in its store, and an empty log like everybody else.
+        // After a restart the assignment may be old: wait for that peer only if it still belongs to the group.
+        let can_wait =
+            !self.meta.is_starting || group.preferred.is_some_and(|peer| group.has(peer));
+        config.joining = group.scale_up && group.preferred != Some(self.own) && can_wait;
         self.groups.open(id, config, Opening::new(id, options, turn.now));
         id
     }

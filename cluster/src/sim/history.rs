@@ -43,6 +43,11 @@ impl History {
         self.confirmed
     }
 
+    /// The highest index that any member has ever applied.
+    pub(super) fn last_applied(&self) -> Option<u64> {
+        self.applied.last_key_value().map(|(index, _)| *index)
+    }
+
     pub(super) fn apply(&mut self, position: Position, content: u64) -> Result<(), String> {
         let first = *self.applied.entry(position.index.0).or_insert((position, content));
         if first == (position, content) {

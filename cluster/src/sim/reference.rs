@@ -105,7 +105,7 @@ impl Reference {
             catch_up: None,
             election_due: now + timeout,
             transfer: false,
-            new: config.initializing,
+            new: config.initializing && !config.joining,
             vote_inbox,
             append_inbox,
         }

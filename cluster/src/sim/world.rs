@@ -210,7 +210,8 @@ impl World {
         self.history.check(longest)
     }
 
-    /// Whether every wanted server is a member, sound, and has applied what the others have.
+    /// Whether every wanted server is a member, sound, and has applied what the others have, and all that was
+    /// applied before is applied again: a restart forgets the commit index.
     fn settled(&self) -> bool {
         let running = |at: &usize| self.servers[*at].running.as_ref();
         let applied = self.wanted.iter().map(|at| running(at).map(|it| it.applied.0));
@@ -219,10 +220,11 @@ impl World {
                 !it.raft.damaged() && it.raft.leader().is_some() && it.raft.current(self.local(*at))
             })
         };
-        let least = applied.clone().min().flatten();
+        let (least, most) = (applied.clone().min().flatten(), applied.max().flatten());
         self.members_are_wanted()
             && self.wanted.iter().all(sound)
-            && least.is_some_and(|least| applied.max().flatten() <= Some(least + 20))
+            && least.is_some_and(|least| most <= Some(least + 20))
+            && most >= self.history.last_applied()
     }
 
     /// The current and former members that the meta layer knows of.
@@ -380,8 +382,8 @@ impl World {
         config.without = self.options.without;
         let fresh = !server.was_member;
         let first = self.members.0 == Index(0);
-        config.initializing = self.managed && fresh && first;
         config.joining = fresh && !first;
+        config.initializing = config.joining || (self.managed && fresh);
         let mut peers = self.members.1.clone();
         if !self.managed {
             // A new group expects its members; a server that comes later knows how many there are.

@@ -95,7 +95,7 @@ impl Group {
         self.start_from(at, recovered, None, configure);
     }
 
-    fn start_from(
+    pub(super) fn start_from(
         &mut self,
         at: usize,
         recovered: &Recovered,

@@ -328,6 +328,40 @@ fn who_joins_a_group_campaigns_only_with_something_in_its_log() {
 }
 
 #[test]
+fn a_member_that_restarts_while_it_joins_still_waits_unless_it_has_entries() {
+    let restart = |group: &mut Group| {
+        group.stop(0);
+        let (recovered, _) = group.members[0].disk.open(peers(3), true, group.now);
+        group.start_from(0, &recovered, None, |config| config.joining = true);
+        group.run(Duration::from_secs(60));
+        group.raft(0).state()
+    };
+    let mut group = member();
+    assert_eq!(restart(&mut group), State::Follower);
+    hear(&mut group, entry(B, 1, (0, 0), normal()), None);
+    assert_eq!(restart(&mut group), State::Candidate);
+}
+
+/// Seeds 80588 and 94214 of the simulator: the members could elect nobody without this server's vote.
+#[test]
+fn a_server_outside_the_group_campaigns_when_its_better_log_blocks_elections() {
+    let mut group = Group::of(true);
+    let others = PeerState::expecting(2, &[id(B), id(C)]);
+    group.add(0, &Recovered::nothing(others, false), |_| {});
+    hear(&mut group, entry(B, 1, (0, 0), normal()), None);
+    let refuse = |group: &mut Group, term| {
+        assert!(!ask_for_vote(group, C, term, (0, 0)).granted);
+        group.run(Duration::from_secs(1));
+        group.raft(0).state()
+    };
+    assert_eq!([2, 3].map(|term| refuse(&mut group, term)), [State::Follower; 2]);
+    // The members have managed without it.
+    hear(&mut group, heartbeat(B, 4, (1, 1), 0), None);
+    assert_eq!([5, 6].map(|term| refuse(&mut group, term)), [State::Follower; 2]);
+    assert_eq!(refuse(&mut group, 7), State::Candidate);
+}
+
+#[test]
 fn nobody_campaigns_before_all_that_is_committed_is_applied() {
     let mut group = member();
     hear(&mut group, heartbeat(B, 1, (1, 9), 9), None);

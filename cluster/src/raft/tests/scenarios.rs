@@ -23,7 +23,9 @@ fn join(group: &mut Group, assigned: &[usize]) -> usize {
     let at = group.members.len();
     let known: Vec<PeerId> = assigned.iter().map(|at| id(*at)).chain([id(at)]).collect();
     let members = PeerState::expecting(known.len() as u32, &known);
-    group.add(at, &Recovered::nothing(members, false), |config| config.joining = true);
+    group.add(at, &Recovered::nothing(members, false), |config| {
+        (config.initializing, config.joining) = (true, true);
+    });
     at
 }
 
@@ -329,6 +331,21 @@ fn a_cut_off_leader_of_two_can_remove_the_other_one() {
         group.raft(follower).members().cluster_size == 1
     });
     assert_ne!(group.raft(follower).state(), State::Leader);
+}
+
+#[test]
+fn new_members_do_not_elect_one_that_restarted_while_it_joined() {
+    let mut group = Group::new(1);
+    group.propose(0, "a");
+    group.cut.insert(0);
+    for at in 1..5 {
+        group.add(at, &Recovered::nothing(peers(5), false), |config| {
+            (config.initializing, config.joining) = (true, true);
+        });
+    }
+    group.restart(1);
+    group.run(60 * SECOND);
+    assert_eq!(group.raft(1).state(), State::Candidate);
 }
 
 #[test]
