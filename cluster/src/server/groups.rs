@@ -178,7 +178,10 @@ impl Groups {
         let unapplied = match earlier {
             // The owner keeps its state, and gets the entries behind it.
             Some(earlier) => {
-                raft.set_observer(earlier.raft.is_observer(), now);
+                // A member that still joins is an observer already, and must stop being one by itself.
+                if raft.is_observer() != earlier.raft.is_observer() {
+                    raft.set_observer(earlier.raft.is_observer(), now);
+                }
                 out.log(Level::Info, &format!("RAFT [{name}] has opened its log again"));
                 Unapplied::after(earlier.unapplied.handed_over())
             }

@@ -44,7 +44,7 @@ fn nothing_confirmed_is_lost_and_groups_recover() {
         }
     }
     println!("{steps} steps: {coverage:?}");
-    failures.iter().take(3).for_each(|failure| println!("{failure}"));
+    failures.iter().for_each(|failure| println!("{failure}"));
     assert!(failures.is_empty(), "{} seeds failed", failures.len());
     if std::env::var("RAFT_SEEDS").is_err() {
         assert_eq!(coverage.missing(), []);

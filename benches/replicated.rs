@@ -1,0 +1,289 @@
+//! Streams with three replicas on three servers of one machine: publishing, consuming, a thousand streams, and how
+//! long publishers wait when a leader goes.
+//!
+//! CPU is that of all three servers. `NATS_SERVER_BIN` measures another server of the same protocol, `BENCH_SYNC`
+//! sets its `sync_interval`. Arguments select scenarios by a part of their name; `--test` runs each of them briefly.
+
+mod support;
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use support::{Client, Fallible, Server, free_address, stream};
+use tempfile::TempDir;
+
+const PAYLOAD_BYTES: usize = 128;
+/// How long anything may take before the bench gives up.
+const PATIENCE: Duration = Duration::from_secs(180);
+
+struct Cluster {
+    servers: Vec<Server>,
+    places: Vec<Place>,
+}
+
+/// What a server keeps over a restart.
+struct Place {
+    dir: TempDir,
+    clients: SocketAddr,
+    routes: SocketAddr,
+    monitoring: SocketAddr,
+}
+
+impl Cluster {
+    fn start() -> Fallible<Cluster> {
+        let place = |_| {
+            let (clients, routes, monitoring) = (free_address()?, free_address()?, free_address()?);
+            Ok(Place { dir: tempfile::tempdir()?, clients, routes, monitoring })
+        };
+        let places = (0..3).map(place).collect::<Fallible<_>>()?;
+        let mut cluster = Cluster { servers: Vec::new(), places };
+        cluster.start_all()?;
+        // Placement needs the statistics of all three, which come after the election.
+        let mut client = cluster.client(0)?;
+        client.stream.set_read_timeout(Some(Duration::from_secs(2)))?;
+        until("a first stream", || client.requests(1, [replicated("S")].into_iter()).is_ok())?;
+        Ok(cluster)
+    }
+
+    fn start_all(&mut self) -> Fallible<()> {
+        let cluster = &*self;
+        self.servers = thread::scope(|scope| {
+            let starts = [0, 1, 2].map(|at| scope.spawn(move || cluster.start_server(at)));
+            starts
+                .into_iter()
+                .map(|start| start.join().map_err(|_| "no start")?)
+                .collect::<Fallible<_>>()
+        })?;
+        self.wait_until_healthy()
+    }
+
+    fn start_server(&self, at: usize) -> Fallible<Server> {
+        let Place { dir, clients, routes, monitoring } = &self.places[at];
+        let urls: Vec<_> = self.places.iter().map(|to| format!("nats://{}", to.routes)).collect();
+        let config = format!(
+            "server_name: n{at}\nhttp: \"{monitoring}\"\n\
+             cluster {{ name: C, listen: \"{routes}\", routes: {urls:?} }}\n"
+        );
+        Server::start_with(dir.path(), *clients, &config)
+    }
+
+    fn wait_until_healthy(&self) -> Fallible<()> {
+        let is_healthy = |place: &Place| -> Fallible<bool> {
+            let mut socket = TcpStream::connect(place.monitoring)?;
+            socket.write_all(b"GET /healthz HTTP/1.0\r\n\r\n")?;
+            let mut status = [0; 12];
+            socket.read_exact(&mut status)?;
+            Ok(status.ends_with(b"200"))
+        };
+        until("health", || self.places.iter().all(|place| is_healthy(place).unwrap_or(false)))
+    }
+
+    fn client(&self, at: usize) -> Fallible<Client> {
+        let mut client = Client::open(self.places[at].clients, "SUB inbox 1\r\n")?;
+        client.flush()?;
+        Ok(client)
+    }
+
+    fn cpu(&self) -> f64 {
+        self.servers.iter().map(Server::cpu).sum()
+    }
+
+    /// The server that leads the stream `S`.
+    fn leader(&self) -> Fallible<usize> {
+        let mut client = self.client(0)?;
+        client.stream.write_all(b"PUB $JS.API.STREAM.INFO.S inbox 0\r\n\r\n")?;
+        let info: Value = serde_json::from_slice(&client.message()?.payload)?;
+        let name = info["cluster"]["leader"].as_str().and_then(|name| name.strip_prefix('n'));
+        Ok(name.ok_or("the stream has no leader")?.parse()?)
+    }
+
+    /// Runs `work`, and describes its rate and the CPU time of one of its `count` messages.
+    fn measure(&self, count: usize, work: impl FnOnce() -> Fallible<()>) -> Fallible<String> {
+        let (cpu, began) = (self.cpu(), Instant::now());
+        work()?;
+        let rate = count as f64 / began.elapsed().as_secs_f64();
+        let micros = (self.cpu() - cpu) * 1e6 / count as f64;
+        Ok(format!("{rate:.0} a second, {micros:.2} µs of CPU a message"))
+    }
+}
+
+fn until(what: &str, mut holds: impl FnMut() -> bool) -> Fallible<()> {
+    let began = Instant::now();
+    while !holds() {
+        if began.elapsed() > PATIENCE {
+            return Err(format!("gave up waiting for {what}").into());
+        }
+        thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
+}
+
+fn replicated(name: &str) -> (String, String) {
+    stream(name, "file", r#","num_replicas":3"#)
+}
+
+fn consumer(stream: &str, config: &str) -> (String, String) {
+    let body = format!(r#"{{"stream_name":"{stream}","config":{{"name":"c",{config}}}}}"#);
+    (format!("$JS.API.CONSUMER.CREATE.{stream}.c"), body)
+}
+
+fn durable(stream: &str) -> (String, String) {
+    consumer(stream, r#""durable_name":"c","ack_policy":"explicit","max_ack_pending":-1"#)
+}
+
+fn message(stream: &str) -> (String, String) {
+    (format!("{stream}.x"), "x".repeat(PAYLOAD_BYTES))
+}
+
+/// Publishes to `streams` streams in turn, with `window` messages in flight.
+fn publish(streams: usize, window: usize, count: usize) -> Fallible<String> {
+    let cluster = Cluster::start()?;
+    let mut client = cluster.client(cluster.leader()?)?;
+    let name = |number: usize| match number % streams {
+        0 => "S".to_owned(),
+        number => format!("S{number}"),
+    };
+    client.requests(64, (1..streams).map(|number| replicated(&name(number))))?;
+    cluster.measure(count, || client.requests(window, (0..count).map(|at| message(&name(at)))))
+}
+
+/// The median time of a publish that is alone, sent to the leader.
+fn lone_publish(cluster: &Cluster, count: usize) -> Fallible<Duration> {
+    let mut client = cluster.client(cluster.leader()?)?;
+    let mut times = Vec::with_capacity(count);
+    for _ in 0..count {
+        let sent = Instant::now();
+        client.requests(1, [message("S")].into_iter())?;
+        times.push(sent.elapsed());
+    }
+    times.sort_unstable();
+    Ok(times[count / 2])
+}
+
+fn filled(count: usize) -> Fallible<(Cluster, Client)> {
+    let cluster = Cluster::start()?;
+    let mut client = cluster.client(0)?;
+    client.requests(1024, (0..count).map(|_| message("S")))?;
+    Ok((cluster, client))
+}
+
+/// Pulls batches from a replicated consumer, and acknowledges each message.
+fn fetch(batches: usize) -> Fallible<String> {
+    const BATCH: usize = 500;
+    let (cluster, mut client) = filled(batches * BATCH)?;
+    client.requests(1, [durable("S")].into_iter())?;
+    let next = format!("PUB $JS.API.CONSUMER.MSG.NEXT.S.c inbox 3\r\n{BATCH}\r\n");
+    cluster.measure(batches * BATCH, || {
+        for _ in 0..batches {
+            client.stream.write_all(next.as_bytes())?;
+            client.acknowledge(BATCH)?;
+        }
+        client.flush()
+    })
+}
+
+/// Reads the stream as the ordered consumers of the clients do.
+fn ordered(count: usize) -> Fallible<String> {
+    let (cluster, mut client) = filled(count)?;
+    let mut reader = Client::open(cluster.places[0].clients, "SUB out 1\r\n")?;
+    let config =
+        r#""ack_policy":"none","deliver_subject":"out","num_replicas":1,"mem_storage":true"#;
+    cluster.measure(count, || {
+        client.requests(1, [consumer("S", config)].into_iter())?;
+        (0..count).try_for_each(|_| reader.message().map(drop))
+    })
+}
+
+/// Creates streams with a consumer each, lets them idle, publishes beside them, and restarts all servers.
+fn many_streams(count: usize, idle: Duration, publishes: usize) -> Fallible<String> {
+    let mut cluster = Cluster::start()?;
+    let alone = lone_publish(&cluster, publishes)?;
+    let (mut client, began) = (cluster.client(0)?, Instant::now());
+    client.requests(64, (0..count).map(|number| replicated(&format!("S{number}"))))?;
+    client.requests(64, (0..count).map(|number| durable(&format!("S{number}"))))?;
+    let created = began.elapsed();
+    cluster.wait_until_healthy()?;
+    thread::sleep(idle);
+    let cpu = cluster.cpu();
+    thread::sleep(idle);
+    let percent = (cluster.cpu() - cpu) / idle.as_secs_f64() * 100.0;
+    let beside = lone_publish(&cluster, publishes)?;
+    let resident = cluster.servers.iter().map(Server::resident).sum::<u64>() / 1024;
+    cluster.servers.iter().try_for_each(|server| server.signal("TERM"))?;
+    cluster.servers.drain(..).try_for_each(Server::stop)?;
+    let began = Instant::now();
+    cluster.start_all()?;
+    Ok(format!(
+        "created in {created:.1?}; idle {percent:.1} % of a processor, {resident} MiB; a publish {beside:.0?} \
+         ({alone:.0?} without them); healthy {:.1?} after a restart",
+        began.elapsed()
+    ))
+}
+
+/// The longest time without an acknowledgement after a signal to the stream's leader, for a publisher on another
+/// server that tries again every 20 ms.
+fn leader_goes(signal: &str, rounds: usize) -> Fallible<String> {
+    let mut cluster = Cluster::start()?;
+    let mut waits = Vec::new();
+    for _ in 0..rounds {
+        let leader = cluster.leader()?;
+        let mut client = cluster.client((leader + 1) % 3)?;
+        client.requests(1, [message("S")].into_iter())?;
+        client.stream.set_read_timeout(Some(Duration::from_millis(20)))?;
+        let (began, mut longest) = (Instant::now(), Duration::ZERO);
+        let mut acknowledged = began;
+        cluster.servers[leader].signal(signal)?;
+        // The old leader may still acknowledge some: go on for a while after each wait.
+        while acknowledged < began + longest + Duration::from_millis(500) {
+            if client.requests(1, [message("S")].into_iter()).is_ok() {
+                longest = longest.max(acknowledged.elapsed());
+                acknowledged = Instant::now();
+            } else if began.elapsed() > PATIENCE {
+                return Err("the stream takes no messages".into());
+            }
+            thread::sleep(Duration::from_millis(2));
+        }
+        waits.push(longest);
+        drop(cluster.servers.remove(leader));
+        cluster.servers.insert(leader, cluster.start_server(leader)?);
+        cluster.wait_until_healthy()?;
+    }
+    waits.sort_unstable();
+    Ok(format!(
+        "publishers wait {:.0?} (median), {:.0?} at most",
+        waits[rounds / 2],
+        waits[rounds - 1]
+    ))
+}
+
+fn main() -> Fallible<()> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let brief = arguments.iter().any(|argument| argument == "--test");
+    let parts: Vec<&String> = arguments.iter().filter(|a| !a.starts_with("--")).collect();
+    let run = |name: &str, bench: &dyn Fn() -> Fallible<String>| -> Fallible<()> {
+        if parts.is_empty() || parts.iter().any(|part| name.contains(part.as_str())) {
+            println!("{name:<24} {}", bench()?);
+        }
+        Ok(())
+    };
+    let share = |count: usize| if brief { count.div_ceil(500) } else { count };
+    run("publish/inflight=1024", &|| publish(1, 1024, share(300_000)))?;
+    if !brief {
+        run("publish/streams=8", &|| publish(8, 1024, 300_000))?;
+        run("publish/streams=1000", &|| publish(1000, 1000, 50_000))?;
+        run("publish/alone", &|| Ok(format!("{:.0?}", lone_publish(&Cluster::start()?, 2000)?)))?;
+    }
+    run("fetch", &|| fetch(share(400)))?;
+    run("ordered", &|| ordered(share(400_000)))?;
+    let idle = Duration::from_millis(share(5000) as u64);
+    run("many_streams", &|| many_streams(share(1000), idle, share(1000)))?;
+    run("leader/stop", &|| leader_goes("TERM", share(7)))?;
+    if !brief {
+        run("leader/lame_duck", &|| leader_goes("USR2", 7))?;
+        run("leader/kill", &|| leader_goes("KILL", 7))?;
+    }
+    Ok(())
+}

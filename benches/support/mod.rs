@@ -1,0 +1,214 @@
+//! A server process and a small blocking client, for the benches of JetStream.
+
+#![allow(dead_code, reason = "each bench uses a part")]
+
+use std::fmt::Write as _;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+pub type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+/// The port is free when it is chosen; a server that loses it to another process does not listen.
+pub fn free_address() -> Fallible<SocketAddr> {
+    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
+}
+
+pub struct Server {
+    child: Child,
+    pub address: SocketAddr,
+    /// How long it took to be ready.
+    pub start: Duration,
+}
+
+impl Server {
+    /// A single server with JetStream.
+    pub fn start(dir: &Path) -> Fallible<Server> {
+        Server::start_with(dir, free_address()?, "")
+    }
+
+    /// A server with JetStream and more configuration. Returns when it listens.
+    pub fn start_with(dir: &Path, address: SocketAddr, config: &str) -> Fallible<Server> {
+        let binary = std::env::var("NATS_SERVER_BIN")
+            .unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-server").to_owned());
+        let sync = std::env::var("BENCH_SYNC").map(|sync| format!("sync_interval: {sync:?}"));
+        let store = format!("store_dir: {dir:?}, {}", sync.unwrap_or_default());
+        let file = dir.join("server.conf");
+        std::fs::write(&file, format!("listen: \"{address}\"\njetstream {{ {store} }}\n{config}"))?;
+        let began = Instant::now();
+        let child = Command::new(binary)
+            .arg("-c")
+            .arg(file)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()?;
+        let mut server = Server { child, address, start: Duration::ZERO };
+        while TcpStream::connect(address).is_err() {
+            if began.elapsed() > Duration::from_secs(600) {
+                return Err("the server does not listen".into());
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        server.start = began.elapsed();
+        Ok(server)
+    }
+
+    /// Processor seconds used.
+    pub fn cpu(&self) -> f64 {
+        let path = format!("/proc/{}/stat", self.child.id());
+        let stat = std::fs::read_to_string(path).unwrap_or_default();
+        let fields: Vec<&str> =
+            stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace().collect();
+        let ticks = |n: usize| fields.get(n).and_then(|v| v.parse::<f64>().ok()).unwrap_or(0.0);
+        (ticks(11) + ticks(12)) / 100.0
+    }
+
+    /// Resident KiB.
+    pub fn resident(&self) -> u64 {
+        let path = format!("/proc/{}/status", self.child.id());
+        let status = std::fs::read_to_string(path).unwrap_or_default();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        line.and_then(|v| v.split_ascii_whitespace().next()?.parse().ok()).unwrap_or(0)
+    }
+
+    /// Sends a signal, named as `kill` names it.
+    pub fn signal(&self, name: &str) -> Fallible<()> {
+        Command::new("kill").args([format!("-{name}"), self.child.id().to_string()]).status()?;
+        Ok(())
+    }
+
+    pub fn stop(mut self) -> Fallible<()> {
+        self.signal("TERM")?;
+        self.child.wait()?;
+        Ok(())
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        // The process may have ended by itself; then there is nothing to stop.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// A message without its header.
+pub struct Message {
+    pub reply: String,
+    pub payload: Vec<u8>,
+}
+
+pub struct Client {
+    pub stream: TcpStream,
+    reader: BufReader<TcpStream>,
+}
+
+impl Client {
+    pub fn open(address: SocketAddr, subscriptions: &str) -> Fallible<Client> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(Duration::from_secs(120)))?;
+        let reader = BufReader::with_capacity(1 << 20, stream.try_clone()?);
+        let mut client = Client { stream, reader };
+        let options = r#"{"verbose":false,"headers":true,"no_responders":true}"#;
+        write!(client.stream, "CONNECT {options}\r\n{subscriptions}PING\r\n")?;
+        while client.line()? != "PONG" {}
+        Ok(client)
+    }
+
+    pub fn line(&mut self) -> Fallible<String> {
+        let mut line = String::new();
+        if self.reader.read_line(&mut line)? == 0 {
+            return Err("closed".into());
+        }
+        Ok(line.trim_end().to_owned())
+    }
+
+    pub fn message(&mut self) -> Fallible<Message> {
+        loop {
+            let line = self.line()?;
+            if line == "PING" {
+                self.stream.write_all(b"PONG\r\n")?;
+            }
+            let mut fields: Vec<&str> = line.split(' ').collect();
+            let has_header = fields[0] == "HMSG";
+            if fields[0] != "MSG" && !has_header {
+                continue;
+            }
+            let size: usize = fields.pop().unwrap_or_default().parse()?;
+            let header = if has_header { fields.pop().unwrap_or_default().parse()? } else { 0 };
+            let reply = fields.get(3).copied().unwrap_or_default().to_owned();
+            let mut payload = vec![0; size + 2];
+            self.reader.read_exact(&mut payload)?;
+            return Ok(Message { reply, payload: payload.split_off(header) });
+        }
+    }
+
+    /// Sends requests, so many at a time, and wants no errors.
+    pub fn requests(
+        &mut self,
+        window: usize,
+        requests: impl Iterator<Item = (String, String)>,
+    ) -> Fallible<()> {
+        let (mut waiting, mut batch) = (0, String::new());
+        for (subject, body) in requests {
+            write!(batch, "PUB {subject} inbox {}\r\n{body}\r\n", body.len())?;
+            waiting += 1;
+            if waiting == window {
+                self.stream.write_all(batch.as_bytes())?;
+                batch.clear();
+                while waiting > window / 2 {
+                    self.answer()?;
+                    waiting -= 1;
+                }
+            }
+        }
+        self.stream.write_all(batch.as_bytes())?;
+        for _ in 0..waiting {
+            self.answer()?;
+        }
+        Ok(())
+    }
+
+    /// Takes so many messages and acknowledges each.
+    pub fn acknowledge(&mut self, messages: usize) -> Fallible<()> {
+        let mut acks = String::new();
+        for _ in 0..messages {
+            write!(acks, "PUB {} 4\r\n+ACK\r\n", self.message()?.reply)?;
+            if self.reader.buffer().is_empty() {
+                self.stream.write_all(acks.as_bytes())?;
+                acks.clear();
+            }
+        }
+        self.stream.write_all(acks.as_bytes())?;
+        Ok(())
+    }
+
+    /// Returns when the server has read everything that was sent.
+    pub fn flush(&mut self) -> Fallible<()> {
+        self.stream.write_all(b"PING\r\n")?;
+        while self.line()? != "PONG" {}
+        Ok(())
+    }
+
+    pub fn answer(&mut self) -> Fallible<()> {
+        let answer = String::from_utf8(self.message()?.payload)?;
+        // An answer without a payload is a status: no responders.
+        if answer.trim().is_empty() || answer.contains("\"error\"") {
+            Err(answer.into())
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// The request that creates a stream. `config` is empty or begins with a comma.
+pub fn stream(name: &str, storage: &str, config: &str) -> (String, String) {
+    let subjects = format!(r#""name":"{name}","subjects":["{name}.>"]"#);
+    let body = format!(r#"{{{subjects},"storage":"{storage}"{config}}}"#);
+    (format!("$JS.API.STREAM.CREATE.{name}"), body)
+}
