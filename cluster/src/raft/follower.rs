@@ -12,6 +12,7 @@ use super::effects::{Effects, Event, Notice, Outgoing, Time};
 use super::engine::{Raft, Role, inbox};
 use super::members::peer_of;
 use super::parameters::{Parameters, Safeguard};
+use super::recovery::AS_FOLLOWER;
 use super::types::{
     AppendEntry, EntryKind, Inbox, Index, PeerId, PeerState, Position, Record, Snapshot, Term,
 };
@@ -158,7 +159,8 @@ impl Raft {
             // Also the answer to a damaged member's inquiry.
             if let Some(to) = reply.filter(|_| !caught_up) {
                 let response = decline(self.seen(), self.id);
-                let reply = None;
+                let follows = term == Term(0) && matches!(self.role, Role::Follower(_));
+                let reply = follows.then_some(AS_FOLLOWER);
                 effects.messages.push(Outgoing::AppendEntryResponse { to, response, reply });
             }
             return;

@@ -11,6 +11,7 @@ use super::effects::{Effects, Event, Notice, Outgoing, Time};
 use super::engine::{Raft, Role};
 use super::parameters::Safeguard;
 use super::quorum::common_to;
+use super::recovery::AS_FOLLOWER;
 use super::refused::Refused;
 use super::types::{
     AppendEntry, AppendEntryResponse, Entry, EntryKind, Found, Inbox, Index, LogRead,
@@ -292,8 +293,10 @@ impl Raft {
         if !self.plausible(position.term, effects) {
             return;
         }
+        let as_follower = reply == Some(AS_FOLLOWER);
+        let reply = reply.filter(|_| !as_follower);
         if !success && reply.is_none() {
-            self.heard(peer, position, now, effects);
+            self.heard(peer, position, as_follower, now, effects);
             if position.term > self.hard_state.term {
                 return self.adopt_term(position.term, now, effects);
             }

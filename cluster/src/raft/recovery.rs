@@ -7,10 +7,12 @@
 //!
 //! - The entry comes from a leader whose term began after the damage. That leader has all committed entries.
 //! - The leader of the old term has answered an *inquiry* sent after the damage, and the log has reached the index
-//!   in that answer. The leader already had everything that the member had confirmed.
+//!   in that answer. The leader already had everything that the member had confirmed, provided that it still led
+//!   when it answered: a leader sends entries before it syncs them, so after a restart it may lack them.
 //!
 //! An inquiry is a heartbeat in term 0 without a leader. Every member, Go servers included, rejects it with its own
-//! term and last index.
+//! term and last index. A follower of ours adds the reply subject [`AS_FOLLOWER`]. Go servers send no inquiries, so
+//! they never see it; and they write an entry before they send it, so only a power loss takes it from them.
 //!
 //! Empty votes count only if all members vote. But a candidate may not know all members: it may lack the entry that
 //! added one, and that member may hold entries committed since. So a damaged member queries all members it knows
@@ -28,13 +30,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::effects::{Effects, Notice, Outgoing, Time};
 use super::engine::{Raft, Role};
 use super::parameters::Safeguard;
 use super::types::{
-    AppendEntry, Condition, Damage, HardState, Index, LogWrite, PeerId, PeerState, Position,
+    AppendEntry, Condition, Damage, HardState, Inbox, Index, LogWrite, PeerId, PeerState, Position,
     Record, Term, VoteRequest,
 };
+
+/// The reply subject of an answer to an inquiry from a member that does not lead its term, or no longer does.
+pub(super) const AS_FOLLOWER: Inbox = Inbox(Bytes::from_static(b"$NRG.F"));
 
 /// The recovery state of a damaged member.
 pub(super) struct Recovery {
@@ -63,6 +70,8 @@ struct Heard {
     latest: Position,
     /// The member's last log position, from a later vote request.
     last: Option<Position>,
+    /// The latest term in which the member has answered as a follower.
+    followed_in: Option<Term>,
 }
 
 impl Heard {
@@ -98,6 +107,11 @@ impl Recovery {
         let known = if self.assigned.is_empty() { &members.peers } else { &self.assigned };
         let silent = move |peer: &&PeerId| **peer != own && !self.heard.contains_key(peer);
         known.iter().filter(silent).copied()
+    }
+
+    /// The answers of the leader of `term`, unless it is known to have stopped leading.
+    fn heard_from_leader(&self, leader: Option<PeerId>, term: Term) -> Option<&Heard> {
+        self.heard.get(&leader?).filter(|heard| heard.followed_in < Some(term))
     }
 
     fn heard_from(&self, members: &PeerState, own: PeerId) -> bool {
@@ -169,16 +183,15 @@ impl Raft {
         &mut self,
         peer: PeerId,
         position: Position,
+        as_follower: bool,
         now: Time,
         effects: &mut Effects,
     ) {
         let Some(recovery) = &mut self.recovery else { return };
-        let heard = recovery.heard.entry(peer);
-        heard.and_modify(|heard| heard.latest = position).or_insert(Heard {
-            first: position,
-            latest: position,
-            last: None,
-        });
+        let first = Heard { first: position, latest: position, last: None, followed_in: None };
+        let heard = recovery.heard.entry(peer).or_insert(first);
+        heard.latest = position;
+        heard.followed_in = heard.followed_in.max(as_follower.then_some(position.term));
         self.check_recovery(now, effects);
     }
 
@@ -238,7 +251,7 @@ impl Raft {
             Role::Follower(follower) => {
                 let term = self.hard_state.term;
                 let matched = recovery.matched.filter(|matched| matched.term == term);
-                let heard = follower.leader().and_then(|leader| recovery.heard.get(&leader));
+                let heard = recovery.heard_from_leader(follower.leader(), term);
                 let answered = heard.is_some_and(|heard| {
                     heard.latest.term == term && heard.latest.index <= durable.index
                 });
@@ -288,7 +301,7 @@ impl Raft {
     /// Whether the log shows that this member joined after its inquiry.
     fn joined_after_inquiry(&self, recovery: &Recovery, latest_term: Term) -> bool {
         let Some(added) = self.members.added_at(self.id) else { return false };
-        let Some(leader) = self.leader().and_then(|leader| recovery.heard.get(&leader)) else {
+        let Some(leader) = recovery.heard_from_leader(self.leader(), self.hard_state.term) else {
             return false;
         };
         let before = self.members.at(added.before()).peers;

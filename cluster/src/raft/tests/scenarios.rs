@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::group::{Group, id, peers};
 use crate::raft::types::{
-    EntryKind, Index, LogEvent, PeerId, PeerState, Position, Recovered, Term,
+    Condition, Damage, EntryKind, Index, LogEvent, PeerId, PeerState, Position, Recovered, Term,
 };
 use crate::raft::{Incoming, Input, Notice, Outgoing, Refused, State};
 
@@ -475,6 +475,35 @@ fn a_wiped_member_does_not_vote_away_what_it_had_confirmed() {
     group.wait_for("nothing is lost", |group| all_applied(group, "a"));
     group.wait_for("it is sound", |group| !group.raft(wiped).damaged());
     assert!(group.members[wiped].notices.contains(&Notice::Sound));
+}
+
+/// Seed 95292 of the simulator, in which the member then won an election without a committed entry.
+#[test]
+fn a_leader_that_restarted_does_not_vouch_for_a_damaged_member() {
+    let mut group = Group::new(3);
+    let leader = group.leader().unwrap();
+    let [damaged, other] = group.followers()[..] else { panic!("there are two") };
+    group.run(2 * SECOND);
+    let heartbeat = |(from, message): &(usize, Outgoing)| match message {
+        Outgoing::AppendEntry { record, reply, .. } if *from == leader => {
+            Some((record.clone(), Some(reply.clone())))
+        }
+        _ => None,
+    };
+    let (record, reply) = group.sent.iter().rev().find_map(heartbeat).unwrap();
+
+    // For all that the damaged member knows, it and `other` have confirmed entries that the leader has lost.
+    group.stop(other);
+    group.restart(leader);
+    group.stop(damaged);
+    let (mut recovered, _) = group.members[damaged].disk.open(peers(3), true, group.now);
+    recovered.condition = Condition::Damaged(Damage { mark: Position::START, votes_lost: false });
+    group.start_again(damaged, &recovered);
+    group.step(damaged, Input::Message(Incoming::AppendEntry { record, reply, by: None }));
+    group.run(Duration::from_millis(1));
+    assert_eq!(group.raft(damaged).leader(), Some(id(leader)));
+    assert_eq!(group.raft(damaged).waits_for(), [id(other)]);
+    assert!(group.raft(damaged).damaged());
 }
 
 #[test]
