@@ -24,6 +24,10 @@ use jetstream::metadata::Metadata;
 use jetstream::store::RandomSource;
 use jetstream::time::Timestamp;
 
+/// As in the server.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 const MEMBERS: usize = 3;
@@ -85,6 +89,8 @@ struct DiskThreads {
     alone: Sender<(Address, LogJob)>,
     /// One journal for each member: they are on different servers.
     together: Vec<Sender<(Address, LogJob)>>,
+    /// Whether the journals are used.
+    share_syncs: bool,
     finished: Receiver<Vec<(Address, LogJob)>>,
 }
 
@@ -131,11 +137,12 @@ impl DiskThreads {
             });
             together.push(jobs);
         }
-        Ok(DiskThreads { alone, together, finished })
+        Ok(DiskThreads { alone, together, share_syncs: true, finished })
     }
 
     fn run(&self, address: Address, job: LogJob) -> Outcome<()> {
-        let shared = self.together.get(address.1).filter(|_| job.shares_syncs());
+        let shared =
+            self.together.get(address.1).filter(|_| self.share_syncs && job.shares_syncs());
         Ok(shared.unwrap_or(&self.alone).send((address, job))?)
     }
 }
@@ -401,15 +408,23 @@ fn one_proposal(dir: &Path, rounds: usize) -> Outcome<()> {
     Ok(())
 }
 
-/// Each group proposes again as soon as its last proposal is committed.
-fn many_groups(dir: &Path, count: usize, share_syncs: bool, time: Duration) -> Outcome<f64> {
-    let mut groups = Groups::new(count, Some(dir), share_syncs)?;
+/// The rates of the same groups with a sync for each, and then with shared syncs.
+fn many_groups(dir: &Path, count: usize, time: Duration) -> Outcome<[f64; 2]> {
+    let mut groups = Groups::new(count, Some(dir), true)?;
     groups.elect()?;
-    // The first seconds create files, and do not count.
-    let (began, warm_up, mut committed) = (Instant::now(), time / 5, 0);
     for group in 0..count {
         groups.propose(group, 1)?;
     }
+    groups.disk.share_syncs = false;
+    let own = keep_proposing(&mut groups, time / 2)?;
+    groups.disk.share_syncs = true;
+    Ok([own, keep_proposing(&mut groups, time)?])
+}
+
+/// Each group proposes again as soon as its last proposal is committed. Returns the commits a second.
+fn keep_proposing(groups: &mut Groups, time: Duration) -> Outcome<f64> {
+    // The first seconds create files, and do not count.
+    let (began, warm_up, mut committed) = (Instant::now(), time / 5, 0);
     let mut next_tick = Duration::ZERO;
     while began.elapsed() < warm_up + time {
         groups.wait()?;
@@ -470,8 +485,7 @@ fn main() -> Outcome<()> {
     if is_wanted("many_groups") {
         let (count, time) = if tried_out { (3, 20) } else { (1000, 16_000) };
         let time = Duration::from_millis(time);
-        let own = many_groups(&dir("own"), count, false, time)?;
-        let shared = many_groups(&dir("shared"), count, true, time)?;
+        let [own, shared] = many_groups(&dir("many"), count, time)?;
         println!("{count} groups, one proposal each in flight: {own:.0}/s with a sync for each");
         println!("  {shared:.0}/s with shared syncs, {:.1} times as many", shared / own);
     }

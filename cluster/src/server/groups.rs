@@ -15,11 +15,11 @@ use crate::raft::{Config, Effects, Event, Incoming, Input, Notice, Outgoing, Raf
 use bytes::Bytes;
 use jetstream::disk::{SharedDisk, remove_dir_if_exists};
 use jetstream::error::StoreError;
-use jetstream::server::{ClientId, Level, Outgoing as Message, Outside, Target};
+use jetstream::server::{ClientId, Level, Outgoing as Message, Outside, Spread, Target};
 use jetstream::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Bytes of entries that wait for the disk from which on a follower drops new ones and a leader proposes none.
 /// Both go on when the log has written them.
@@ -94,6 +94,10 @@ pub(super) struct Groups {
     reachable: BTreeSet<PeerId>,
     /// Groups whose logs have something to write or read.
     logs: VecDeque<u64>,
+    /// Jobs that wait for their own files. Each gets a thread, so that shared syncs do not wait behind them.
+    lone_jobs: VecDeque<(u64, LogJob)>,
+    /// See [`Groups::next_work`].
+    shared_first: bool,
     openings: VecDeque<Opening>,
     news: VecDeque<(u64, News)>,
     /// Groups with committed entries that were not handed up.
@@ -127,6 +131,8 @@ impl Groups {
             reopening: BTreeMap::new(),
             reachable: BTreeSet::new(),
             logs: VecDeque::new(),
+            lone_jobs: VecDeque::new(),
+            shared_first: false,
             openings: VecDeque::new(),
             news: VecDeque::new(),
             ready: BTreeSet::new(),
@@ -488,30 +494,51 @@ impl Groups {
 
     /// Whether [`Groups::next_work`] has something.
     pub fn has_work(&self) -> bool {
-        !self.logs.is_empty() || !self.openings.is_empty() || !self.removals.is_empty()
+        !self.logs.is_empty()
+            || !self.lone_jobs.is_empty()
+            || !self.openings.is_empty()
+            || !self.removals.is_empty()
     }
 
-    /// Logs that have something to do, to be done together, or one that is to be opened.
+    /// The next work for another thread. Writes that share a sync take turns with all other work, so that neither
+    /// waits for a long queue of the other.
     pub fn next_work(&mut self, now: Timestamp) -> Option<GroupWork> {
-        if let Some(opening) = self.openings.pop_front() {
-            return Some(GroupWork::Open(Box::new(opening)));
+        self.shared_first = !self.shared_first;
+        if self.shared_first {
+            self.shared_work(now).or_else(|| self.lone_work())
+        } else {
+            self.lone_work().or_else(|| self.shared_work(now)).or_else(|| self.lone_work())
         }
+    }
+
+    fn lone_work(&mut self) -> Option<GroupWork> {
+        if let Some(opening) = self.openings.pop_front() {
+            Some(GroupWork::Open(Box::new(opening)))
+        } else if let Some(job) = self.lone_jobs.pop_front() {
+            Some(GroupWork::Logs(vec![job], self.journal.clone()))
+        } else {
+            self.removals.pop_front().map(|(disk, dir)| GroupWork::Remove(disk, dir))
+        }
+    }
+
+    /// Begins the jobs of all logs that have work, and returns those that share a sync.
+    fn shared_work(&mut self, now: Timestamp) -> Option<GroupWork> {
         let mut jobs = Vec::new();
         while let Some(id) = self.logs.pop_front() {
             let Some(group) = self.groups.get_mut(&id) else { continue };
             group.has_work = false;
             if let Some(job) = group.log.begin(now) {
                 (group.is_out, group.unwritten_bytes) = (true, 0);
-                jobs.push((id, job));
+                if job.waits_for_own_files() {
+                    self.lone_jobs.push_back((id, job));
+                } else {
+                    jobs.push((id, job));
+                }
             } else if !group.is_out {
                 self.note_log_deadline(id);
             }
         }
-        if jobs.is_empty() {
-            let (disk, dir) = self.removals.pop_front()?;
-            return Some(GroupWork::Remove(disk, dir));
-        }
-        Some(GroupWork::Logs(jobs, self.journal.clone()))
+        (!jobs.is_empty()).then(|| GroupWork::Logs(jobs, self.journal.clone()))
     }
 
     /// Work has been done.
@@ -644,11 +671,22 @@ impl Groups {
     }
 
     /// Syncs and settles all logs, for a clean stop. Waits for the disk.
-    pub fn stop(&mut self, now: Timestamp) {
-        for group in self.groups.values_mut() {
-            if let Some(mut job) = group.log.begin_last(now) {
-                job.run();
-                group.log.finish(job);
+    pub fn stop(&mut self, now: Timestamp, spread: &Spread) {
+        let begun = std::mem::take(&mut self.lone_jobs);
+        self.run_at_once(begun, spread);
+        let groups = self.groups.iter_mut();
+        let last = groups.filter_map(|(id, group)| Some((*id, group.log.begin_last(now)?)));
+        let last: Vec<_> = last.collect();
+        self.run_at_once(last, spread);
+    }
+
+    /// Runs jobs on several threads, and gives the logs their files back. Nobody is told of their events.
+    fn run_at_once(&mut self, jobs: impl IntoIterator<Item = (u64, LogJob)>, spread: &Spread) {
+        let jobs: Vec<_> = jobs.into_iter().map(|(id, job)| (id, Mutex::new(job))).collect();
+        spread(jobs.len(), &|at| jobs[at].1.lock().unwrap_or_else(PoisonError::into_inner).run());
+        for (id, job) in jobs {
+            if let Some(group) = self.groups.get_mut(&id) {
+                group.log.finish(job.into_inner().unwrap_or_else(PoisonError::into_inner));
             }
         }
     }

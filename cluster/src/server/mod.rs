@@ -393,7 +393,7 @@ impl Member {
             cluster.compact_all(&mut turn);
             turn.engine.commit(now, turn.out);
             cluster.end_snapshots(&mut turn);
-            cluster.groups.stop(now);
+            cluster.groups.stop(now, &turn.engine.spread());
         }
         self.engine.stop(now, out);
     }

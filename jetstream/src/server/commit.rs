@@ -92,9 +92,11 @@ impl JetStream {
     /// Makes what was stored durable, and lets go what waited for that.
     pub fn commit(&mut self, now: Timestamp, out: &mut dyn Outside) {
         self.start_commit(now, out);
-        while let Some(job) = self.next_job() {
-            job.run();
-            self.finish(&job, now, out);
+        while let jobs = std::iter::from_fn(|| self.next_job()).collect::<Vec<_>>()
+            && !jobs.is_empty()
+        {
+            self.spread()(jobs.len(), &|at| jobs[at].run());
+            jobs.iter().for_each(|job| self.finish(job, now, out));
             self.start_commit(now, out);
         }
     }

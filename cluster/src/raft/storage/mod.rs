@@ -53,6 +53,8 @@ use self::journal::{Frame, Lease};
 
 /// How long the mark may lag behind the last durable entry.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
+/// Upkeep falls due on these ticks, so that a thousand logs do not wake the server a thousand times a second.
+const UPKEEP_TICK_NANOS: i64 = 50_000_000;
 /// How long an idle log keeps its store open. A server may have ten thousand logs.
 const CLOSE_AFTER: Duration = Duration::from_secs(60);
 
@@ -265,7 +267,8 @@ fn settle_at(files: &GroupFiles, before: Option<Timestamp>, now: Timestamp) -> O
         Rest::Open => CLOSE_AFTER,
         Rest::Closed => return None,
     };
-    let due = now.saturating_add(files.staggered(within));
+    let due = now.saturating_add(files.staggered(within)).nanos();
+    let due = Timestamp::from_nanos(due - due.rem_euclid(UPKEEP_TICK_NANOS));
     Some(before.map_or(due, |before| before.min(due)))
 }
 
@@ -302,6 +305,13 @@ impl LogJob {
         let is_small =
             |write: &LogWrite| matches!(write, LogWrite::Append(_) | LogWrite::HardState(_));
         self.upkeep != Upkeep::Settle && !self.writes.is_empty() && self.writes.iter().all(is_small)
+    }
+
+    /// Whether it syncs or reads the log's own files, and so would hold up jobs that share a sync.
+    pub fn waits_for_own_files(&self) -> bool {
+        let only_marks =
+            self.upkeep == Upkeep::Mark && self.writes.is_empty() && self.reads.is_empty();
+        !self.shares_syncs() && !only_marks
     }
 
     /// Runs the job and syncs the log's own files.
