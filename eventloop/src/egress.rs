@@ -13,7 +13,12 @@
 //!
 //! Implements spec 01 §8: pending bytes, slow consumers, write deadline, stall gate.
 
+mod framing;
+
+pub use framing::Framer;
+
 use crate::Token;
+use crate::layer::FLUSH_BYTES;
 use crate::mailbox::{Mailbox, Note};
 use bytes::Bytes;
 use mio::net::TcpStream;
@@ -22,7 +27,9 @@ use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, Write};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{
+    AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering,
+};
 
 /// Buffers in one writev (the kernel's limit is 1,024).
 const MAX_SLICES: usize = 64;
@@ -175,7 +182,7 @@ struct Queue {
     head: usize,
     /// A thread is writing, outside the lock.
     writing: bool,
-    /// The socket became writable while a thread was writing.
+    /// The owner wanted to flush while a thread was writing, for example because the socket became writable.
     writable_hint: bool,
     blocked: Option<Box<Blocked>>,
     /// A deadline timer is armed in the owning reactor.
@@ -196,6 +203,16 @@ struct Queue {
     fenced: Option<Vec<Chunk>>,
     /// Counts the calls of [`Egress::raise_fence`], wrapping.
     fences: u32,
+    /// Set for a connection with a [`Framer`].
+    direct_writes: Option<Box<framing::DirectWrites>>,
+}
+
+impl Queue {
+    /// Whether nothing is queued or being written.
+    #[inline]
+    fn is_idle(&self) -> bool {
+        !self.writing && self.blocked.is_none() && self.chunks.is_empty()
+    }
 }
 
 /// What was behind the fence of an [`Egress`] at one moment.
@@ -231,7 +248,7 @@ pub struct Egress {
     has_fence: AtomicBool,
     closed: AtomicBool,
     /// Times a producer was held back because this queue was nearly full (spec 01 §8.3).
-    stalls: AtomicI64,
+    stalls: AtomicU32,
     /// Messages handed over, for statistics of the connection (spec 01 §15).
     out_messages: AtomicI64,
     out_bytes: AtomicI64,
@@ -273,7 +290,7 @@ impl Egress {
             lagging: AtomicBool::new(false),
             has_fence: AtomicBool::new(false),
             closed: AtomicBool::new(false),
-            stalls: AtomicI64::new(0),
+            stalls: AtomicU32::new(0),
             out_messages: AtomicI64::new(0),
             out_bytes: AtomicI64::new(0),
             last_delivery: AtomicU64::new(0),
@@ -294,6 +311,7 @@ impl Egress {
                 written: 0,
                 fenced: None,
                 fences: 0,
+                direct_writes: None,
             }),
         }
     }
@@ -330,7 +348,7 @@ impl Egress {
 
     /// How often a producer was held back because this queue was nearly full.
     pub fn stalls(&self) -> i64 {
-        self.stalls.load(Ordering::Relaxed)
+        self.stalls.load(Ordering::Relaxed).into()
     }
 
     /// Whether output is refused.
@@ -421,6 +439,13 @@ impl Egress {
             fenced.extend(staged.drain(..));
             return HandOver::Pending(self.pending_bytes());
         }
+        if let Some(framer) = q.framer()
+            && write
+            && bytes <= FLUSH_BYTES
+            && q.is_idle()
+        {
+            return self.write_framed(q, framer, staged, bytes, recycle);
+        }
         self.write_or_queue(q, staged, bytes, (direct, owned), now, recycle)
     }
 
@@ -478,7 +503,7 @@ impl Egress {
         now: u64,
         recycle: &mut dyn FnMut(Vec<u8>),
     ) -> HandOver {
-        let idle = !q.writing && q.blocked.is_none() && q.chunks.is_empty();
+        let idle = q.is_idle();
         if idle && direct {
             q.writing = true;
             let socket = q.socket.clone();
@@ -902,6 +927,7 @@ impl Egress {
     fn drop_queue(&self, q: &mut Queue) {
         q.chunks = VecDeque::new();
         q.fenced = None;
+        q.direct_writes = None;
         q.head = 0;
     }
 }

@@ -4,7 +4,8 @@
 //! A [`Layer`] is an engine without socket and clock. The reactor that owns the connection drives
 //! it: what was read goes up through the layers in the buffer it was read into, and one flush of the
 //! egress queue goes down through them as chunks, so that payload need not be copied. Only the
-//! owner writes a connection that has layers ([`WriteMode::Owner`](crate::WriteMode::Owner)).
+//! owner writes a connection that has layers ([`WriteMode::Owner`](crate::WriteMode::Owner)), unless it has a
+//! [`Framer`].
 //!
 //! TLS is not a [`Layer`]: its handshake may move to another thread, and its working memory belongs to the reactor.
 //! A connection without layers pays one check of an empty option per read and per flush.
@@ -14,14 +15,14 @@
 //!   is bounded by [`FLUSH_BYTES`] plus one chunk;
 //! - the egress queue counts encoded bytes as pending, from the moment they are encoded.
 
-use crate::egress::{Chunk, Egress, Staged, WriteResult, write_chunks};
+use crate::egress::{Chunk, Egress, Framer, Staged, WriteResult, write_chunks};
 use mio::net::TcpStream;
 use smallvec::SmallVec;
 use std::fmt;
 use std::io;
 
 /// Plain bytes that are encoded together.
-const FLUSH_BYTES: usize = 256 * 1024;
+pub(crate) const FLUSH_BYTES: usize = 256 * 1024;
 /// Plain bytes that are encoded for one connection before others get their turn: compressing this
 /// much takes a few milliseconds.
 pub(crate) const TURN_BYTES: usize = 1024 * 1024;
@@ -82,7 +83,7 @@ impl std::error::Error for LayerError {}
 /// The result of a flush.
 #[derive(Debug)]
 pub(crate) enum Flushed {
-    /// Everything is written.
+    /// Everything is written, or another thread is writing and will ask for the next flush.
     Done,
     /// The socket is full.
     Full,
@@ -105,20 +106,37 @@ pub(crate) struct Layers {
     /// Encoded chunks that the socket did not take, and how much of the first one it did.
     waiting: Vec<Chunk>,
     head: usize,
+    /// Lets other threads write while the layers have no output.
+    framer: Option<Framer>,
+    /// The connection is closing, so other threads must not write again.
+    is_closing: bool,
+    /// The last flush was put off because another thread was writing.
+    awaits_writer: bool,
 }
 
 impl Layers {
     /// Puts a layer on top.
     pub(crate) fn push(&mut self, layer: Box<dyn Layer>) {
-        debug_assert!(self.stack.len() < u32::BITS as usize);
+        debug_assert!(self.stack.len() < u32::BITS as usize && self.framer.is_none());
         self.stack.push(layer);
     }
 
     /// Puts a layer beneath all others.
     pub(crate) fn push_below(&mut self, layer: Box<dyn Layer>) {
-        debug_assert!(self.stack.len() < u32::BITS as usize);
+        debug_assert!(self.stack.len() < u32::BITS as usize && self.framer.is_none());
         self.stack.insert(0, layer);
         self.unread <<= 1;
+    }
+
+    /// See [`Io::set_framer`](crate::Io::set_framer).
+    pub(crate) fn set_framer(&mut self, framer: Framer) {
+        debug_assert_eq!(self.stack.len(), 1);
+        self.framer = Some(framer);
+    }
+
+    /// Whether the layers may have output that the egress queue does not count, because a flush was put off.
+    pub(crate) fn awaits_writer(&self) -> bool {
+        self.awaits_writer
     }
 
     /// Whether the layers have bytes or an end to return without reading the socket.
@@ -185,6 +203,7 @@ impl Layers {
     /// Sets the close message to send once everything queued is encoded.
     pub(crate) fn say_farewell(&mut self, farewell: Farewell) {
         self.farewell = Some(Box::new(farewell));
+        self.is_closing = true;
     }
 
     /// Takes chunks from the egress queue and encodes them. Returns how many plain bytes they had;
@@ -219,6 +238,30 @@ impl Layers {
     /// Encodes what the egress queue holds and writes it to the socket, for a connection without
     /// TLS.
     pub(crate) fn flush(
+        &mut self,
+        egress: &Egress,
+        socket: &TcpStream,
+        recycle: &mut dyn FnMut(Vec<u8>),
+    ) -> Flushed {
+        let Some(framer) = self.framer else { return self.write(egress, socket, recycle) };
+        let unwritten = egress.stop_direct_writes();
+        self.awaits_writer = unwritten.is_none();
+        let Some(mut unwritten) = unwritten else { return Flushed::Done };
+        if !unwritten.chunks.is_empty() {
+            debug_assert!(self.waiting.is_empty());
+            let (done, head) = written_chunks(&unwritten.chunks, unwritten.written_bytes);
+            unwritten.chunks.drain(..done).for_each(|chunk| chunk.recycle(recycle));
+            (self.waiting, self.head) = (unwritten.chunks, head);
+        }
+        let flushed = self.write(egress, socket, recycle);
+        if matches!(flushed, Flushed::Done) && !self.is_closing {
+            egress.allow_direct_writes(framer);
+        }
+        flushed
+    }
+
+    /// Flushes while the owner is the only writer.
+    fn write(
         &mut self,
         egress: &Egress,
         socket: &TcpStream,

@@ -17,8 +17,8 @@ mod timer;
 mod tls;
 
 pub use egress::{
-    Chunk, DeadlineCheck, Egress, HOLD_ABOVE_BYTES, HOLD_UNTIL_BYTES, HandOver, Limits, Recovery,
-    SHORT_BYTES, Staged, WriteMode,
+    Chunk, DeadlineCheck, Egress, Framer, HOLD_ABOVE_BYTES, HOLD_UNTIL_BYTES, HandOver, Limits,
+    Recovery, SHORT_BYTES, Staged, WriteMode,
 };
 pub use intake::{Intake, Parcel, Waiter};
 pub use layer::{Decoded, Farewell, Layer};

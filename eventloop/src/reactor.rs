@@ -14,7 +14,7 @@
 
 use crate::Token;
 use crate::egress::{
-    DeadlineCheck, Egress, HOLD_ABOVE_BYTES, HOLD_UNTIL_BYTES, HandOver, Limits, Recovery,
+    DeadlineCheck, Egress, Framer, HOLD_ABOVE_BYTES, HOLD_UNTIL_BYTES, HandOver, Limits, Recovery,
     WriteMode,
 };
 use crate::intake::Waiter;
@@ -301,6 +301,13 @@ struct Entry<C> {
     armed: SmallVec<[(u8, u64); 2]>,
 }
 
+impl<C> Entry<C> {
+    /// Whether a closing connection still has something to send.
+    fn has_output(&self) -> bool {
+        self.egress.pending_bytes() > 0 || self.layers.as_deref().is_some_and(Layers::awaits_writer)
+    }
+}
+
 struct Listener {
     socket: TcpListener,
     pause_ms: u64,
@@ -440,6 +447,14 @@ impl Io<'_> {
         self.egress.set_mode(WriteMode::Owner);
         self.layers.get_or_insert_default().push_below(layer);
         self.is_layered = true;
+    }
+
+    /// Lets any thread write to the connection while it has no output pending, with `framer` in place of the layer's
+    /// [`Layer::encode`]. The connection must have one layer and get no more. Has no effect with TLS.
+    pub fn set_framer(&mut self, framer: Framer) {
+        if let Some(layers) = self.layers {
+            layers.set_framer(framer);
+        }
     }
 
     /// Sets the close message that the layers send if the connection closes with a flush.
@@ -980,7 +995,7 @@ impl<S: Service> Core<S> {
         self.flush_own();
         let Some(entry) = self.entry(token) else { return };
         let may_write = flush && !entry.tls_away && !entry.egress.is_closed();
-        if may_write && entry.egress.pending_bytes() > 0 {
+        if may_write && entry.has_output() {
             // The write deadline ends a drain that makes no progress.
             entry.drain_until = now + DRAIN_LIMIT_TICKS;
             self.arm(token, KIND_DRAIN, now + DRAIN_CHECK_TICKS);
@@ -1007,8 +1022,7 @@ impl<S: Service> Core<S> {
             self.begin_close(service, token, Cause::Requested, true);
             return;
         }
-        if entry.egress.is_closed() || entry.egress.pending_bytes() == 0 || now >= entry.drain_until
-        {
+        if entry.egress.is_closed() || !entry.has_output() || now >= entry.drain_until {
             self.finish_close(token);
         } else {
             self.arm(token, KIND_DRAIN, now + DRAIN_CHECK_TICKS);

@@ -357,6 +357,10 @@ impl Worker {
             let leaf = Leaf::new(server, leafnodes, index, peer, None, Some(upgraded), io);
             return Connection::Leaf(Box::new(leaf));
         }
+        // Not for leafnodes, which may add compression below the frames.
+        if let Some(framer) = upgrade.framing.framer() {
+            io.set_framer(framer);
+        }
         let (cid, peer) = (server.next_cid(), opening.peer);
         let hub = server.mqtt().filter(|_| upgrade.protocol == Protocol::Mqtt).cloned();
         let (kind, connected_by) = match hub {

@@ -1,8 +1,5 @@
 //! Masking: every payload byte from a client is combined with a key of four bytes (RFC 6455 §5.3).
 
-/// Bytes that are combined at once: the compiler makes a few wide instructions of them.
-const BLOCK_BYTES: usize = 32;
-
 /// Masks or unmasks `len` bytes at `from` and puts them at `to`, which is not behind `from`; the
 /// two places may overlap. Returns the key for the bytes that follow.
 ///
@@ -16,30 +13,37 @@ pub fn mask_into(bytes: &mut [u8], from: usize, to: usize, len: usize, key: [u8;
         }
         return key;
     }
-    let mut wide = [0; BLOCK_BYTES];
-    for (at, byte) in wide.iter_mut().enumerate() {
-        *byte = key[at % 4];
-    }
     let bytes = &mut bytes[to..from + len];
     let shift = from - to;
-    let mut done = 0;
-    // A block is read as a whole before it is written, so that it may overlap with its target.
-    while done + BLOCK_BYTES <= len {
-        let source = &bytes[done + shift..done + shift + BLOCK_BYTES];
-        let mut block = [0; BLOCK_BYTES];
-        block.copy_from_slice(source);
-        for (byte, key) in block.iter_mut().zip(&wide) {
-            *byte ^= key;
-        }
-        bytes[done..done + BLOCK_BYTES].copy_from_slice(&block);
-        done += BLOCK_BYTES;
-    }
+    let done = mask_blocks::<128>(bytes, shift, 0, key);
+    let done = mask_blocks::<16>(bytes, shift, done, key);
     for at in done..len {
         bytes[at] = bytes[at + shift] ^ key[at % 4];
     }
     let mut next = key;
     next.rotate_left(len % 4);
     next
+}
+
+/// Masks `bytes[done + shift..]` into `bytes[done..]` in whole blocks of `N` bytes, which the compiler turns into
+/// vector instructions. Returns the offset behind the last block.
+#[inline]
+fn mask_blocks<const N: usize>(
+    bytes: &mut [u8],
+    shift: usize,
+    mut done: usize,
+    key: [u8; 4],
+) -> usize {
+    let key = u32::from_ne_bytes(key);
+    // A block is read as a whole before it is written, so that it may overlap with its target.
+    while let Some(mut block) = bytes[done + shift..].first_chunk::<N>().copied() {
+        for word in block.as_chunks_mut().0 {
+            *word = (u32::from_ne_bytes(*word) ^ key).to_ne_bytes();
+        }
+        bytes[done..done + N].copy_from_slice(&block);
+        done += N;
+    }
+    done
 }
 
 /// Masks or unmasks all of `bytes` where they are.
@@ -56,7 +60,7 @@ mod tests {
         let key = [1, 0x80, 0, 0xff];
         let plain: Vec<u8> = (0..200).map(|n| (n * 7) as u8).collect();
         let masked: Vec<u8> = plain.iter().enumerate().map(|(at, b)| b ^ key[at % 4]).collect();
-        for len in [0, 1, 3, 31, 32, 33, 64, 95, 200] {
+        for len in [0, 1, 3, 15, 16, 17, 64, 127, 128, 129, 200] {
             for shift in [0, 1, 6, 14, 31, 32, 40] {
                 for cut in [0, 1, 30, len / 2] {
                     let cut = cut.min(len);

@@ -8,7 +8,7 @@
 //! read that followed a compressed message. An idle connection keeps none of these.
 
 use super::deflate::{InflateError, Inflating, compress};
-use eventloop::{Chunk, Decoded, Farewell, Layer, SHORT_BYTES, Staged};
+use eventloop::{Chunk, Decoded, Farewell, Framer, Layer, SHORT_BYTES, Staged};
 use parser::websocket::{
     BINARY, CLOSE, COMPRESSED, CONTINUATION, Decoder, Event, FINAL, Header, PONG, Violation,
     close_code, close_payload, write_frame,
@@ -55,6 +55,12 @@ impl Framing {
         let payload = u64::try_from(max_payload).ok().filter(|bytes| *bytes > 0);
         let limit = payload.unwrap_or(DEFAULT_PAYLOAD_BYTES).saturating_mul(MESSAGE_PAYLOADS);
         limit.min(MAX_MESSAGE_BYTES)
+    }
+
+    /// The function that frames output, if any thread can afford to run it: nothing is masked or compressed.
+    pub fn framer(&self) -> Option<Framer> {
+        let framer: Framer = if self.browser { frame_for_browser } else { frame_whole };
+        (!self.masks && !self.deflate).then_some(framer)
     }
 }
 
@@ -333,12 +339,10 @@ impl Layer for Frames {
                 let message = self.compressed(chunks);
                 chunks.drain(..).for_each(|chunk| chunk.recycle(recycle));
                 chunks.push(Chunk::Owned(message));
-            } else if self.framing.browser && total > BROWSER_FRAME_BYTES {
-                let whole = std::mem::take(chunks);
-                in_small_frames(whole, total, chunks, recycle);
+            } else if self.framing.browser {
+                frame_for_browser(chunks, recycle);
             } else {
-                let header = Header::new(FINAL | BINARY, total, None);
-                chunks.insert(0, Chunk::copied(header.as_bytes()));
+                frame_whole(chunks, recycle);
             }
         }
         if !self.urgent.is_empty() {
@@ -365,6 +369,21 @@ fn random_seed() -> u64 {
     // If the system has no randomness, the masks are the same on every connection.
     let _ = getrandom::fill(&mut seed);
     u64::from_le_bytes(seed) | 1
+}
+
+/// Makes one uncompressed message of the chunks.
+fn frame_whole(chunks: &mut Staged, _: &mut dyn FnMut(Vec<u8>)) {
+    let header = Header::new(FINAL | BINARY, chunks.iter().map(Chunk::len).sum(), None);
+    chunks.insert(0, Chunk::copied(header.as_bytes()));
+}
+
+/// Makes uncompressed messages of at most [`BROWSER_FRAME_BYTES`] of the chunks.
+fn frame_for_browser(chunks: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>)) {
+    let total: usize = chunks.iter().map(Chunk::len).sum();
+    if total <= BROWSER_FRAME_BYTES {
+        return frame_whole(chunks, recycle);
+    }
+    in_small_frames(std::mem::take(chunks), total, chunks, recycle);
 }
 
 /// Cuts `total` bytes into messages for a browser.
