@@ -11,13 +11,15 @@
 //! Invariant: every node but the root holds a value or leads to one that does, so that a node means
 //! interest. An insert that fails leaves no trace.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod small_map;
+
 use std::fmt;
-use std::ops::Bound;
+use std::num::NonZeroUsize;
 
 use slab::Slab;
 use smallvec::SmallVec;
 
+use self::small_map::SmallMap;
 use crate::subject::{self, FULL_WILDCARD, PARTIAL_WILDCARD};
 
 const FULL: &[u8] = &[FULL_WILDCARD];
@@ -62,25 +64,17 @@ type Active = SmallVec<[NodeId; 4]>;
 /// A token's children, and the values of the subject that ends with it.
 #[derive(Clone, Debug)]
 struct Node<T> {
-    values: BTreeSet<T>,
-    /// The subject of the values; empty when there are none.
-    subject: Box<[u8]>,
-    literals: BTreeMap<Box<[u8]>, NodeId>,
-    /// The node for `*`.
-    partial: Option<NodeId>,
+    values: SmallMap<T, ()>,
+    literals: SmallMap<Box<[u8]>, NodeId>,
+    /// The node for `*`. Node 0 is the root, which is nobody's child.
+    partial: Option<NonZeroUsize>,
     /// The node for `>`.
-    full: Option<NodeId>,
+    full: Option<NonZeroUsize>,
 }
 
 impl<T> Default for Node<T> {
     fn default() -> Self {
-        Self {
-            values: BTreeSet::new(),
-            subject: Box::default(),
-            literals: BTreeMap::new(),
-            partial: None,
-            full: None,
-        }
+        Self { values: SmallMap::Empty, literals: SmallMap::Empty, partial: None, full: None }
     }
 }
 
@@ -89,10 +83,18 @@ impl<T> Node<T> {
         !self.values.is_empty()
     }
 
+    fn partial(&self) -> Option<NodeId> {
+        self.partial.map(NonZeroUsize::get)
+    }
+
+    fn full(&self) -> Option<NodeId> {
+        self.full.map(NonZeroUsize::get)
+    }
+
     fn child(&self, token: &[u8]) -> Option<NodeId> {
         match token {
-            FULL => self.full,
-            PARTIAL => self.partial,
+            FULL => self.full(),
+            PARTIAL => self.partial(),
             _ => self.literals.get(token).copied(),
         }
     }
@@ -100,7 +102,7 @@ impl<T> Node<T> {
     /// The children that a token of a literal subject leads to. A subject's own `*` or `>` is no
     /// wildcard and finds nothing among the literals.
     fn matching(&self, token: &[u8]) -> impl Iterator<Item = NodeId> {
-        self.partial.into_iter().chain(self.literals.get(token).copied())
+        self.partial().into_iter().chain(self.literals.get(token).copied())
     }
 
     fn fanout(&self) -> usize {
@@ -109,14 +111,9 @@ impl<T> Node<T> {
 
     /// Whether a token that starts with `start` can match a child.
     fn leads_on_from(&self, start: &[u8]) -> bool {
-        let from = (Bound::Included(start), Bound::Unbounded);
         self.partial.is_some()
             || self.full.is_some()
-            || self
-                .literals
-                .range::<[u8], _>(from)
-                .next()
-                .is_some_and(|(t, _)| t.starts_with(start))
+            || self.literals.first_key_from(start).is_some_and(|token| token.starts_with(start))
     }
 }
 
@@ -151,8 +148,8 @@ impl<T: Ord> GenericSublist<T> {
                     let child = self.nodes.insert(Node::default());
                     let node = &mut self.nodes[at];
                     match token {
-                        FULL => node.full = Some(child),
-                        PARTIAL => node.partial = Some(child),
+                        FULL => node.full = NonZeroUsize::new(child),
+                        PARTIAL => node.partial = NonZeroUsize::new(child),
                         _ => {
                             node.literals.insert(token.into(), child);
                         }
@@ -161,11 +158,7 @@ impl<T: Ord> GenericSublist<T> {
                 }
             };
         }
-        let node = &mut self.nodes[at];
-        if node.values.is_empty() {
-            node.subject = subject.into();
-        }
-        node.values.insert(value);
+        self.nodes[at].values.insert(value, ());
         self.count += 1;
         Ok(())
     }
@@ -182,9 +175,6 @@ impl<T: Ord> GenericSublist<T> {
         let node = &mut self.nodes[at];
         if !node.values.remove(value) {
             return Err(GenericSublistError::NotFound);
-        }
-        if node.values.is_empty() {
-            node.subject = Box::default();
         }
         self.count -= 1;
         for (above, token) in path.into_iter().rev() {
@@ -217,7 +207,7 @@ impl<T: Ord> GenericSublist<T> {
     /// empty token matches nothing.
     pub fn match_subject(&self, subject: &[u8], mut visit: impl FnMut(&T)) {
         self.match_until(subject, |node| {
-            node.values.iter().for_each(&mut visit);
+            node.values.keys().for_each(&mut visit);
             true
         });
     }
@@ -249,21 +239,21 @@ impl<T: Ord> GenericSublist<T> {
                     }
                     continue;
                 }
-                if let Some(full) = node.full
-                    && !self.nodes[full].values.iter().all(&mut visit)
+                if let Some(full) = node.full()
+                    && !self.nodes[full].values.keys().all(&mut visit)
                 {
                     return Some(false);
                 }
                 if token == PARTIAL {
                     *left = left.checked_sub(node.literals.len())?;
-                    next.extend(node.partial.into_iter().chain(node.literals.values().copied()));
+                    next.extend(node.partial().into_iter().chain(node.literals.values().copied()));
                 } else {
                     next.extend(node.matching(token));
                 }
             }
             active = next;
         }
-        Some(active.iter().all(|id| self.nodes[*id].values.iter().all(&mut visit)))
+        Some(active.iter().all(|id| self.nodes[*id].values.keys().all(&mut visit)))
     }
 
     /// Calls `visit` for the values of all nodes below `id`, within the budget `left`.
@@ -277,9 +267,9 @@ impl<T: Ord> GenericSublist<T> {
         while let Some(id) = waiting.pop() {
             let node = &self.nodes[id];
             *left = left.checked_sub(node.fanout())?;
-            let children = node.partial.into_iter().chain(node.full);
+            let children = node.partial().into_iter().chain(node.full());
             for child in children.chain(node.literals.values().copied()) {
-                if !self.nodes[child].values.iter().all(&mut *visit) {
+                if !self.nodes[child].values.keys().all(&mut *visit) {
                     return Some(false);
                 }
                 waiting.push(child);
@@ -310,16 +300,20 @@ impl<T: Ord> GenericSublist<T> {
     }
 
     /// The subject all values are under, when there is exactly one.
-    pub fn matches_single_filter(&self) -> Option<&[u8]> {
+    pub fn matches_single_filter(&self) -> Option<Vec<u8>> {
+        let mut tokens = Vec::new();
         let mut node = &self.nodes[self.root];
         while node.values.is_empty() {
             if node.fanout() != 1 {
                 return None;
             }
-            let child = node.partial.or(node.full).or(node.literals.values().next().copied())?;
+            let literal = node.literals.iter().next().map(|(token, child)| (&**token, *child));
+            let partial = node.partial().map(|child| (PARTIAL, child));
+            let (token, child) = literal.or(partial).or(node.full().map(|child| (FULL, child)))?;
+            tokens.push(token);
             node = &self.nodes[child];
         }
-        (node.fanout() == 0).then_some(&*node.subject)
+        (node.fanout() == 0).then(|| tokens.join(&b'.'))
     }
 
     /// Whether there may be interest in `prefix` itself or in a subject that starts with its tokens.
@@ -341,7 +335,7 @@ impl<T: Ord> GenericSublist<T> {
             let is_last = tokens.peek().is_none();
             for &at in &active {
                 let node = &self.nodes[at];
-                if node.full.is_some_and(|full| !visit(&self.nodes[full])) {
+                if node.full().is_some_and(|full| !visit(&self.nodes[full])) {
                     return false;
                 }
                 for child in node.matching(token) {
@@ -376,8 +370,8 @@ impl<T: Ord> GenericSublist<T> {
                 at == self.root || node.has_values() || node.fanout() > 0,
                 "every node means interest"
             );
-            assert_eq!(node.has_values(), !node.subject.is_empty());
-            pending.extend(node.literals.values().copied().chain(node.partial).chain(node.full));
+            pending
+                .extend(node.literals.values().copied().chain(node.partial()).chain(node.full()));
         }
         assert_eq!(reached, self.nodes.len(), "no node is lost");
     }

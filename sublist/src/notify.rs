@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use ahash::RandomState;
+use smallvec::SmallVec;
 
 use crate::error::SublistError;
 
@@ -35,7 +36,7 @@ pub(crate) struct Watches {
 /// Invariant: has at least one listener.
 struct Watch {
     has_interest: bool,
-    listeners: Vec<Arc<dyn InterestListener>>,
+    listeners: SmallVec<[Arc<dyn InterestListener>; 1]>,
 }
 
 impl Watches {
@@ -50,7 +51,7 @@ impl Watches {
         let watch = self
             .by_key
             .entry(key(subject, queue))
-            .or_insert_with(|| Watch { has_interest, listeners: Vec::new() });
+            .or_insert_with(|| Watch { has_interest, listeners: SmallVec::new() });
         if watch.listeners.iter().any(|present| is_same(present, &listener)) {
             return Err(SublistError::AlreadyRegistered);
         }

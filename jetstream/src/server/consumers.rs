@@ -34,6 +34,9 @@ use std::sync::Arc;
 /// Messages that are looked at in one turn when it is to be seen whether somebody needs them.
 const RELEASED_AT_ONCE: usize = 250;
 
+/// The prefix of the deliver subjects of consumers that MQTT sessions create (spec 09 §16).
+const MQTT_DELIVERY_PREFIX: &str = "$MQTT.";
+
 /// Ends the subscriptions of a consumer.
 pub(super) fn unsubscribe(id: u64, account: &str, out: &mut dyn Outside) {
     for target in
@@ -390,8 +393,11 @@ impl JetStream {
                 subscribe(&subject, Target::FlowControl(id));
             }
         }
-        // Who asks a push consumer for messages is told.
-        subscribe(&next_subscription(stream_name, name), Target::Next(id));
+        // A pull request to a push consumer gets an error. Nobody pulls from the consumers of MQTT sessions, and
+        // there may be one for every device, so they do without this subscription.
+        if !config.deliver_subject.starts_with(MQTT_DELIVERY_PREFIX) {
+            subscribe(&next_subscription(stream_name, name), Target::Next(id));
+        }
     }
 
     /// Watches the interest in a push consumer's deliver subject.

@@ -6,6 +6,7 @@ use std::sync::RwLock;
 use proptest::prelude::*;
 
 use super::*;
+use std::collections::BTreeSet;
 
 fn list_of<'a>(subjects: impl IntoIterator<Item = &'a str>) -> GenericSublist<usize> {
     let mut list = GenericSublist::new();
@@ -209,24 +210,24 @@ fn full_wildcard_is_seen_at_the_top_only() {
 #[test]
 fn single_filter_is_the_only_subject() {
     let mut list = GenericSublist::new();
-    assert_eq!(list.matches_single_filter(), None);
+    assert_eq!(list.matches_single_filter().as_deref(), None);
     list.insert(b"stream.A.child", 11).unwrap();
-    assert_eq!(list.matches_single_filter(), Some(&b"stream.A.child"[..]));
+    assert_eq!(list.matches_single_filter().as_deref(), Some(&b"stream.A.child"[..]));
     list.insert(b"stream.A.child", 22).unwrap();
-    assert_eq!(list.matches_single_filter(), Some(&b"stream.A.child"[..]));
+    assert_eq!(list.matches_single_filter().as_deref(), Some(&b"stream.A.child"[..]));
     list.insert(b"stream.A.other", 22).unwrap();
-    assert_eq!(list.matches_single_filter(), None);
+    assert_eq!(list.matches_single_filter().as_deref(), None);
     list.insert(b"stream.*", 33).unwrap();
-    assert_eq!(list.matches_single_filter(), None);
+    assert_eq!(list.matches_single_filter().as_deref(), None);
     list.remove(b"stream.A.child", &11).unwrap();
     list.remove(b"stream.A.child", &22).unwrap();
     list.remove(b"stream.A.other", &22).unwrap();
-    assert_eq!(list.matches_single_filter(), Some(&b"stream.*"[..]));
+    assert_eq!(list.matches_single_filter().as_deref(), Some(&b"stream.*"[..]));
 
-    assert_eq!(list_of(["foo", "foo.bar", "foo.baz"]).matches_single_filter(), None);
-    assert_eq!(list_of(["foo", "foo.bar"]).matches_single_filter(), None);
-    assert_eq!(list_of(["foo.bar", "foo.baz"]).matches_single_filter(), None);
-    assert_eq!(list_of([">"]).matches_single_filter(), Some(&b">"[..]));
+    assert_eq!(list_of(["foo", "foo.bar", "foo.baz"]).matches_single_filter().as_deref(), None);
+    assert_eq!(list_of(["foo", "foo.bar"]).matches_single_filter().as_deref(), None);
+    assert_eq!(list_of(["foo.bar", "foo.baz"]).matches_single_filter().as_deref(), None);
+    assert_eq!(list_of([">"]).matches_single_filter().as_deref(), Some(&b">"[..]));
 }
 
 #[test]
@@ -329,7 +330,7 @@ proptest! {
         prop_assert_eq!(list.count(), count);
         let filters: BTreeSet<&str> = model.iter().map(|(filter, _)| &**filter).collect();
         let single = (filters.len() == 1).then(|| filters.first().unwrap().as_bytes());
-        prop_assert_eq!(list.matches_single_filter(), single);
+        prop_assert_eq!(list.matches_single_filter(), single.map(<[u8]>::to_vec));
         prop_assert_eq!(list.matches_full_wildcard(), filters.contains(">"));
         for subject in subjects {
             let mut expected: Vec<u8> = model

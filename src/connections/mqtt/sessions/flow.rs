@@ -305,7 +305,7 @@ impl Flow {
                     && !self.present
                 {
                     // The will's session has ended, so the will is due now.
-                    desk.effect(Effect::Publish(will));
+                    desk.effect(Effect::Publish(will.messages));
                 }
                 let restored = self.restored(desk.settings.consumers);
                 desk.tell(connection, Outcome::Connected { present: self.present, restored });

@@ -278,11 +278,16 @@ struct Session {
     sequence: u64,
     /// A new connection waits for this one to leave.
     evicting: Option<u64>,
-    will: Option<Vec<Prepared>>,
-    /// When `will` is due. Timers of earlier wills are not cancelled.
-    will_due: u64,
+    will: Option<Box<PendingWill>>,
     jobs: VecDeque<Job>,
     flow: Option<Box<Flow>>,
+}
+
+/// The will of a client that has left, until its delay has passed.
+struct PendingWill {
+    messages: Vec<Prepared>,
+    /// When to publish it. Timers of earlier wills are not cancelled.
+    due: u64,
 }
 
 /// Work that waits for its turn.
@@ -332,6 +337,8 @@ pub struct Sessions {
     sessions: HashMap<IdHash, Box<Session>, RandomState>,
     /// Client ids whose connection was recently taken over, with the time of the takeover.
     flappers: HashMap<IdHash, u64, RandomState>,
+    /// Connections of flapping clients, with the time at which they are rejected.
+    jailed: HashMap<u64, u64, RandomState>,
     due: BTreeSet<(u64, Due)>,
     /// The queued sweeps, which run one at a time.
     sweeps: VecDeque<Sweep>,
@@ -346,6 +353,7 @@ impl Sessions {
             older: VecDeque::new(),
             sessions: HashMap::default(),
             flappers: HashMap::default(),
+            jailed: HashMap::default(),
             due: BTreeSet::new(),
             sweeps: VecDeque::new(),
         }
@@ -385,6 +393,7 @@ impl Sessions {
         let task = match work {
             Work::Connect(connect) => {
                 if self.is_jailed(hash, now) {
+                    self.jailed.insert(connection, now + JAIL_MS);
                     self.due.insert((now + JAIL_MS, Due::Jailed(connection)));
                     return;
                 }
@@ -419,10 +428,9 @@ impl Sessions {
     }
 
     fn leave(&mut self, hash: IdHash, connection: u64, leave: Box<Leave>) {
-        let jailed = self.due.iter().find(|(_, due)| *due == Due::Jailed(connection)).copied();
-        if let Some(jailed) = jailed {
+        if let Some(at) = self.jailed.remove(&connection) {
             // The flapping client disconnected before its rejection.
-            self.due.remove(&jailed);
+            self.due.remove(&(at, Due::Jailed(connection)));
             return;
         }
         let Some(session) = self.sessions.get_mut(&hash) else { return };
@@ -543,6 +551,7 @@ impl Sessions {
     fn come_due(&mut self, due: Due) {
         match due {
             Due::Jailed(connection) => {
+                self.jailed.remove(&connection);
                 self.desk.effect(Effect::Tell(connection, Outcome::Flapping));
             }
             Due::Expiry(hash) => {
@@ -553,9 +562,10 @@ impl Sessions {
                 self.advance(hash);
             }
             Due::Will(hash) => {
-                let session = self.sessions.get_mut(&hash).filter(|s| s.will_due <= self.desk.now);
-                if let Some(will) = session.and_then(|session| session.will.take()) {
-                    self.desk.effect(Effect::Publish(will));
+                if let Some(session) = self.sessions.get_mut(&hash)
+                    && let Some(will) = session.will.take_if(|will| will.due <= self.desk.now)
+                {
+                    self.desk.effect(Effect::Publish(will.messages));
                 }
                 self.advance(hash);
             }
@@ -663,9 +673,9 @@ impl Session {
     fn delay_will(&mut self, leave: &Leave, now: u64) -> Option<u64> {
         let will = leave.will.as_ref()?;
         let lifetime = leave.expiry.map_or(u64::MAX, |seconds| u64::from(seconds) * 1000);
-        self.will = Some(will.messages.clone());
-        self.will_due = now.saturating_add(will.after_ms.min(lifetime));
-        Some(self.will_due)
+        let due = now.saturating_add(will.after_ms.min(lifetime));
+        self.will = Some(Box::new(PendingWill { messages: will.messages.clone(), due }));
+        Some(due)
     }
 
     fn interrupt_retained(&mut self) {
