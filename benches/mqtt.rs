@@ -3,15 +3,17 @@
 //!
 //! Starts the release binary (or `NATS_SERVER_BIN`) and prints, for each scenario, the rate and the server's CPU
 //! time per message, or the memory per connection. Arguments select scenarios by a part of their name;
-//! `--test` runs each of them briefly. There are as many sessions as files may be open, 20,000 at most.
+//! `--test` runs each of them briefly. The server has its default settings: it syncs before it acknowledges.
 //!
 //! ```text
 //! cargo bench --bench mqtt -- qos1/subs=1
 //! ```
 
-use nix::sys::resource::{Resource, getrlimit};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use socket2::{Domain, Socket, Type};
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::ops::Range;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Barrier};
 use std::thread;
@@ -21,6 +23,13 @@ type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// Messages with QoS 1 that a publisher does not wait for.
 const IN_FLIGHT: usize = 512;
+/// Devices that connect at the same time.
+const CONNECTING_AT_ONCE: usize = 100;
+/// File descriptors that the server needs besides those of connections that stay.
+const RESERVED_FILES: usize = 500;
+/// How long connections are idle before their memory is read. By then the store has dropped its cache of session
+/// records, and the allocator has returned the free pages.
+const IDLE_FOR: Duration = Duration::from_secs(25);
 
 struct Server {
     child: Child,
@@ -50,7 +59,7 @@ impl Server {
             &config,
             format!(
                 "server_name: bench\nlisten: \"127.0.0.1:-1\"\nmqtt {{ listen: \"{address}\" }}\n\
-                 jetstream {{ store_dir: {store:?}, sync_interval: 2m }}\n"
+                 jetstream {{ store_dir: {store:?} }}\n"
             ),
         )?;
         let child = Command::new(binary)
@@ -187,71 +196,103 @@ fn flow(server: &Server, subs: usize, qos: u8, size: usize, messages: usize) -> 
     Ok(messages * subs.max(1))
 }
 
-/// Memory of connections with a subscription each.
-fn idle(server: &Server, qos: u8, count: usize) -> Fallible<f64> {
-    drop(connect(server.address, 0)?);
-    let (_, before) = server.usage();
+/// Connects the devices with these numbers, each with a persistent session and a subscription to a topic of its own.
+/// `known` says that the server has their sessions. Returns the connections of those below `kept`; the others leave.
+fn connect_devices(
+    address: SocketAddr,
+    numbers: Range<usize>,
+    source: Ipv4Addr,
+    Fleet { qos, kept, .. }: Fleet,
+    known: bool,
+) -> Fallible<Vec<TcpStream>> {
     let mut streams = Vec::new();
-    for n in 1..=count {
-        let mut stream = connect(server.address, n)?;
-        subscribe(&mut stream, qos)?;
-        streams.push(stream);
-    }
-    let (_, after) = server.usage();
-    Ok((after - before) / count as f64)
-}
-
-/// Connects that many clients whose sessions last, as many at a time as devices would that come back together.
-/// Each subscribes unless it has its session. Returns the connections.
-fn devices(address: SocketAddr, count: usize, known: bool) -> Fallible<Vec<TcpStream>> {
-    const TOGETHER: usize = 100;
-    let each = count.div_ceil(TOGETHER);
-    let connect = move |first: usize| -> Fallible<Vec<TcpStream>> {
-        let mut streams = Vec::new();
-        for n in first..count.min(first + each) {
-            let mut stream = TcpStream::connect(address)?;
-            let id = format!("{n:08}");
-            stream.write_all(&packet(0x10, &[b"\0\x04MQTT\x04\0\0\0\0\x08", id.as_bytes()]))?;
-            let mut answer = [0; 4];
+    for n in numbers {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        socket.bind(&SocketAddr::from((source, 0)).into())?;
+        socket.connect(&address.into())?;
+        let mut stream = TcpStream::from(socket);
+        let id = format!("{n:08}");
+        stream.write_all(&packet(0x10, &[b"\0\x04MQTT\x04\0\0\0\0\x08", id.as_bytes()]))?;
+        let mut answer = [0; 5];
+        stream.read_exact(&mut answer[..4])?;
+        if answer[..4] != [0x20, 2, u8::from(known), 0] {
+            return Err(format!("{id}: CONNACK {answer:?}").into());
+        }
+        if !known {
+            let topic = format!("device/{id}");
+            stream.write_all(&packet(0x82, &[&[0, 1, 0, 15], topic.as_bytes(), &[qos]]))?;
             stream.read_exact(&mut answer)?;
-            if answer != [0x20, 2, u8::from(known), 0] {
-                return Err(format!("{id}: {answer:?}").into());
+            if answer != [0x90, 3, 0, 1, qos] {
+                return Err(format!("{id}: SUBACK {answer:?}").into());
             }
-            if !known {
-                let topic = format!("device/{id}");
-                stream.write_all(&packet(0x82, &[&[0, 1, 0, 15], topic.as_bytes(), &[1]]))?;
-                stream.read_exact(&mut [0; 5])?;
-            }
+        }
+        if n < kept {
             streams.push(stream);
         }
-        Ok(streams)
-    };
-    let threads: Vec<_> =
-        (0..count).step_by(each).map(|first| thread::spawn(move || connect(first))).collect();
-    let mut all = Vec::new();
-    for thread in threads {
-        all.extend(thread.join().map_err(|_| "a device failed")??);
     }
-    Ok(all)
+    Ok(streams)
+}
+
+/// Devices with one subscription each.
+#[derive(Clone, Copy)]
+struct Fleet {
+    count: usize,
+    /// How many of them stay connected: as many as the limit of open files allows.
+    kept: usize,
+    qos: u8,
+}
+
+impl Fleet {
+    fn new(count: usize, qos: u8) -> Fallible<Fleet> {
+        let (_, files) = getrlimit(Resource::RLIMIT_NOFILE)?;
+        setrlimit(Resource::RLIMIT_NOFILE, files, files)?;
+        let most = usize::try_from(files).unwrap_or(usize::MAX).saturating_sub(RESERVED_FILES);
+        Ok(Fleet { count, kept: count.min(most), qos })
+    }
+
+    /// Connects all devices, [`CONNECTING_AT_ONCE`] at a time. Each thread has a loopback address of its own: above
+    /// 14,000 connections from one address, Linux searches longer for a free port than the server takes for a session.
+    fn connect(self, address: SocketAddr, known: bool) -> Fallible<Vec<TcpStream>> {
+        let each = self.count.div_ceil(CONNECTING_AT_ONCE);
+        let start = |(first, host): (usize, u8)| {
+            let (numbers, source) = (first..self.count.min(first + each), [127, 0, 1, host].into());
+            thread::spawn(move || connect_devices(address, numbers, source, self, known))
+        };
+        let threads: Vec<_> = (0..self.count).step_by(each).zip(1..).map(start).collect();
+        let mut all = Vec::new();
+        for thread in threads {
+            all.extend(thread.join().map_err(|_| "a device failed")??);
+        }
+        Ok(all)
+    }
+}
+
+/// Resident KiB for each connection of the fleet, after it has been idle for `rest`.
+fn idle(server: &Server, fleet: Fleet, rest: Duration) -> Fallible<f64> {
+    // The first client makes the server create its streams.
+    drop(connect(server.address, fleet.count)?);
+    let (_, before) = server.usage();
+    let streams = fleet.connect(server.address, false)?;
+    thread::sleep(rest);
+    Ok((server.usage().1 - before) / streams.len() as f64)
 }
 
 /// Sessions with a subscription of QoS 1 each: how long they take to begin, and to be back after a restart.
 fn sessions(count: usize) -> Fallible<()> {
-    let server = Server::start()?;
-    let (began, (cpu, _)) = (Instant::now(), server.usage());
-    let streams = devices(server.address, count, false)?;
-    let (used, resident) = server.usage();
-    let (began, used) = (began.elapsed().as_secs_f64(), used - cpu);
-    println!("{count} sessions: connected in {began:.1} s, {used:.1} s of CPU");
-    println!("{count} sessions: {:.1} KiB each", resident / count as f64);
-    drop(streams);
-    let stops = Instant::now();
-    let server = server.restart()?;
-    println!("{count} sessions: restarted in {:.1} s", stops.elapsed().as_secs_f64());
+    let (server, fleet) = (Server::start()?, Fleet::new(count, 1)?);
     let began = Instant::now();
-    devices(server.address, count, true)?;
-    let (back, used) = (began.elapsed().as_secs_f64(), server.usage().0);
-    println!("{count} sessions: back in {back:.1} s, {used:.1} s of CPU with the start");
+    let streams = fleet.connect(server.address, false)?;
+    let (took, cpu) = (began.elapsed().as_secs_f64(), server.usage().0);
+    println!("{count} sessions: connected in {took:.1} s, {cpu:.1} s of CPU; {} stay", fleet.kept);
+    let stopped = Instant::now();
+    let server = server.restart()?;
+    drop(streams);
+    let ready = stopped.elapsed().as_secs_f64();
+    let _streams = fleet.connect(server.address, true)?;
+    let (back, cpu) = (stopped.elapsed().as_secs_f64(), server.usage().0);
+    println!(
+        "{count} sessions: ready {ready:.1} s and all back {back:.1} s after SIGTERM, {cpu:.1} s of CPU"
+    );
     Ok(())
 }
 
@@ -277,14 +318,13 @@ fn main() -> Fallible<()> {
         }
         let name = format!("idle/qos{qos}");
         if is_wanted(&name) {
-            let kib = idle(&Server::start()?, qos, if brief { 10 } else { 1000 })?;
-            println!("{name:<28} {kib:>10.1} KiB each");
+            let (count, rest) = if brief { (10, Duration::ZERO) } else { (10_000, IDLE_FOR) };
+            let kib = idle(&Server::start()?, Fleet::new(count, qos)?, rest)?;
+            println!("{name:<28} {kib:>10.2} KiB each");
         }
     }
     if is_wanted("sessions") {
-        let (files, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
-        let most = usize::try_from(files).unwrap_or(usize::MAX).saturating_sub(300);
-        sessions(if brief { 20 } else { most.min(20_000) })?;
+        sessions(if brief { 20 } else { 20_000 })?;
     }
     Ok(())
 }
