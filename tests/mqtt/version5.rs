@@ -140,6 +140,28 @@ fn a_group_shares_the_messages_of_a_filter() {
     assert_eq!(got, (0..60).collect::<Vec<_>>());
 }
 
+/// A group was granted QoS 2, although a message that one member has received may go to another one. And what a
+/// member with a clean session left unanswered reached the others only after `ack_wait`.
+#[test]
+fn a_group_gets_qos_1_at_most_and_a_refused_message_goes_to_nobody_else() {
+    let server = start("", "");
+    let mut refusing = Device::connect(&server, &Hello::v5("refusing", &[]));
+    assert_eq!(refusing.subscribe(&[("$share/workers/jobs", 2)]), [1]);
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    publisher.publish("jobs", 2, false, "refused");
+    let message = refusing.message();
+    assert_eq!(message.brief(), ("jobs", "refused", 1));
+    refusing.send(packet(0x40, &[&message.id.to_be_bytes()[..], &[0x80]].concat()));
+    publisher.publish("jobs", 1, false, "unanswered");
+    assert_eq!(refusing.message().payload, "unanswered");
+    refusing.leave();
+
+    let mut other = Device::connect(&server, &Hello::v5("other", &[]));
+    assert_eq!(other.subscribe(&[("$share/workers/jobs", 1)]), [1]);
+    assert_eq!(other.receive().payload, "unanswered");
+    other.expect_nothing();
+}
+
 #[test]
 fn options_of_subscriptions_are_honoured() {
     let server = start("", "");

@@ -1,5 +1,6 @@
 //! MQTT sessions and retained messages in a cluster (spec 09 §19, §27).
 
+use crate::domains::{BOTH_ACCOUNTS, hub, leaves, remotes};
 use crate::harness::{Cluster, Layout, eventually};
 use crate::mqtt_wire::{Device, Hello};
 use serde_json::{Value, json};
@@ -37,6 +38,15 @@ fn replicas_of_streams(cluster: &Cluster) -> Vec<Value> {
     let list = cluster.client(0).api_ok("STREAM.LIST", Value::Null);
     let streams = list["streams"].as_array().cloned().unwrap_or_default();
     streams.iter().map(|stream| stream["config"]["num_replicas"].clone()).collect()
+}
+
+/// The info of every consumer that MQTT subscriptions have, once each has a leader.
+fn consumers(cluster: &Cluster, count: usize) -> Vec<Value> {
+    let list = cluster.client(0).api_until("CONSUMER.LIST.$MQTT_msgs", |list| {
+        let all = list["consumers"].as_array().into_iter().flatten();
+        all.filter(|info| info["cluster"]["leader"].is_string()).count() == count
+    });
+    list["consumers"].as_array().cloned().unwrap_or_default()
 }
 
 #[test]
@@ -115,4 +125,54 @@ fn the_replicas_of_the_streams_follow_the_configuration() {
     connect(&cluster, 1, &Hello::clean("late")).publish("t", 1, false, "m");
     cluster.wait_for_log(1, "stream replicas mismatch: current is 1 but configuration is 5");
     assert_eq!(device.receive().brief(), ("t", "m", 1));
+}
+
+/// The messages stream has interest retention, so its consumers need a replica wherever it has one.
+#[test]
+fn consumers_have_the_replicas_of_the_stream_whatever_consumer_replicas_says() {
+    let options = "stream_replicas: 3, consumer_replicas: 1, consumer_memory_storage: true";
+    let mut cluster = start(3, options);
+    let mut device = connect(&cluster, 0, &Hello::new("device"));
+    assert_eq!(device.subscribe(&[("foo", 1)]), [1]);
+    assert_eq!(cluster.peers_in(&consumers(&cluster, 1)[0]), [0, 1, 2]);
+
+    (0..3).for_each(|n| cluster.kill(n));
+    cluster.layout.extra =
+        cluster.layout.extra.replace(options, "stream_replicas: 3, consumer_replicas: 2");
+    cluster.start_all();
+    for stream in ["$MQTT_msgs", "$MQTT_rmsgs", "$MQTT_sess"] {
+        cluster.stream_leader(stream);
+    }
+    let mut device = connect(&cluster, 0, &Hello::new("device"));
+    assert!(device.present);
+    assert_eq!(device.subscribe(&[("bar", 1)]), [1]);
+    for consumer in consumers(&cluster, 2) {
+        assert_eq!(cluster.peers_in(&consumer), [0, 1, 2], "{consumer}");
+    }
+}
+
+#[test]
+fn leafnodes_that_extend_a_domain_keep_their_sessions_in_their_own_cluster() {
+    let (hub, port) = hub("");
+    let mqtt = "mqtt { listen: \"127.0.0.1:-1\" }";
+    let mut leaves = leaves(2, "", format!("{mqtt}\n{}", remotes(&port, &BOTH_ACCOUNTS, "")));
+    leaves.start_all();
+    // While the meta leader cannot place a stream on the leafnodes, it falls back to the hub.
+    let probe = json!({ "name": "P", "num_replicas": 2, "placement": { "cluster": "LEAF" } });
+    eventually("a place", || {
+        let created = hub.client(0).try_api("STREAM.CREATE.P", &probe)?;
+        if created["cluster"]["name"] == "LEAF" { Ok(()) } else { Err(created.to_string()) }
+    });
+    let _devices = [0, 1].map(|n| {
+        let mut device = connect(&leaves, n, &Hello::new(&format!("device{n}")));
+        assert_eq!(device.subscribe(&[("t", 1)]), [1]);
+        device
+    });
+    let list = hub.client(0).api_until("STREAM.LIST", |list| {
+        list["streams"].as_array().is_some_and(|streams| streams.len() == 6)
+    });
+    for info in list["streams"].as_array().into_iter().flatten().chain(&consumers(&leaves, 2)) {
+        assert_eq!(info["cluster"]["name"], "LEAF", "{info}");
+        assert_eq!(leaves.peers_in(info), [0, 1], "{info}");
+    }
 }

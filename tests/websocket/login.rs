@@ -2,12 +2,13 @@
 
 use crate::realm::{Realm, Tenant, now};
 use crate::support::{Server, connect_line};
-use crate::wire::Client;
+use crate::wire::{Client, open, port_of};
 use crate::{PLAIN, start};
 use data_encoding::BASE64URL_NOPAD;
 use nats_server::base::jwt::account::Scope;
 use nats_server::base::jwt::{UserClaims, UserPermissions, decode_authorization_request};
 use nkeys::KeyPair;
+use std::io::Write;
 
 /// Whether a client with these headers and members of CONNECT is let in.
 fn accepts(server: &Server, headers: &str, members: &str) -> bool {
@@ -127,6 +128,31 @@ fn a_token_may_come_in_a_cookie() {
     assert!(!accepts(&server, &cookie(&user.jwt), ""));
     let mut client = Client::connect(&server, &cookie(&user.jwt));
     client.greet(&signature(&client, &user.key));
+}
+
+/// SCENARIOS 55.
+#[test]
+fn a_source_restriction_believes_the_proxy_protocol_but_not_x_forwarded_for() {
+    let (realm, tenant) = (Realm::new(), Tenant::new("A"));
+    let accounts = realm.memory(&[&tenant]);
+    let server = Server::start(&format!(
+        "proxy_protocol: true\nwebsocket {{ {PLAIN}, jwt_cookie: jwt }}\n{accounts}"
+    ));
+    let user = tenant.user_with(|claims| {
+        claims.user.bearer_token = true;
+        claims.user.sources = Some(vec!["203.0.113.0/24".to_owned()]);
+    });
+    let headers = format!("Cookie: jwt={}\r\nX-Forwarded-For: 203.0.113.50\r\n", user.jwt);
+    assert!(!accepts(&server, &headers, ""));
+    for (source, answer) in
+        [("203.0.113.50", "PONG"), ("198.51.100.7", "-ERR 'Authorization Violation'")]
+    {
+        let mut stream = open(port_of(&server));
+        write!(stream, "PROXY TCP4 {source} 10.0.0.1 54321 443\r\n").expect("sends");
+        let mut client = Client::over(stream, &headers);
+        client.send(connect_line(""));
+        assert_eq!(client.line(), answer, "{source}");
+    }
 }
 
 #[test]

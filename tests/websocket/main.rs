@@ -2,12 +2,12 @@
 //!
 //! What users of the reference met, and the test that shows what happens here:
 //!
-//! | Report | Test |
+//! | Scenario and report | Test |
 //! |---|---|
-//! | nats-server#5553: compression takes ten times the memory | `operation::idle_clients_with_compression_take_no_more_memory` |
-//! | ingress-nginx#2917: a proxy closes what is silent | `operation::pings_have_an_interval_of_their_own` |
-//! | #7924, #2514: all clients seem to come from the proxy | `upgrade::proxy_protocol_is_read_in_front_of_the_upgrade`, `upgrade::the_log_names_the_client_behind_a_proxy` |
-//! | #5047, #7582: an authorization service sees no cookies | `login::an_authorization_service_is_told_what_the_cookies_say` |
+//! | 53, nats-server#5553: compression takes ten times the memory | `operation::idle_clients_with_compression_take_no_more_memory` |
+//! | 54, ingress-nginx#2917: a proxy closes what is silent | `operation::pings_have_an_interval_of_their_own` |
+//! | 55, #7924, #2514: all clients seem to come from the proxy | `login::a_source_restriction_believes_the_proxy_protocol_but_not_x_forwarded_for` |
+//! | 56, #5047, #7582: an authorization service sees no cookies | `login::an_authorization_service_is_told_what_the_cookies_say` |
 
 #[path = "../tls/certificates.rs"]
 #[allow(dead_code)] // Each test binary uses its part.

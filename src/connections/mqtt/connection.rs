@@ -9,6 +9,7 @@
 use super::hub::{Hub, Names};
 use super::names::IdHash;
 use super::publishing::{Lazy, Staged, Target};
+use super::record::is_shared_ack;
 use super::session::Session;
 use super::sessions::{self, Leave, Order, Outcome, Work};
 use super::subscribing::Subscribing;
@@ -29,7 +30,7 @@ use parser::mqtt::{
     Connect, Disconnect, Frame, FrameError, Framing, Packet, PacketError, Property, Reason,
     Version, decode, decode_connect, expect_connect, frame, packet_type,
 };
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Timer kinds, in addition to those of [`Client`].
@@ -106,7 +107,7 @@ pub(super) struct Peer {
     assigned: bool,
     pub names: Arc<Names>,
     /// The client's topic aliases.
-    pub aliases: HashMap<u16, Box<str>>,
+    pub aliases: BTreeMap<u16, Box<str>>,
 }
 
 /// A client's will.
@@ -699,10 +700,11 @@ impl Connection {
         let session = self.session.take();
         let hub = self.hub.clone();
         self.client.closed(io, cause);
-        if let Some(session) = session.filter(|_| !leave.ends) {
+        if let Some(session) = session.filter(|session| session.has_deliveries()) {
             // NAK the unacknowledged messages. The subscriptions are gone, so JetStream keeps them until the client
-            // is back.
-            for ack in session.deliveries().give_back() {
+            // is back, or gives them to another member of the group. A session that ends takes its own consumers along.
+            let acks = session.deliveries().give_back();
+            for ack in acks.into_iter().filter(|ack| !leave.ends || is_shared_ack(ack)) {
                 super::publishing::send(tools, io, &account, &ack, b"", b"", b"-NAK");
             }
             io.hand_over_now();
@@ -739,7 +741,7 @@ impl Peer {
             max_packet_bytes: usize::MAX,
             assigned,
             names,
-            aliases: HashMap::new(),
+            aliases: BTreeMap::new(),
         };
         for property in connect.properties.iter() {
             match property {

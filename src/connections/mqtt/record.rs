@@ -15,6 +15,15 @@ pub const MAX_ACK_PENDING_TOTAL: i64 = 65_535;
 /// How long a shared subscription's consumer survives with no member connected, in nanoseconds: one hour.
 const SHARED_INACTIVE_THRESHOLD: i64 = 3_600_000_000_000;
 
+/// The beginning of the names of shared subscriptions' consumers.
+const SHARED_CONSUMER_PREFIX: &str = "share_";
+
+/// Whether a JetStream ack subject belongs to the consumer of a shared subscription.
+pub fn is_shared_ack(ack: &[u8]) -> bool {
+    ack.split(|byte| *byte == b'.')
+        .any(|token| token.starts_with(SHARED_CONSUMER_PREFIX.as_bytes()))
+}
+
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -73,10 +82,10 @@ pub struct Mqtt5 {
 }
 
 impl Mqtt5 {
-    /// Group, filter and QoS of each shared subscription.
+    /// Group, filter and QoS (0 or 1) of each shared subscription.
     pub fn shared_subscriptions(&self) -> impl Iterator<Item = (&str, &str, u8)> {
         self.shared.iter().filter_map(|(key, qos)| {
-            key.split_once(' ').map(|(group, filter)| (group, filter, (*qos).min(2)))
+            key.split_once(' ').map(|(group, filter)| (group, filter, (*qos).min(1)))
         })
     }
 }
@@ -153,7 +162,7 @@ impl ConsumerSettings {
         let make = |subject: &str| {
             let name = IdHash::of(&format!("{group} {subject}"));
             let check = IdHash::of(&format!("{subject} {group}"));
-            let name = format!("share_{name}{check}");
+            let name = format!("{SHARED_CONSUMER_PREFIX}{name}{check}");
             let delivery = format!("{DELIVERY_PREFIX}{name}");
             let config = self.config(name, delivery, format!("{MESSAGES_PREFIX}{subject}"));
             ConsumerConfig {

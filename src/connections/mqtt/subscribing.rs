@@ -145,6 +145,11 @@ impl Connection {
                     continue;
                 }
             };
+            if parsed.group.is_some() {
+                // A message goes to another member when the first one leaves without acknowledging it, which
+                // QoS 2 forbids [MQTT-4.8.2-5].
+                qos = qos.min(QoS::AtLeastOnce);
+            }
             // An operator may keep consumers from delivering to a user.
             let undeliverable = qos > QoS::AtMostOnce && self.client.is_denied(ANY_DELIVERY);
             if parsed.subject.starts_with(super::names::PREFIX) || undeliverable {
