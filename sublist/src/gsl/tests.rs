@@ -6,7 +6,6 @@ use std::sync::RwLock;
 use proptest::prelude::*;
 
 use super::*;
-use std::collections::BTreeSet;
 
 fn list_of<'a>(subjects: impl IntoIterator<Item = &'a str>) -> GenericSublist<usize> {
     let mut list = GenericSublist::new();
@@ -33,7 +32,7 @@ fn levels<T>(list: &GenericSublist<T>) -> usize {
     while let Some((at, depth)) = pending.pop() {
         deepest = deepest.max(depth);
         let node = &list.nodes[at];
-        let children = node.literals.values().copied().chain(node.partial).chain(node.full);
+        let children = node.literals.values().copied().chain(node.partial()).chain(node.full());
         pending.extend(children.map(|child| (child, depth + 1)));
     }
     deepest
