@@ -106,6 +106,9 @@ impl Raft {
         if !evicted.is_empty() {
             self.members.evict(&evicted, self.id, self.commit);
             self.note_removed(&before, now);
+            if let Some(recovery) = &mut self.recovery {
+                recovery.forget(&evicted);
+            }
             let members = self.members.current().clone();
             self.log.write(super::types::LogWrite::Peers(members), effects);
         }
@@ -170,10 +173,20 @@ impl Raft {
             && candidate.repeat_due == Time::MAX
         {
             candidate.repeat_due = now;
-            let is_empty = self.recovery.is_some() || self.votes_empty();
-            let own = if is_empty { Vote::Empty } else { Vote::Full };
             self.request_votes(now, effects);
-            self.count(self.id, own, now, effects);
+            self.count_own_vote(now, effects);
+        }
+    }
+
+    /// Counts the candidate's own vote once it is durable. A damaged candidate inquires like any damaged voter: its
+    /// log may have lost the entry that added a member.
+    pub(super) fn count_own_vote(&mut self, now: Time, effects: &mut Effects) {
+        let Role::Candidate(candidate) = &self.role else { return };
+        let voters: Vec<PeerId> = candidate.votes.granted().collect();
+        let may_vote = self.rescue.is_some() || self.is_best_log(self.log.last(), &voters);
+        if candidate.repeat_due != Time::MAX && may_vote {
+            let is_empty = self.recovery.is_some() || self.votes_empty();
+            self.count(self.id, if is_empty { Vote::Empty } else { Vote::Full }, now, effects);
         }
     }
 
@@ -268,6 +281,9 @@ impl Raft {
                 (true, _) => Vote::Empty,
             };
             self.count(response.voter, vote, now, effects);
+            if self.recovery.is_some() {
+                self.count_own_vote(now, effects);
+            }
         }
     }
 

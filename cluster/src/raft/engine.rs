@@ -111,7 +111,12 @@ impl Raft {
             Condition::Sound => None,
             Condition::Damaged(damage) => Some(damage),
         };
-        let base = recovered.peers.clone();
+        let members = Members::new(recovered.peers.clone(), recovered.log.memberships.clone());
+        let recovery = damage.map(|damage| {
+            let mut lost = recovered.committed_peers.clone();
+            lost.retain(|peer| *peer != config.id && !members.accounts_for(*peer));
+            Recovery::new(damage, recovered.hard_state.term, config.assigned, lost)
+        });
         let is_empty = recovered.log.last() == Position::START;
         let mut raft = Raft {
             id: config.id,
@@ -123,7 +128,7 @@ impl Raft {
             without: config.without,
             hard_state: recovered.hard_state,
             log: LogView::new(&recovered.log, recovered.hard_state),
-            members: Members::new(base, recovered.log.memberships.clone()),
+            members,
             commit: recovered.snapshot.index,
             applied: recovered.snapshot.index,
             role: Role::Follower(Follower::default()),
@@ -135,8 +140,7 @@ impl Raft {
             initializing: config.initializing && is_empty,
             transfer: false,
             waiting_candidate: None,
-            recovery: damage
-                .map(|damage| Recovery::new(damage, recovered.hard_state.term, config.assigned)),
+            recovery,
             rescue: None,
             removed: BTreeMap::new(),
             admitted: std::collections::BTreeSet::new(),
@@ -334,21 +338,18 @@ impl Raft {
         self.observer
     }
 
-    /// Marks a log that was reopened after a failure as damaged if it lacks a vote or entry that this member had.
-    /// Writes that were only in the journal may already have been confirmed.
+    /// Marks a log that was reopened after a failure as damaged if it lacks a vote or entry that was durable before:
+    /// writes that were only in the journal may already have been confirmed. Damage that this member knows of is
+    /// kept, because the failure may have kept it from the disk.
     pub fn note_losses(&self, recovered: &mut Recovered) {
-        let votes_lost = recovered.hard_state != self.hard_state;
-        if !votes_lost && recovered.log.last() >= self.log.last() {
-            return;
+        let (last, hard_state) = self.log.promised();
+        let votes_lost = recovered.hard_state.is_older_than(hard_state);
+        let lost = (votes_lost || recovered.log.last() < last)
+            .then_some(Damage { mark: last, votes_lost });
+        let known = self.recovery.as_ref().map(Recovery::damage);
+        for damage in lost.into_iter().chain(known) {
+            recovered.condition = recovered.condition.with(damage);
         }
-        let known = match recovered.condition {
-            Condition::Damaged(damage) => damage,
-            Condition::Sound => Damage::default(),
-        };
-        recovered.condition = Condition::Damaged(Damage {
-            mark: known.mark.max(self.log.last()),
-            votes_lost: known.votes_lost || votes_lost,
-        });
     }
 
     /// Whether something that was confirmed may be missing from this member.

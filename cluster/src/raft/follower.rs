@@ -446,7 +446,7 @@ impl Raft {
         if self.log.contains(last) {
             return self.commit_to(last.index, effects);
         }
-        if last.index <= self.commit {
+        if last.index <= self.commit || last.term > self.hard_state.term {
             return;
         }
         let before = self.members.current().clone();

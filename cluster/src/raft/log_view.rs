@@ -84,6 +84,11 @@ impl LogView {
         Durable::reported(self.durable_last)
     }
 
+    /// The last entry, and the term and vote, that others may have been told of.
+    pub(super) fn promised(&self) -> (Position, HardState) {
+        (self.durable_last, self.durable_hard_state)
+    }
+
     /// Term and vote, if they are durable as they are now.
     pub(super) fn durable_hard_state(&self, now: HardState) -> Option<Durable<HardState>> {
         (self.durable_hard_state == now).then(|| Durable::reported(now))

@@ -29,6 +29,13 @@ impl Members {
         self.current.peers.contains(&peer)
     }
 
+    /// Whether `peer` is a member, or the log has its removal.
+    pub(super) fn accounts_for(&self, peer: PeerId) -> bool {
+        let removes =
+            |change: &Entry| change.kind == EntryKind::RemovePeer && peer_of(change) == Some(peer);
+        self.contains(peer) || self.changes.iter().any(|(_, change)| removes(change))
+    }
+
     /// How many members make a majority.
     pub(super) fn majority(&self) -> usize {
         self.current.cluster_size as usize / 2 + 1

@@ -16,7 +16,7 @@
 //!
 //! Empty votes count only if all members vote. But a candidate may not know all members: it may lack the entry that
 //! added one, and that member may hold entries committed since. So a damaged member queries all members it knows
-//! before it votes, and votes only for the most up-to-date log.
+//! before it votes, even for itself, and votes only for the most up-to-date log.
 //!
 //! A member that lost `tav.idx` has also forgotten its term and vote. If it confirmed an old leader's entries now,
 //! they could be committed in conflict with a later leader's. It confirms nothing until every other member has
@@ -52,6 +52,8 @@ pub(super) struct Recovery {
     heard: BTreeMap<PeerId, Heard>,
     /// The members by assignment. The log may have lost the entry that added one.
     assigned: Vec<PeerId>,
+    /// Members that `peers.idx` names and the log does not: the entries that added them are lost.
+    lost_members: Vec<PeerId>,
     /// The leader's term and the last index at which its log was seen to agree.
     matched: Option<Position>,
     /// Everybody has answered, and nobody has an entry: the group is new.
@@ -85,8 +87,14 @@ impl Heard {
 }
 
 impl Recovery {
-    pub(super) fn new(damage: Damage, lost_term: Term, assigned: Vec<PeerId>) -> Recovery {
+    pub(super) fn new(
+        damage: Damage,
+        lost_term: Term,
+        assigned: Vec<PeerId>,
+        lost_members: Vec<PeerId>,
+    ) -> Recovery {
         Recovery {
+            lost_members,
             assigned,
             damage,
             lost_term,
@@ -107,6 +115,19 @@ impl Recovery {
         let known = if self.assigned.is_empty() { &members.peers } else { &self.assigned };
         let silent = move |peer: &&PeerId| **peer != own && !self.heard.contains_key(peer);
         known.iter().filter(silent).copied()
+    }
+
+    pub(super) fn damage(&self) -> Damage {
+        self.damage
+    }
+
+    /// Stops waiting for the entries of members that were removed. Their terms still count: a forgotten vote may
+    /// have been for one of them.
+    pub(super) fn forget(&mut self, removed: &[PeerId]) {
+        self.assigned.retain(|peer| !removed.contains(peer));
+        for (_, heard) in self.heard.iter_mut().filter(|(peer, _)| removed.contains(peer)) {
+            (heard.latest.index, heard.last) = (Index(0), None);
+        }
     }
 
     /// The answers of the leader of `term`, unless it is known to have stopped leading.
@@ -140,6 +161,8 @@ impl Raft {
     /// being removed until the group has committed the removal or an operator has declared the peer lost.
     pub fn assign(&mut self, peers: Vec<PeerId>, now: Time, effects: &mut Effects) {
         if let Some(recovery) = &mut self.recovery {
+            let removed = recovery.assigned.iter().filter(|peer| !peers.contains(peer));
+            recovery.forget(&removed.copied().collect::<Vec<_>>());
             recovery.assigned = peers;
             self.check_recovery(now, effects);
         }
@@ -148,7 +171,17 @@ impl Raft {
     /// The members whose answers a damaged member still needs. An operator has to remove any that are permanently gone.
     pub fn waits_for(&self) -> Vec<PeerId> {
         let Some(recovery) = &self.recovery else { return Vec::new() };
-        recovery.silent(self.members.current(), self.id).collect()
+        let silent = recovery.silent(self.members.current(), self.id);
+        silent.chain(self.silent_lost_members(recovery)).collect()
+    }
+
+    /// In `_meta_`, which has no assignment: the members that the log has lost, and that have not answered.
+    fn silent_lost_members<'a>(
+        &'a self,
+        recovery: &'a Recovery,
+    ) -> impl Iterator<Item = PeerId> + 'a {
+        let lost = recovery.lost_members.iter().copied().filter(|_| recovery.assigned.is_empty());
+        lost.filter(|peer| !self.members.accounts_for(*peer) && !recovery.heard.contains_key(peer))
     }
 
     /// Repeats a damaged member's inquiry because another server has connected.
@@ -193,6 +226,7 @@ impl Raft {
         heard.latest = position;
         heard.followed_in = heard.followed_in.max(as_follower.then_some(position.term));
         self.check_recovery(now, effects);
+        self.count_own_vote(now, effects);
     }
 
     /// Whether this member may respond to `leader`. A member that may be new must get an answer to its inquiry
@@ -212,20 +246,27 @@ impl Raft {
         known || !votes_lost
     }
 
-    /// Whether this member may vote for the candidate. A damaged one may only if it has heard from all others and
-    /// none has a more up-to-date log.
+    /// Whether this member may vote for the candidate.
     pub(super) fn may_vote_for(&mut self, request: &VoteRequest) -> bool {
-        let guarded = self.guards(Safeguard::DamagedVotersInquire)
-            && self.guards(Safeguard::DamagedVotesAreEmpty);
         let Some(recovery) = &mut self.recovery else { return true };
         if let Some(heard) = recovery.heard.get_mut(&request.candidate)
             && request.term > heard.first.term
         {
             heard.last = Some(request.last);
         }
-        let others = recovery.heard.iter().filter(|(peer, _)| **peer != request.candidate);
-        let best = others.into_iter().all(|(_, heard)| !heard.may_have_more_than(request.last));
-        !guarded || (best && recovery.heard_from(self.members.current(), self.id))
+        self.is_best_log(request.last, &[request.candidate])
+    }
+
+    /// Whether a damaged member has heard from all others, and none has a more up-to-date log than one that ends at
+    /// `last`. `not_better` are known not to. Always true for a sound member.
+    pub(super) fn is_best_log(&self, last: Position, not_better: &[PeerId]) -> bool {
+        let guarded = self.guards(Safeguard::DamagedVotersInquire)
+            && self.guards(Safeguard::DamagedVotesAreEmpty);
+        let Some(recovery) = self.recovery.as_ref().filter(|_| guarded) else { return true };
+        let mut others = recovery.heard.iter().filter(|(peer, _)| !not_better.contains(peer));
+        others.all(|(_, heard)| !heard.may_have_more_than(last))
+            && recovery.heard_from(self.members.current(), self.id)
+            && self.silent_lost_members(recovery).next().is_none()
     }
 
     /// Notes up to where the log agrees with that of the leader.

@@ -273,6 +273,8 @@ pub struct Recovered {
     pub hard_state: HardState,
     /// `peers.idx`, or the snapshot's members if there is a snapshot.
     pub peers: PeerState,
+    /// `peers.idx` alone: the members as of the last change known to be committed.
+    pub committed_peers: Vec<PeerId>,
     /// The snapshot's last entry; (0, 0) without one.
     pub snapshot: Position,
     /// The log after the snapshot.
@@ -293,6 +295,25 @@ pub struct LogSummary {
     pub(super) terms: Vec<Position>,
     /// Entries that change the members, oldest first.
     pub(super) memberships: Vec<(Index, Entry)>,
+}
+
+impl HardState {
+    /// Whether `other` has a later term, or a vote that this one lacks.
+    pub fn is_older_than(self, other: HardState) -> bool {
+        (self.term, self.vote.is_some()) < (other.term, other.vote.is_some())
+    }
+}
+
+impl Condition {
+    /// This condition after more damage.
+    #[must_use]
+    pub fn with(self, damage: Damage) -> Condition {
+        let Condition::Damaged(known) = self else { return Condition::Damaged(damage) };
+        Condition::Damaged(Damage {
+            mark: known.mark.max(damage.mark),
+            votes_lost: known.votes_lost || damage.votes_lost,
+        })
+    }
 }
 
 impl Position {

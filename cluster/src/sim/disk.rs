@@ -244,6 +244,7 @@ impl Disk {
         };
         let recovered = Recovered {
             hard_state,
+            committed_peers: peers.peers.clone(),
             peers: files.snapshot.as_ref().map_or(peers, |snapshot| snapshot.peers.clone()),
             snapshot: files.start(),
             log,

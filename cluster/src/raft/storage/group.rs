@@ -19,7 +19,7 @@ use super::mark::MarkFile;
 use super::snapshots::SnapshotFiles;
 use super::votes::{Content, VoteFiles};
 use crate::raft::types::{
-    Condition, Damage, Found, HardState, Index, LogRead, LogWrite, Position, Record, Recovered,
+    Damage, Found, HardState, Index, LogRead, LogWrite, Position, Record, Recovered,
 };
 
 /// How long a log may rely on the journal. With one second, the syncs of 1,000 busy logs took most
@@ -102,10 +102,11 @@ impl GroupFiles {
         let restored_end = recorded.entries_after(end).last().map_or(end, |it| it.entry.position());
         let log_lost = is_cut || reached > restored_end || (has_voted && !is_kept);
         if votes_lost || log_lost {
-            promised.condition = worse(promised.condition, Damage { mark: reached, votes_lost });
+            promised.condition = promised.condition.with(Damage { mark: reached, votes_lost });
         }
         promised.peers = promised.peers.or(bootstrap);
         let members = found.snapshot.map(|snapshot| snapshot.peers).or(promised.peers.clone());
+        let committed_peers = promised.peers.clone().unwrap_or_default().peers;
         let (condition, leases) = (promised.condition, Vec::new());
         let mut files = GroupFiles {
             home,
@@ -124,7 +125,10 @@ impl GroupFiles {
         files.entries.sync(now)?;
         files.entries.rest();
         let (peers, log) = (members.unwrap_or_default(), found_entries.log);
-        Ok((files, Recovered { hard_state, peers, snapshot: start, log, condition }))
+        Ok((
+            files,
+            Recovered { hard_state, peers, committed_peers, snapshot: start, log, condition },
+        ))
     }
 
     /// Replays the journal's records into a closed group. Returns the number of entries appended.
@@ -327,15 +331,6 @@ impl GroupFiles {
 fn latest(known: Option<HardState>, recorded: Option<HardState>) -> Option<HardState> {
     let rank = |state: &HardState| (state.term, state.vote.is_some());
     [recorded, known].into_iter().flatten().max_by_key(rank)
-}
-
-/// Merges new damage into the known condition.
-fn worse(known: Condition, damage: Damage) -> Condition {
-    let Condition::Damaged(known) = known else { return Condition::Damaged(damage) };
-    Condition::Damaged(Damage {
-        mark: known.mark.max(damage.mark),
-        votes_lost: known.votes_lost || damage.votes_lost,
-    })
 }
 
 /// A group in memory has a directory for term, vote and members. Its snapshots went with its log.

@@ -362,6 +362,20 @@ fn a_server_outside_the_group_campaigns_when_its_better_log_blocks_elections() {
 }
 
 #[test]
+fn a_snapshot_from_a_later_term_than_its_senders_is_ignored() {
+    let mut group = member();
+    hear(&mut group, heartbeat(B, 1, (1, 9), 9), None);
+    group.run(Duration::from_millis(30));
+    let (_, Some(inbox)) = answers(&mut group).pop().unwrap() else { panic!("an inbox") };
+    let snapshot = vec![
+        Entry { kind: EntryKind::Snapshot, data: Bytes::from_static(b"x") },
+        Entry { kind: EntryKind::PeerState, data: peers(3).encode().into() },
+    ];
+    hear(&mut group, entry(B, 1, (u64::MAX, 9), snapshot), Some(inbox));
+    assert_eq!(last(&group), Position::START);
+}
+
+#[test]
 fn nobody_campaigns_before_all_that_is_committed_is_applied() {
     let mut group = member();
     hear(&mut group, heartbeat(B, 1, (1, 9), 9), None);

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use super::group::{Group, id, peers};
 use crate::raft::types::{
-    Condition, Damage, EntryKind, Index, LogEvent, PeerId, PeerState, Position, Recovered, Term,
+    Condition, Damage, EntryKind, Index, LogEvent, LogWrite, PeerId, PeerState, Position,
+    Recovered, Term, VoteResponse,
 };
-use crate::raft::{Incoming, Input, Notice, Outgoing, Refused, State};
+use crate::raft::{Config, Effects, Incoming, Input, Notice, Outgoing, Raft, Refused, State};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -504,6 +505,90 @@ fn a_leader_that_restarted_does_not_vouch_for_a_damaged_member() {
     assert_eq!(group.raft(damaged).leader(), Some(id(leader)));
     assert_eq!(group.raft(damaged).waits_for(), [id(other)]);
     assert!(group.raft(damaged).damaged());
+}
+
+/// Restarts a member whose log ends after `kept` entries, as after a flipped bit in the next one.
+fn cut_log(group: &mut Group, at: usize, kept: u64, assigned: &[usize]) {
+    group.stop(at);
+    group.members[at].disk.write(LogWrite::Truncate(Index(kept)));
+    group.stop(at);
+    let (mut recovered, _) = group.members[at].disk.open(PeerState::default(), true, group.now);
+    recovered.condition = Condition::Damaged(Damage::default());
+    group.start_from(at, &recovered, None, |config| {
+        config.assigned = assigned.iter().copied().map(id).collect()
+    });
+}
+
+#[test]
+fn a_member_that_lost_the_entry_that_added_another_does_not_elect_itself() {
+    // `_meta_` has no assignment, and knows the other member from `peers.idx`.
+    for assigned in [&[0, 1][..], &[]] {
+        let mut group = Group::new(1);
+        let new = join(&mut group, &[0]);
+        group.with(0, |raft, now, effects| raft.add_peer(id(new), now, effects).unwrap());
+        group.propose(0, "a");
+        group.wait_for("both have it", |group| all_applied(group, "a"));
+        group.cut.insert(new);
+        cut_log(&mut group, 0, 1, assigned);
+        group.run(60 * SECOND);
+        assert_eq!((group.leader(), group.raft(0).waits_for()), (None, vec![id(new)]));
+        group.cut.clear();
+        group.wait_for("it has the entry again", |group| group.applied(0) == "a");
+    }
+}
+
+#[test]
+fn a_damaged_member_stops_waiting_for_the_entries_of_a_removed_one() {
+    let mut group = Group::new(3);
+    let leader = group.leader().unwrap();
+    let [damaged, other] = group.followers()[..] else { panic!("there are two") };
+    group.propose(leader, "a");
+    group.run(SECOND);
+    group.cut.insert(leader);
+    group.propose(leader, "only the leader has it");
+    group.cut.clear();
+    cut_log(&mut group, damaged, 1, &[0, 1, 2]);
+    group.wait_for("both have answered", |group| group.raft(damaged).waits_for().is_empty());
+    group.stop(leader);
+    group.run(60 * SECOND);
+    assert_eq!(group.leader(), None);
+
+    for at in [damaged, other] {
+        group.with(at, |raft, now, effects| {
+            raft.assign(vec![id(damaged), id(other)], now, effects);
+            raft.rescue(2, now).unwrap();
+        });
+    }
+    assert_eq!(group.wait_for_leader(), other);
+}
+
+#[test]
+fn a_log_that_is_opened_again_is_damaged_only_if_it_lacks_what_was_durable() {
+    let mut group = Group::new(3);
+    let member = group.followers()[0];
+    let reopened = |group: &mut Group| group.members[member].disk.open(peers(3), true, group.now).0;
+    let before = reopened(&mut group);
+    group.propose(group.leader().unwrap(), "a");
+    group.run(SECOND);
+
+    // A later term that never reaches the disk was promised to nobody.
+    let mut raft = group.members[member].raft.take().unwrap();
+    let response = VoteResponse { term: Term(9), voter: id(5), granted: false, empty: false };
+    raft.step(Input::Message(Incoming::VoteResponse(response)), group.now, &mut Effects::default());
+    let mut whole = reopened(&mut group);
+    raft.note_losses(&mut whole);
+    assert_eq!(whole.condition, Condition::Sound);
+
+    let mut short = before.clone();
+    raft.note_losses(&mut short);
+    let damaged = Condition::Damaged(Damage { mark: raft.last(), votes_lost: false });
+    assert_eq!(short.condition, damaged);
+
+    // The disk is still full, so the files do not learn of the damage either.
+    let raft = Raft::new(Config::new(id(member), 7, 0), &short, group.now, &mut Effects::default());
+    let mut again = before;
+    raft.note_losses(&mut again);
+    assert_eq!(again.condition, damaged);
 }
 
 #[test]
