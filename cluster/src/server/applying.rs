@@ -27,18 +27,18 @@ use std::time::Duration;
 /// A new leader acknowledges messages of its predecessor up to this age: older ones have no publisher waiting.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
 
-/// How far a replica of a stream has come with its log.
+/// A stream replica's progress in applying its log.
 #[derive(Default)]
 pub(super) struct Progress {
     /// The group's log is open.
     pub is_open: bool,
-    /// The last entry that the log had then. Publishers of those are answered already, or have given up.
+    /// The log's last entry when it was opened. Publishers of entries up to it are already answered, or have given up.
     pub replayed_through: Index,
-    /// A snapshot that the store has to take over before anything else.
+    /// A snapshot that the store must install before anything else.
     pub snapshot: Option<ReplicatedState>,
     /// A record that is not fully applied, and its next entry.
     pub unfinished: Option<(Arc<Record>, usize)>,
-    /// Who asked for the purge that is running.
+    /// The request for the running purge.
     purge: Option<Asked>,
     pub catch_up: Option<CatchUp>,
     /// Bytes of entries applied since the last snapshot.
@@ -56,12 +56,12 @@ impl Progress {
     }
 }
 
-/// What became of one entry.
+/// The outcome of applying one entry.
 enum Step {
     Done,
-    /// The entry is done, and has begun something that the next one must wait for.
+    /// The entry is applied, and has started work that the next entry must wait for.
     Began,
-    /// The entry comes again.
+    /// The entry must be applied again later.
     Stalled,
 }
 
@@ -73,7 +73,7 @@ impl Cluster {
         })
     }
 
-    /// Has a replica take over a snapshot, which replaces everything it was applying.
+    /// Queues a snapshot for a replica to install, and drops its unfinished record and catch-up.
     pub(super) fn restore_stream(&mut self, id: u64, snapshot: &[u8], turn: &mut Turn<'_>) {
         self.end_catch_up(id, turn);
         let Some(copy) = self.copies.get_mut(&id) else { return };
@@ -106,7 +106,7 @@ impl Cluster {
         self.update_standing(id, turn);
     }
 
-    /// The store of a replica has failed. If it only lacks room, the replica goes on when there is some.
+    /// Fails a replica after a store error. If the disk is only full, the replica resumes when space is free.
     pub(super) fn store_failed(&mut self, id: u64, error: &StoreError, turn: &mut Turn<'_>) {
         self.fail_copy(id, error.to_string(), turn);
         if let Some(copy) = self.copies.get_mut(&id) {
@@ -128,7 +128,7 @@ impl Cluster {
         })
     }
 
-    /// Goes on with the stalled replicas that can.
+    /// Resumes the stalled replicas that are ready.
     pub(super) fn resume_stalled(&mut self, turn: &mut Turn<'_>) {
         self.end_purges(turn);
         let stalled = self.replication.stalled.iter().copied();
@@ -169,7 +169,7 @@ impl Cluster {
         }
     }
 
-    /// Applies the entries of a record to a replica, from the one at `from` on. Whether all are applied.
+    /// Applies a record's entries to a replica, starting at `from`. Returns whether all were applied.
     pub(super) fn apply_to_stream(
         &mut self,
         id: u64,
@@ -250,7 +250,7 @@ impl Cluster {
                     }
                 })
             }
-            // The purge may lend the store, which the entries before it must be done with.
+            // The purge may lend the store to another thread, so earlier entries must be finished first.
             Ok(StreamOp::Purge(purge)) => return self.begin_purge(id, stream, purge, turn),
             Err(error) => {
                 self.fail_copy(id, error.to_string(), turn);
@@ -333,12 +333,12 @@ impl Cluster {
     }
 }
 
-/// What this server is to the entries that it applies.
+/// This server's role for the entries that it applies.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// It has proposed them.
+    /// The leader that proposed them.
     Leader,
-    /// It has just been elected, and commits the last entries of the former leader.
+    /// A newly elected leader that commits the former leader's last entries.
     Successor,
     Follower,
 }

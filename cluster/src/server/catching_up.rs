@@ -1,9 +1,9 @@
-//! Catch-up from store to store: a replica fetches from its leader the messages that no log has any more
-//! (spec 08b §9).
+//! Catch-up from store to store: a replica fetches from its leader the messages that are no longer in any log (spec 08b
+//! §9).
 //!
 //! The replica asks on the assignment's sync subject. The leader sends messages and gaps in order, and the replica
-//! acknowledges each message when it has stored it, which bounds what is under way. The replica applies no log
-//! entries meanwhile. What it has stored stays: after a restart it asks for the rest.
+//! acknowledges each message once stored, which bounds the bytes in flight. The replica applies no log entries
+//! meanwhile. Stored messages survive a restart, after which the replica asks for the rest.
 
 use super::repair::{self, Repair};
 use super::streams::Copy;
@@ -27,30 +27,30 @@ const STALLED_AFTER: Time = Time::from_secs(3);
 const ASK_AGAIN: Time = Time::from_millis(250);
 /// How long the leader waits for the next acknowledgement.
 const SILENT_FOR: Time = Time::from_secs(30);
-/// How often the log says how far a long catch-up is.
+/// How often the progress of a long catch-up is logged.
 const REPORT_EVERY: Time = Time::from_secs(10);
-/// Bytes that may be under way to one replica, and to all together unless the configuration sets that.
+/// Bytes that may be in flight to one replica, and the default limit for all replicas together.
 const WINDOW_BYTES: usize = 8 << 20;
 const ALL_WINDOWS_BYTES: usize = 32 << 20;
 /// Bytes that the leader sends, or a replica stores, in one turn.
 const BYTES_AT_ONCE: usize = 1 << 20;
-/// What a message counts besides its bytes.
+/// Bytes charged per message in addition to its size.
 const OVERHEAD: usize = 256;
-/// Bytes that a replica keeps while its store is busy. A reference leader has 64 MiB under way.
+/// Bytes that a replica buffers while its store is busy. A reference leader keeps 64 MiB in flight.
 const MAX_KEPT_BYTES: usize = 160 << 20;
-/// Catch-ups that one server asks for at a time, and that it serves.
+/// The most catch-ups that one server requests at a time, and the most that it serves.
 const MAX_ASKED: usize = 32;
 const MAX_SERVED: usize = 128;
 
 /// The catch-up of a replica on this server.
 pub(super) struct CatchUp {
-    /// Where the messages come; empty between two requests.
+    /// The subject on which the messages arrive; empty between two requests.
     inbox: String,
-    /// The last sequence that the replica needs. In a repair: 0 if replay brings what is behind the position.
+    /// The last sequence that the replica needs. In a repair: 0 if replay restores the messages after its position.
     last: StreamSequence,
-    /// Set if it fetches lost messages, not those behind its last one.
+    /// Set if the replica fetches lost messages rather than those after its last one.
     repair: Option<Repair>,
-    /// Messages that have come and are not stored yet.
+    /// Messages received but not yet stored.
     messages: VecDeque<Incoming>,
     bytes: usize,
     /// When to ask again.
@@ -89,7 +89,7 @@ struct SyncRequest {
     delete_ranges: bool,
     #[serde(default)]
     min_applied: u64,
-    /// Our own: the group, in a request to a follower.
+    /// Our extension: the group's name, in a request to a follower.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     group: String,
 }
@@ -107,7 +107,7 @@ fn entry_of(message: &StoredMessage) -> StreamOp {
 }
 
 impl Cluster {
-    /// Starts to fetch the messages behind a replica's last one, up to `last`.
+    /// Starts fetching the messages after a replica's last one, up to `last`.
     pub(super) fn start_catch_up(&mut self, id: u64, last: StreamSequence, turn: &mut Turn<'_>) {
         self.start_fetching(id, last, None, turn);
         self.report_catch_up(id, turn);
@@ -187,7 +187,7 @@ impl Cluster {
         self.replication.inboxes.insert(catch_up.inbox.clone(), id);
         let system = &self.settings.system_account;
         turn.out.subscribe(system, ClientId(id), &catch_up.inbox, None, Target::Cluster);
-        // A plain structure is always written.
+        // Serializing a plain struct cannot fail.
         let json = serde_json::to_vec(&request).unwrap_or_default();
         let reply = catch_up.inbox.as_bytes();
         let message = Outgoing { reply, ..Outgoing::plain(subject.as_bytes(), &json) };
@@ -214,7 +214,7 @@ impl Cluster {
         }
     }
 
-    /// Takes in a message on `$JSC.`, if it is part of a catch-up.
+    /// Handles a message on `$JSC.`; `false` if it is not part of a catch-up.
     pub(super) fn catch_up_message(
         &mut self,
         subject: &str,
@@ -240,7 +240,7 @@ impl Cluster {
         true
     }
 
-    /// Stores a bounded part of the messages that have come for a replica.
+    /// Stores a bounded batch of the messages that a replica has received.
     pub(super) fn store_caught_up(&mut self, id: u64, turn: &mut Turn<'_>) {
         let Some(copy) = self.copies.get_mut(&id) else { return };
         let Some(catch_up) = &mut copy.progress.catch_up else { return };
@@ -307,7 +307,7 @@ impl Cluster {
         }
     }
 
-    /// A replica of a stream that this server leads asks for messages.
+    /// Handles another replica's request for a catch-up or a repair.
     fn serve_catch_up(&mut self, subject: &str, message: &Incoming, turn: &mut Turn<'_>) {
         let Ok(request) = serde_json::from_slice::<SyncRequest>(&message.payload) else { return };
         let is_repair = subject.starts_with(repair::PREFIX);
@@ -384,7 +384,7 @@ impl Cluster {
         });
     }
 
-    /// The bytes that may be under way to each replica.
+    /// The bytes that may be in flight to each replica.
     fn catch_up_window(&self) -> usize {
         let all = match self.settings.max_catch_up_bytes {
             0 => ALL_WINDOWS_BYTES,
@@ -404,7 +404,7 @@ impl Cluster {
         })
     }
 
-    /// Sends a bounded part of what other replicas have asked for.
+    /// Sends a bounded batch of the messages that other replicas have requested.
     pub(super) fn send_catch_ups(&mut self, turn: &mut Turn<'_>) {
         if self.replication.served.is_empty() {
             return;
@@ -446,7 +446,7 @@ impl Cluster {
         self.stop_serving(|served| failed.contains(&served.inbox), turn);
     }
 
-    /// Asks again for catch-ups that stand still, and ends those for other servers that are over.
+    /// Repeats the requests of stalled catch-ups, and stops serving those that are over.
     pub(super) fn check_catch_ups(&mut self, turn: &mut Turn<'_>) {
         for id in self.replication.stalled.clone() {
             let copy = self.copies.get_mut(&id);

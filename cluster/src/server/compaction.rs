@@ -113,7 +113,7 @@ impl Cluster {
 
     fn install_snapshot(&mut self, id: u64, index: Index, state: Bytes, turn: &mut Turn<'_>) {
         self.groups.call(id, turn.time, turn.out, |raft, effects| {
-            // A later snapshot from the leader may have come meanwhile.
+            // A newer snapshot from the leader may have arrived meanwhile.
             let _refused = raft.snapshot(index, state, effects);
         });
     }

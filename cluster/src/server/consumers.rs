@@ -1,6 +1,6 @@
-//! Consumers whose state several servers have (spec 08b §10, §14).
+//! Replicated consumers (spec 08b §10, §14).
 //!
-//! Each has a RAFT group of its own. The server that leads it delivers, from its own copy of the stream.
+//! Each has its own RAFT group. The group's leader delivers from its local replica of the stream.
 
 use super::groups::News;
 use super::pull_requests::MAX_KEPT;
@@ -19,20 +19,20 @@ use std::sync::Arc;
 /// When to ask again for a consumer to be deleted.
 const ASK_AGAIN: Time = Time::from_secs(30);
 
-/// This server's part in a consumer, by the number of its group.
+/// This server's replica of a consumer, keyed by group id.
 pub(super) struct ConsumerCopy {
-    /// The consumer's number.
+    /// The consumer's id in the engine.
     pub consumer: u64,
     label: String,
     /// The name of its group.
     pub group: String,
     pub leads: Option<Term>,
     pub leader: Option<PeerId>,
-    /// Why nothing more is applied.
+    /// The error that stopped this replica from applying entries.
     pub failure: Option<String>,
     /// When this server was last elected.
     pub elected_at: Time,
-    /// It leads and delivers: its replica of the stream was ready for that.
+    /// This server leads, and has started delivering because its stream replica was ready.
     pub delivers: bool,
     /// The reply subjects of the pull requests that the leader holds.
     pub requests: Vec<Bytes>,
@@ -41,7 +41,7 @@ pub(super) struct ConsumerCopy {
 }
 
 impl Cluster {
-    /// Begins to take part in the group of a consumer, or follows a change of it.
+    /// Joins a consumer's group, or updates the group's assigned peers.
     pub(super) fn follow_consumer_group(
         &mut self,
         id: u64,
@@ -77,7 +77,7 @@ impl Cluster {
         self.consumers.insert(number, copy);
     }
 
-    /// Leaves the group of a consumer; its log goes.
+    /// Leaves a consumer's group and removes its log.
     pub(super) fn leave_consumer_group(&mut self, id: u64, turn: &mut Turn<'_>) {
         let Some(number) = self.groups_of.remove(&id) else { return };
         if let Some(copy) = self.consumers.remove(&number) {
@@ -113,14 +113,14 @@ impl Cluster {
                 }
             }
             News::Leader(leader) => copy.leader = leader,
-            // Its assignment says what becomes of it.
+            // The assignment decides whether the replica is removed.
             News::Removed => {}
             News::Failed(error) => self.fail_consumer(number, error, turn),
         }
     }
 
-    /// Lets an elected leader deliver, as soon as this server's replica of the stream can be read: a consumer takes
-    /// a message that it does not find for deleted.
+    /// Lets an elected leader deliver once the local stream replica is readable: a consumer treats a missing message as
+    /// deleted.
     pub(super) fn start_delivering(&mut self, number: u64, turn: &mut Turn<'_>) {
         let Some(copy) = self.consumers.get_mut(&number) else { return };
         let id = copy.consumer;
@@ -138,7 +138,7 @@ impl Cluster {
             return self.fail_consumer(number, error.to_string(), turn);
         }
         turn.engine.end_requests(id, &requests, turn.out);
-        // The other followers forget them.
+        // Tell the followers to forget the ended requests.
         if !requests.is_empty() {
             self.note_new_requests(number, turn);
         }
@@ -198,7 +198,7 @@ impl Cluster {
         turn.engine.apply_to_consumer(id, &ops, turn.now, turn.out);
     }
 
-    /// Nobody uses a consumer any more: the leader of the meta group is asked to delete it.
+    /// Asks the meta leader to delete an inactive consumer.
     pub(super) fn delete_unused(&mut self, id: u64, turn: &mut Turn<'_>) {
         self.unused.remove(&id);
         let Some((account, stream, name)) = turn.engine.place_of_consumer(id) else { return };
@@ -206,7 +206,7 @@ impl Cluster {
         let Some(assignment) = found.map(|found| (**found).clone()) else { return };
         let op = Op::RemoveConsumer(ConsumerAssignment { reply: String::new(), ..assignment });
         self.forward_proposal(op, turn);
-        // The leader may just be changing.
+        // A change of meta leader may lose the proposal, so retry later.
         self.unused.insert(id, turn.time + ASK_AGAIN);
     }
 

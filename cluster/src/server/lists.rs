@@ -1,7 +1,7 @@
-//! Lists of streams and consumers with their states, which each server has of its own (spec 08b §11.4).
+//! List responses for streams and consumers, whose states are spread over the servers (spec 08b §11.4).
 //!
-//! The leader of the meta group knows which there are, and asks whoever leads them. What does not come in time
-//! is named as missing.
+//! The meta leader knows which assets exist, and asks each asset's leader for its info. Assets whose info does not
+//! arrive in time are listed as missing.
 
 use super::control::asset;
 use super::requests::{Request, RequestInfo};
@@ -25,9 +25,9 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use sublist::subject::subjects_collide;
 
-/// How long answers are waited for.
+/// How long a list waits for answers.
 const PATIENCE: Time = Time::from_secs(4);
-/// Lists that are being made; further ones wait for nobody.
+/// The most lists that wait for answers; further lists are sent at once, incomplete.
 const MAX_LISTS: usize = 1_024;
 
 /// A list that waits for answers.
@@ -42,14 +42,14 @@ struct Pending {
     /// `streams` or `consumers`.
     assets: &'static str,
     page: Page,
-    /// What came for each name, or nothing yet.
+    /// The info received so far, by asset name.
     found: BTreeMap<String, Option<Bytes>>,
     missing: usize,
     until: Time,
     account: String,
 }
 
-/// All lists that wait.
+/// All lists that wait for answers.
 pub(super) struct Lists {
     prefix: String,
     subject: String,
@@ -57,7 +57,7 @@ pub(super) struct Lists {
     pending: BTreeMap<u64, Pending>,
 }
 
-/// What is read of an answer.
+/// The fields of an answer that name its asset.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Named {
@@ -292,7 +292,7 @@ impl Cluster {
         }
     }
 
-    /// The meta leader is making a list.
+    /// Answers the meta leader's request for an asset's info, which it needs for a list.
     pub(super) fn asked_for_info(
         &mut self,
         subject: &str,
@@ -309,7 +309,7 @@ impl Cluster {
         }
     }
 
-    /// An answer came for a list.
+    /// Adds a received answer to its list.
     pub(super) fn listed(&mut self, message: &Incoming, turn: &mut Turn<'_>) {
         let number = message.subject.strip_prefix(self.lists.prefix.as_bytes());
         let number = number.and_then(|number| std::str::from_utf8(number).ok()?.parse().ok());
@@ -379,7 +379,7 @@ impl Cluster {
     }
 }
 
-/// Puts what other servers wrote into an empty list.
+/// Splices the assets' JSON into an empty list response.
 fn with_assets(json: &[u8], name: &str, assets: &[Bytes]) -> Vec<u8> {
     let place = format!("\"{name}\":[");
     let at = json.windows(place.len()).position(|part| part == place.as_bytes());

@@ -1,4 +1,4 @@
-//! The meta group on this server: its log, the assignments that it adds up to, and the start (spec 08b §2, §5).
+//! The meta group on this server: its log, the resulting assignments, and start-up (spec 08b §2, §5).
 //!
 //! After a start the assignments are *recovering*: the log may be out of date, so nothing is created or removed
 //! until a leader has confirmed it. If no leader shows up, the server runs the assets whose files agree with its
@@ -28,9 +28,9 @@ use xxhash_rust::xxh64::xxh64;
 pub(super) const NAME: &str = "_meta_";
 /// The subjects on which other servers report to the meta leader.
 const LEADER_SUBJECTS: &str = "$SYS.JSC.*.ASSIGNMENT.*";
-/// A server that has heard of no meta leader for so long starts from its last snapshot.
+/// A server that has seen no meta leader for this long starts from its last snapshot.
 const START_WITHOUT_LEADER: Time = Time::from_secs(5);
-/// Requests are refused for want of a leader only when the server has run for so long.
+/// Requests are refused for lack of a leader only after the server has run this long.
 const LEADERLESS_AFTER: Time = Time::from_secs(10);
 /// How long after a change a snapshot is taken, for a few assignments and for very many.
 const SNAPSHOT_DELAY: (Time, Time) = (Time::from_secs(2), Time::from_secs(60));
@@ -67,7 +67,7 @@ impl Member {
 
 /// The meta group as this server sees it.
 pub(super) struct Meta {
-    /// The number of its RAFT group.
+    /// The id of its RAFT group.
     pub id: u64,
     assignments: Assignments,
     /// The assignments with the proposals in flight; only the leader has them.
@@ -92,7 +92,7 @@ pub(super) struct Meta {
     snapshot_bytes: usize,
     /// The asset that is being started was assigned before this server started.
     pub is_starting: bool,
-    /// Why nothing is applied any more.
+    /// The error that stopped this server from applying meta entries.
     pub failure: Option<String>,
 }
 
@@ -150,7 +150,7 @@ impl Meta {
         &self.assignments
     }
 
-    /// The assignments with the proposals in flight: new requests are judged by them.
+    /// The assignments including proposals in flight. New requests are validated against these.
     pub fn planned(&self) -> &Assignments {
         self.proposed.as_ref().unwrap_or(&self.assignments)
     }
@@ -168,7 +168,7 @@ impl Meta {
 }
 
 impl Cluster {
-    /// Proposes a change of the assignments. Only the leader can; nobody is answered if it cannot.
+    /// Proposes a change to the assignments. On a follower it does nothing, and the client gets no answer.
     pub(super) fn propose(&mut self, op: Op, turn: &mut Turn<'_>) {
         self.propose_ops(vec![op], turn);
     }
@@ -190,7 +190,7 @@ impl Cluster {
         }
     }
 
-    /// Has the meta leader propose a change, wherever it is. The proposal is lost if the leader changes.
+    /// Sends a change to the meta leader to propose. The proposal is lost if the leader changes.
     pub(super) fn forward_proposal(&mut self, op: Op, turn: &mut Turn<'_>) {
         if self.meta.leads.is_some() {
             return self.propose(op, turn);
@@ -252,7 +252,7 @@ impl Cluster {
                 };
                 turn.out.log(Level::Info, &format!("JetStream cluster {text}"));
             }
-            // It follows when the entry is applied.
+            // The removal is handled when its entry is applied.
             News::Removed => {}
             News::Failed(error) => self.fail_meta(error, turn),
         }
@@ -265,7 +265,7 @@ impl Cluster {
         turn.out.unsubscribe(&self.settings.system_account, LEADER_SUBJECTS, Target::Cluster);
     }
 
-    /// Nothing more is applied: what comes next may build on what is missing.
+    /// Stops applying meta entries: later ones may build on the one that failed.
     fn fail_meta(&mut self, error: String, turn: &mut Turn<'_>) {
         let text = format!("JetStream cluster meta group critical write error: {error}");
         turn.out.log(Level::Error, &text);
@@ -274,7 +274,7 @@ impl Cluster {
         self.withdraw(self.meta.id, turn);
     }
 
-    /// A snapshot that cannot be read says nothing about what exists.
+    /// Restores the assignments from a snapshot. An unreadable snapshot fails the meta group and removes no assets.
     fn restore(&mut self, snapshot: &[u8], turn: &mut Turn<'_>) {
         self.meta.snapshot_bytes = snapshot.len();
         match self.meta.assignments.restore(snapshot) {
@@ -287,7 +287,7 @@ impl Cluster {
         }
     }
 
-    /// Applies an entry that a group has agreed on. Whether all of it is applied.
+    /// Applies a group's committed record. Returns whether all of it was applied.
     pub(super) fn apply(&mut self, id: u64, record: &Arc<Record>, turn: &mut Turn<'_>) -> bool {
         if id == self.meta.id {
             self.apply_meta(record, turn);

@@ -1,26 +1,26 @@
 //! JetStream of one server, alone or in a cluster (spec 08b, spec 10a; CLUSTER.md).
 //!
-//! [`Member`] has the engine of the server's own streams, [`JetStream`], and is driven like it. In a cluster it
-//! stands between that engine and the others: the meta group decides which streams and consumers there are and
-//! which servers have them, and this server runs those that it was given.
+//! [`Member`] wraps [`JetStream`], the engine of the server's own streams, and is driven the same way. In a cluster it
+//! connects that engine to the other servers: the meta group decides which streams and consumers exist and which
+//! servers host them, and this server runs those assigned to it.
 //!
 //! - [`groups`]: the RAFT groups that the server is in;
 //! - [`meta`]: the meta group, which agrees on the assignments;
-//! - [`control`]: requests that change assignments, and what follows from these on each server;
-//! - [`streams`]: streams that have copies on several servers;
-//! - [`consumers`]: consumers whose state several servers have;
-//! - [`proposing`], [`applying`]: the way of their changes into the log, and out of it;
+//! - [`control`]: requests that change assignments, and how each server carries out the changes;
+//! - [`streams`]: replicated streams;
+//! - [`consumers`]: replicated consumers;
+//! - [`proposing`], [`applying`]: how their changes enter the log, and how committed entries are applied;
 //! - [`compaction`]: snapshots that replace those logs;
 //! - [`catching_up`]: messages that a replica fetches from its leader's store;
 //! - [`repair`]: messages that a replica has lost, and the scrub that finds them;
-//! - [`pull_requests`]: pull requests over a change of leader;
+//! - [`pull_requests`]: pull requests across a leader change;
 //! - [`watching`]: periodic checks of all replicas;
 //! - [`requests`]: which server answers which request;
 //! - [`relay`]: how requests of clients reach the other servers, and answers come back;
-//! - [`lists`]: what the others are asked when streams or consumers are listed.
+//! - [`lists`]: gathering info from other servers for stream and consumer lists.
 //!
-//! Everything that servers say to each other are messages in the system account. Nothing here has a thread or a
-//! socket: a whole cluster runs in one test.
+//! Servers communicate only by messages in the system account. Nothing here has a thread or a socket: a whole cluster
+//! runs in one test.
 
 mod applying;
 mod catching_up;
@@ -78,11 +78,11 @@ pub struct Member {
     cluster: Option<Box<Cluster>>,
 }
 
-/// What a server of a cluster has besides its streams.
+/// The state that a clustered server keeps besides its engine.
 struct Cluster {
     settings: Settings,
     own: PeerId,
-    /// When the clock that is never set began.
+    /// The wall-clock time at which the monotonic clock was zero.
     since: Timestamp,
     random: Random,
     groups: Groups,
@@ -91,22 +91,22 @@ struct Cluster {
     nodes: Nodes,
     relay: Relay,
     lists: Lists,
-    /// The copies of replicated streams, by the numbers of their groups.
+    /// The local replicas of streams, by group id.
     copies: BTreeMap<u64, Copy>,
     /// The same for consumers.
     consumers: BTreeMap<u64, ConsumerCopy>,
-    /// The groups of streams and consumers.
+    /// Group ids, by the engine's id of the stream or consumer.
     groups_of: BTreeMap<u64, u64>,
     replication: Replication,
-    /// Consumers that nobody uses, and when to ask again for them to be deleted.
+    /// Inactive consumers, and when to request their deletion again.
     unused: BTreeMap<u64, Time>,
 }
 
-/// One call of the driver.
+/// The context of one call from the driver.
 struct Turn<'a> {
     engine: &'a mut JetStream,
     now: Timestamp,
-    /// By the clock that is never set.
+    /// Monotonic time.
     time: Time,
     out: &'a mut dyn Outside,
 }
@@ -129,12 +129,12 @@ impl DerefMut for Member {
 }
 
 impl Member {
-    /// A server that has all streams there are.
+    /// A standalone server.
     pub fn alone(engine: JetStream) -> Member {
         Member { engine, cluster: None }
     }
 
-    /// Makes it a server of a cluster, as the engine's settings say. Its accounts are known already.
+    /// Makes this server a cluster member, as the engine's settings say. The engine must already know its accounts.
     ///
     /// # Errors
     /// When its files cannot be read.
@@ -176,7 +176,7 @@ impl Member {
             &pull_requests::subject(own),
             &repair::subject(own),
         ];
-        // Nobody gets messages of his own, but a server has answers for its own clients.
+        // A client never receives its own messages, yet this server answers its own clients: use a separate client id.
         let client = ClientId(engine.next_id());
         for subject in control.subjects(own).iter().map(String::as_str).chain(subjects) {
             out.subscribe(system, client, subject, None, Target::Cluster);
@@ -205,22 +205,22 @@ impl Member {
         Ok(())
     }
 
-    /// Must follow each change of the engine's accounts. An account that went and came back between two ticks
-    /// would keep groups whose streams are closed.
+    /// Call after each change to the engine's accounts. Otherwise an account that is removed and added again between
+    /// two ticks would keep groups whose streams are closed.
     pub fn accounts_changed(&mut self, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
             cluster.tick_accounts(&mut turn);
         }
     }
 
-    /// Hands over everything that this server leads, for a shutdown or lame duck mode. Its replicas go on.
+    /// Transfers leadership of all groups, for a shutdown or lame duck mode. The replicas keep running.
     pub fn enter_lame_duck(&mut self, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
             cluster.enter_lame_duck(&mut turn);
         }
     }
 
-    /// A leafnode connection of the system account has shown whether this server extends the domain of its hub.
+    /// Sets whether this server extends its hub's domain, as a leafnode connection of the system account has shown.
     pub fn set_extends_domain(&mut self, extends: bool, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
             cluster.observe_meta(extends, &mut turn);
@@ -284,7 +284,7 @@ impl Member {
             }
             Target::Cluster => cluster.heard(&message, &mut turn),
             Target::Api => cluster.request(account, message, requester, &mut turn),
-            // What follows from these is proposed at the end of the turn.
+            // Changes caused by these messages are proposed at the end of the turn.
             _ => return turn.engine.received(target, account, message, requester, now, turn.out),
         }
         cluster.go_on(&mut turn);
@@ -298,7 +298,7 @@ impl Member {
         self.engine.start_commit(now, out);
     }
 
-    /// What repairs and the scrub have done; nothing on a single server.
+    /// Counters of repairs and the scrub; `None` on a single server.
     pub fn repair_counts(&self) -> Option<RepairCounts> {
         self.cluster.as_ref().map(|cluster| cluster.replication.repairs)
     }
@@ -334,21 +334,21 @@ impl Member {
         }
     }
 
-    /// Whether [`Member::next_job`] has something.
+    /// Whether [`Member::next_job`] has a job.
     pub fn has_jobs(&self) -> bool {
         let has_work = |cluster: &Cluster| cluster.groups.has_work();
         self.engine.has_jobs() || self.cluster.as_deref().is_some_and(has_work)
     }
 
-    /// Something to be run by any thread, and to be given to [`Member::finish`] then.
+    /// The next job. The caller runs it on any thread, then passes it to [`Member::finish`].
     pub fn next_job(&mut self, now: Timestamp) -> Option<Work> {
-        // Quorums wait for these.
+        // RAFT jobs go first, because quorums wait for them.
         let groups = self.cluster.as_deref_mut().and_then(|cluster| cluster.groups.next_work(now));
         let groups = groups.map(|work| Work(Kind::Groups(work)));
         groups.or_else(|| Some(Work(Kind::Streams(self.engine.next_job()?))))
     }
 
-    /// Something was run.
+    /// Handles the result of a job that has run.
     pub fn finish(&mut self, work: Work, now: Timestamp, out: &mut dyn Outside) {
         match work.0 {
             Kind::Streams(job) => self.engine.finish(&job, now, out),
@@ -363,7 +363,7 @@ impl Member {
         }
     }
 
-    /// As [`JetStream::commit`]: runs everything that waits for the disk.
+    /// As [`JetStream::commit`]: runs all pending disk jobs.
     pub fn commit(&mut self, now: Timestamp, out: &mut dyn Outside) {
         self.engine.commit(now, out);
         while let Some((cluster, turn)) = self.split(now, out)
@@ -386,10 +386,10 @@ impl Member {
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
             cluster.enter_lame_duck(&mut turn);
-            // Former leaders end their pull requests, and turn away what was queued.
+            // Former leaders end their pull requests and reject queued work.
             cluster.go_on(&mut turn);
             cluster.snapshot_meta(&mut turn);
-            // What the files of streams have need not be read from logs at the next start.
+            // Snapshots spare the next start from replaying entries that the streams' files already hold.
             cluster.compact_all(&mut turn);
             turn.engine.commit(now, turn.out);
             cluster.end_snapshots(&mut turn);
@@ -400,7 +400,7 @@ impl Member {
 }
 
 impl Cluster {
-    /// Deals with what the groups have to say, a bounded part of it.
+    /// Handles the groups' events, and applies a bounded number of committed entries.
     fn go_on(&mut self, turn: &mut Turn<'_>) {
         let mut left = APPLIED_AT_ONCE;
         loop {
@@ -425,7 +425,7 @@ impl Cluster {
         self.follow_assignments(turn);
     }
 
-    /// Does what waits until everything that has come is handed in.
+    /// Does the work that is deferred until all input of the turn has been received.
     fn end_turn(&mut self, turn: &mut Turn<'_>) {
         self.end_snapshots(turn);
         self.go_on(turn);
@@ -475,7 +475,7 @@ impl Cluster {
         self.relay.tick(turn.time, turn.out);
     }
 
-    /// What other servers say of themselves, ask of this one, or answer.
+    /// Dispatches an event, a request or a response from another server.
     fn heard(&mut self, message: &Incoming, turn: &mut Turn<'_>) {
         let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
         if self.relay.pass_answer(message, turn.time, turn.out)

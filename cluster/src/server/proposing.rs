@@ -1,7 +1,7 @@
 //! Handing the proposals of stream and consumer leaders to their RAFT groups (spec 08b §6.3, §6.5, §10).
 //!
-//! Proposals gather in the engine during a turn, and leave together at its end. While a group has entries in
-//! flight they go on gathering, so that a busy stream pays for one entry and one sync per round trip.
+//! Proposals accumulate in the engine during a turn, and are sent together at its end. While a group has entries in
+//! flight they keep accumulating, so that a busy stream pays for one entry and one sync per round trip.
 
 use super::requests::Request;
 use super::{Cluster, Turn};
@@ -22,7 +22,7 @@ use jetstream::store;
 use jetstream::stream::Stream;
 use jetstream::types::StreamSequence;
 
-/// Uncommitted entries of a group from which on small proposals wait for the next commit.
+/// With this many uncommitted entries in a group, small proposals wait for the next commit.
 const ENTRIES_IN_FLIGHT: u64 = 2;
 /// Proposals of this size gain nothing by waiting for more.
 const FULL_ENTRY_BYTES: u64 = 128 << 10;
@@ -75,7 +75,8 @@ impl Cluster {
         let of_stream = self.copies.get(&id).and_then(|copy| copy.leads);
         let term = of_stream.or_else(|| self.consumers.get(&id)?.leads);
         if let Some(term) = term.filter(|_| !entries.is_empty()) {
-            // A refusal means that the leadership has ended. Its news follows, and drops what is in flight.
+            // A refusal means that the leadership has ended. The event for that follows, and drops the proposals in
+            // flight.
             let _refused = self.groups.propose(id, term, entries, turn.time, turn.out);
         }
     }

@@ -1,4 +1,4 @@
-//! Pull requests over a change of a consumer's leader (spec 08b §10).
+//! Pull requests across a change of a consumer's leader (spec 08b §10).
 //!
 //! A leader that steps down ends the requests it holds with `409 Leadership Change`. One that dies cannot, so its
 //! followers keep the reply subjects, and the next leader ends them. The reference writes each request into the
@@ -15,7 +15,7 @@ use crate::raft::types::PeerId;
 use bytes::Bytes;
 use jetstream::server::{ClientId, Outgoing};
 
-/// What the subjects of these messages begin with.
+/// The subject prefix of these messages.
 pub(super) const PREFIX: &str = "$JSC.PULLS.";
 /// The least time between two lists of a consumer. Requests that are served sooner are never shared.
 const INTERVAL: Time = Time::from_millis(50);
@@ -28,7 +28,7 @@ pub(super) fn subject(peer: PeerId) -> String {
 }
 
 impl Cluster {
-    /// A consumer that this server leads has got a pull request.
+    /// Notes that a consumer led by this server has received a pull request.
     pub(super) fn note_new_requests(&mut self, id: u64, turn: &Turn<'_>) {
         if self.replication.new_requests.is_empty() {
             self.replication.requests_due = turn.time + INTERVAL;
@@ -36,7 +36,7 @@ impl Cluster {
         self.replication.new_requests.insert(id);
     }
 
-    /// Sends followers the open requests of the consumers that have got new ones.
+    /// Sends followers the open requests of each consumer that has received new ones.
     pub(super) fn share_requests(&mut self, turn: &mut Turn<'_>) {
         if turn.time < self.replication.requests_due {
             return;
@@ -58,7 +58,7 @@ impl Cluster {
         }
     }
 
-    /// Takes in a leader's list.
+    /// Stores a leader's list of open requests.
     pub(super) fn requests_shared(&mut self, list: &[u8]) {
         let mut parts = list.split(|byte| *byte == b' ');
         let group = parts.next().and_then(|name| std::str::from_utf8(name).ok());

@@ -1,7 +1,7 @@
-//! How requests of this server's clients reach the others, and answers come back (spec 08b §11.1).
+//! Relays local clients' requests to the other servers, and the answers back (spec 08b §11.1).
 //!
-//! Requests go out in the system account, with a header that says whose they are and a reply subject of this
-//! server's own. Answers to it are passed on to the client.
+//! Requests go out in the system account, with a header that identifies the client and a reply subject of this server.
+//! The relay forwards answers on that subject to the client.
 //!
 //! The answer to a creation travels in the system account and the interest of the new stream or consumer in the
 //! client's, over another connection. The answer waits here for that interest, or the client's first publish would
@@ -17,12 +17,12 @@ use jetstream::server::{ClientId, Incoming, Outgoing, Outside};
 use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 
-/// How long an answer is waited for. Some come when a restore or a move is done.
+/// How long the relay waits for an answer. Some arrive only when a restore or a move is done.
 const PATIENCE: Time = Time::from_secs(120);
-/// Requests that wait for answers; more than so many make the oldest give up.
+/// The most requests that wait for answers; beyond that the oldest is dropped.
 const MAX_WAITING: usize = 65_536;
 
-/// The longest that an answer waits for interest, and how often it looks.
+/// The longest that an answer waits for interest, and how often the relay checks.
 const INTEREST_WAIT: (Time, Time) = (Time::from_millis(100), Time::from_millis(1));
 
 /// A client that waits for an answer.
@@ -42,16 +42,16 @@ struct Held {
     until: Time,
 }
 
-/// See the module.
+/// The relayed requests that wait for answers, and the answers that wait for interest.
 pub(super) struct Relay {
-    /// What its reply subjects begin with.
+    /// The prefix of the relay's reply subjects.
     prefix: String,
     subject: String,
     last: u64,
     waiting: BTreeMap<u64, Waiting>,
     held: Vec<Held>,
     next_look: Time,
-    /// When each was sent.
+    /// When each request was sent.
     sent: VecDeque<(Time, u64)>,
 }
 
@@ -78,7 +78,7 @@ impl Relay {
         &self.subject
     }
 
-    /// Where the answer to a request is to go that came with this reply subject in an account.
+    /// Registers a client's request, and returns the reply subject to relay it with.
     pub fn expect(&mut self, account: &str, request: &Incoming, now: Time) -> Bytes {
         if request.reply.is_empty() {
             return Bytes::new();
@@ -96,7 +96,7 @@ impl Relay {
         format!("{}{}", self.prefix, self.last).into()
     }
 
-    /// Passes an answer on to its client; `false` if the message is none.
+    /// Forwards an answer to its client; `false` if the message is not for the relay.
     pub fn pass_answer(&mut self, answer: &Incoming, now: Time, out: &mut dyn Outside) -> bool {
         let Some(number) = answer.subject.strip_prefix(self.prefix.as_bytes()) else {
             return false;
@@ -115,12 +115,12 @@ impl Relay {
         true
     }
 
-    /// When [`Relay::tick`] has answers to look after.
+    /// When [`Relay::tick`] must next check the held answers.
     pub fn deadline(&self) -> Option<Time> {
         (!self.held.is_empty()).then_some(self.next_look)
     }
 
-    /// Passes on the answers whose interest has come, and forgets requests that nobody answers any more.
+    /// Forwards held answers whose interest has arrived or whose wait is over, and drops expired requests.
     pub fn tick(&mut self, now: Time, out: &mut dyn Outside) {
         self.next_look = now + INTEREST_WAIT.1;
         self.held.retain(|Held { client, answer, subject, until }| {
@@ -139,7 +139,7 @@ impl Relay {
     }
 }
 
-/// A request as other servers get it; `client` says whose it is.
+/// A request as other servers receive it; `client` identifies the requester.
 pub(super) fn outbound(message: Incoming, reply: Bytes, client: &serde_json::Value) -> Incoming {
     let mut header = message.header.to_vec();
     headers::append(&mut header, headers::REQUEST_INFO, &client.to_string());

@@ -4,8 +4,8 @@
 //! when it has applied at least as many: so the peer has no message that this replica has deleted.
 //!
 //! The replica asks its peers in turn: the leader on the sync subject, which a reference server understands too, and
-//! the others on `$JSC.REPAIR.<peer id>`. So replicas with damage in different places mend each other without a
-//! leader. A message is given up only when every peer has said that it has lost it too.
+//! the others on `$JSC.REPAIR.<peer id>`. So replicas with damage in different places repair each other without a
+//! leader. The replica gives a message up only when every peer has reported it lost too.
 
 use super::{Cluster, Turn};
 use crate::raft::Time;
@@ -20,7 +20,7 @@ use jetstream::types::StreamSequence;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What the subjects begin with on which followers are asked.
+/// The prefix of the subjects on which followers receive repair requests.
 pub(super) const PREFIX: &str = "$JSC.REPAIR.";
 /// Sequences that one request spans.
 const SPAN: u64 = 4_096;
@@ -45,12 +45,12 @@ impl Default for Scrub {
     }
 }
 
-/// What repairs and the scrub have done since the server started.
+/// Counters of repairs and the scrub since the server started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairCounts {
     /// Times that a replica was found damaged.
     pub damaged: u64,
-    /// Messages that came back from peers.
+    /// Messages restored from peers.
     pub restored: u64,
     /// Messages that all replicas had lost.
     pub unrecoverable: u64,
@@ -58,7 +58,7 @@ pub struct RepairCounts {
     pub scrubbed_bytes: u64,
 }
 
-/// Where the scrub is.
+/// The scrub's position.
 #[derive(Default)]
 pub(super) struct ScrubCursor {
     group: u64,
@@ -78,7 +78,7 @@ pub(super) struct Repair {
     unrecoverable: u64,
 }
 
-/// The subject on which a follower is asked.
+/// The subject on which a follower receives repair requests.
 pub(super) fn subject(peer: PeerId) -> String {
     format!("{PREFIX}{peer}")
 }
@@ -88,8 +88,8 @@ pub(super) fn also_lost(sequence: StreamSequence) -> Bytes {
     [&[ALSO_LOST][..], &sequence.get().to_le_bytes()].concat().into()
 }
 
-/// The range that a replica asks for next. Replay brings back what is lost behind its position, unless the replica
-/// is up to date already.
+/// The range that a replica requests next. Replay restores lost messages after its position, unless the replica is
+/// already up to date.
 pub(super) fn wanted(
     stream: &Stream,
     is_up_to_date: bool,
@@ -101,7 +101,7 @@ pub(super) fn wanted(
 }
 
 impl Repair {
-    /// Takes in what the peer has sent. `peers` is the number of other replicas.
+    /// Stores the messages that the peer has sent. `peers` is the number of other replicas.
     pub fn take(&mut self, stream: &mut Stream, sent: &[Bytes], peers: usize) -> StoreResult<()> {
         let (mut messages, mut gone) = (Vec::new(), Vec::new());
         for payload in sent {
@@ -162,7 +162,7 @@ impl Cluster {
         self.start_fetching(id, end, Some(Repair::default()), turn);
     }
 
-    /// A repair has ended.
+    /// Logs, counts and announces a finished repair.
     pub(super) fn report_repair(&mut self, id: u64, repair: &Repair, turn: &mut Turn<'_>) {
         let Some(copy) = self.copies.get(&id) else { return };
         let (label, Repair { restored, unrecoverable, .. }) = (copy.label(), repair);
@@ -209,7 +209,7 @@ impl Cluster {
         turn.out.send_system(&subject, json.as_bytes());
     }
 
-    /// Has the next block of a replica read and checked, when that is due.
+    /// Starts a job that reads and checks the next block of a replica, when one is due.
     pub(super) fn scrub(&mut self, turn: &mut Turn<'_>) {
         let (settings, cursor) = (self.settings.scrub, &mut self.replication.scrub);
         if turn.time < *cursor.due.get_or_insert(settings.first_after) {
@@ -234,7 +234,7 @@ impl Cluster {
         }
     }
 
-    /// Takes the outcome of the block that was read.
+    /// Handles the result of a scrub job.
     pub(super) fn end_scrub(&mut self, turn: &mut Turn<'_>) {
         let Some(scrubbed) = turn.engine.take_scrubbed() else { return };
         let cursor = &mut self.replication.scrub;

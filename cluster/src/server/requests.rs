@@ -1,8 +1,8 @@
 //! Which server answers which request to the API (spec 08b §11).
 //!
-//! Every server gets every request. The meta leader answers for what exists and plans changes; the leader of a
-//! stream or consumer answers for its state. A change that the meta leader has proposed is answered by the server
-//! that carries it out.
+//! Every server receives every request. The meta leader answers which assets exist, and plans changes; the leader of a
+//! stream or consumer answers for its state. A change that the meta leader has proposed is answered by the server that
+//! carries it out.
 
 use super::control::asset;
 use super::{Cluster, Turn, relay};
@@ -25,12 +25,12 @@ use serde_json::Value;
 
 /// How long a request waits for the claims of its account, or for a leader.
 const REQUEST_WAIT: Time = Time::from_secs(2);
-/// Requests that wait; further ones are served at once, as things stand.
+/// The most requests that wait; further ones are served at once.
 const MAX_WAITING: usize = 1_024;
 
 /// A request from a client of this server or of another one.
 pub(super) struct Request<'a> {
-    /// The account whose streams are meant.
+    /// The account whose streams the request addresses.
     pub account: String,
     pub subject: &'a str,
     pub message: &'a Incoming,
@@ -127,7 +127,7 @@ impl Request<'_> {
 }
 
 impl Cluster {
-    /// A request to the API, from a client in an account or from another server.
+    /// Handles an API request from a local client or from another server.
     pub(super) fn request(
         &mut self,
         account: &str,
@@ -161,7 +161,7 @@ impl Cluster {
         sender: &dyn Sender,
         turn: &mut Turn<'_>,
     ) {
-        // What a client says of itself does not count.
+        // Strip any `Nats-Request-Info` header that the client set itself.
         let mut header = message.header.to_vec();
         while headers::value(&header, headers::REQUEST_INFO).is_some() {
             let before = header.len();
@@ -174,7 +174,7 @@ impl Cluster {
             Value::Object(members) => members,
             _ => serde_json::Map::new(),
         };
-        // Other servers match names in any case.
+        // Other servers match field names case-insensitively.
         members.retain(|name, _| {
             name != "svc" && name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_')
         });
@@ -265,7 +265,7 @@ impl Cluster {
         }
     }
 
-    /// Serves the requests that need not wait any longer, or have waited in vain.
+    /// Serves the waiting requests that are ready or have timed out.
     pub(super) fn serve_waiting_requests(&mut self, turn: &mut Turn<'_>) {
         for request in std::mem::take(&mut self.control.requests) {
             let is_there = match &request.awaited {
@@ -369,7 +369,7 @@ impl Cluster {
                 self.refuse(call, request, error, turn);
             }
         } else if self.meta.is_leaderless(turn.time) {
-            // The asset may have a leader all the same, whose answer must come first.
+            // The asset may still have a leader, whose answer must arrive first.
             let (kind, error) = (call.response_type(), Some(ErrorKind::ClusterNotAvail.into()));
             let json = Response { kind, error, body: Nothing {} }.to_json();
             turn.engine.answer_later(&request.message.reply, json, turn.now);
@@ -577,7 +577,7 @@ impl Cluster {
             sourcing: bool,
         }
         let body = &request.message.payload;
-        // Most are not, and need not be decoded twice.
+        // Most consumers are not direct; avoid decoding their requests twice.
         if memchr::memmem::find(body, b"\"direct\"").is_none() {
             return false;
         }

@@ -1,4 +1,4 @@
-//! What a server has to know of itself and its cluster.
+//! The settings of a server and its cluster.
 
 use super::MetaCompaction;
 use super::{Compaction, Scrub};
@@ -7,10 +7,10 @@ use crate::meta::placement::Rules;
 use crate::raft::Parameters;
 use crate::raft::types::PeerState;
 
-/// What the configuration says.
+/// Cluster settings, from the configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// This server's name, which must be different from all others'.
+    /// This server's name, which must be unique.
     pub server_name: String,
     /// Its id.
     pub server_id: String,
@@ -26,8 +26,8 @@ pub struct Settings {
     pub tags: Vec<String>,
     /// The account in which servers talk to each other.
     pub system_account: String,
-    /// How many servers there are to be when the cluster starts for the first time: routes that are configured,
-    /// and servers of other clusters; 2 at least.
+    /// The number of servers expected at the cluster's first start: the configured routes, plus the servers of other
+    /// clusters; at least 2.
     pub expected_servers: u32,
     /// Where streams may be placed.
     pub rules: Rules,
@@ -37,15 +37,15 @@ pub struct Settings {
     pub compaction: Compaction,
     /// When a snapshot replaces the log of the meta group.
     pub meta_compaction: MetaCompaction,
-    /// `max_outstanding_catchup`: bytes that may be under way to all replicas that catch up from this server; 0 for
-    /// 32 MiB. Each replica may have one message under way, however large.
+    /// `max_outstanding_catchup`: bytes that may be in flight to all replicas that catch up from this server; 0 for 32
+    /// MiB. Each replica may have one message in flight, however large.
     pub max_catch_up_bytes: usize,
     /// How fast replicas are read to find damage.
     pub scrub: Scrub,
 }
 
 impl Settings {
-    /// This server as others see it, before it has told anything.
+    /// This server's node entry before it has published any statistics.
     pub(super) fn own_node(&self) -> Node {
         Node {
             name: self.server_name.clone(),

@@ -1,8 +1,7 @@
-//! Streams with copies on several servers (spec 08b §6, §14).
+//! Replicated streams (spec 08b §6, §14).
 //!
-//! Each has a RAFT group, which agrees on what is done to it. The server that leads the group serves publishers;
-//! all of them apply what was agreed on. What the stream's own files have for good need not stay in the log: a
-//! snapshot takes its place.
+//! Each has a RAFT group, which orders its changes. The group's leader serves publishers; every replica applies the
+//! committed entries. Once entries are durable in the stream's own files, a snapshot replaces them in the log.
 
 use super::applying::Progress;
 use super::groups::News;
@@ -18,32 +17,32 @@ use jetstream::server::Level;
 use std::path::PathBuf;
 use xxhash_rust::xxh64::xxh64;
 
-/// This server's copy of a stream, by the number of its group.
+/// This server's replica of a stream, keyed by group id.
 pub(super) struct Copy {
-    /// The stream's number.
+    /// The stream's id in the engine.
     pub stream: u64,
     pub account: String,
     pub name: String,
     /// The name of its group.
     pub group: String,
-    /// The subject on which its leader is asked for what a copy lacks.
+    /// The subject on which replicas ask the leader for a catch-up.
     pub sync: String,
     pub leads: Option<Term>,
     pub leader: Option<PeerId>,
     pub progress: Progress,
-    /// Why nothing more is applied.
+    /// The error that stopped this replica from applying entries.
     pub failure: Option<String>,
 }
 
 impl Copy {
-    /// How the log names the stream.
+    /// The stream's name in log messages.
     pub fn label(&self) -> String {
         format!("'{} > {}'", self.account, self.name)
     }
 }
 
 impl Cluster {
-    /// Opens the group of a stream or consumer; returns its number.
+    /// Opens the group of a stream or consumer; returns the group id.
     pub(super) fn open_group(
         &mut self,
         group: &Group,
@@ -89,7 +88,7 @@ impl Cluster {
         self.groups.leave(id, turn.engine.disk().clone(), dir, turn.out);
     }
 
-    /// Begins to take part in the group of a stream.
+    /// Joins a stream's group.
     pub(super) fn join_group(
         &mut self,
         stream: u64,
@@ -115,7 +114,7 @@ impl Cluster {
         self.copies.insert(id, copy);
     }
 
-    /// Leaves the group of a stream; its log goes.
+    /// Leaves a stream's group and removes its log.
     pub(super) fn leave_group(&mut self, stream: u64, turn: &mut Turn<'_>) {
         let Some(group) = self.groups_of.remove(&stream) else { return };
         self.end_catch_up(group, turn);
@@ -129,7 +128,7 @@ impl Cluster {
         }
     }
 
-    /// The assignment of a stream that is here has changed.
+    /// Updates the assigned peers of a local stream's group.
     pub(super) fn follow_group(
         &mut self,
         stream: u64,
@@ -182,7 +181,7 @@ impl Cluster {
                     self.request_catch_up(id, turn);
                 }
             }
-            // Its assignment says what becomes of it.
+            // The assignment decides whether the replica is removed.
             News::Removed => {}
             News::Failed(error) => self.fail_copy(id, error, turn),
         }

@@ -1,4 +1,4 @@
-//! The entries of a RAFT group between its log and their owner.
+//! The entries of a RAFT group that are in its log but not yet handed to its owner.
 //!
 //! The newest entries stay in memory until they are handed over. Older ones are read from the log again, so an
 //! owner that is far behind costs no memory.
@@ -10,9 +10,9 @@ use std::sync::Arc;
 /// Bytes of the newest entries that are kept.
 const KEPT_BYTES: usize = 32 << 20;
 
-/// See the module.
+/// A group's unapplied entries; see the module documentation.
 pub(super) struct Unapplied {
-    /// Committed entries that were read from the log; they follow on `handed_over`.
+    /// Committed entries that were read from the log; they directly follow `handed_over`.
     read: VecDeque<Arc<Record>>,
     /// The end of the log, without gaps.
     newest: VecDeque<Arc<Record>>,
@@ -36,7 +36,7 @@ impl Unapplied {
         Unapplied { read, newest, newest_bytes: 0, committed: index, handed_over: index }
     }
 
-    /// The last entry that the owner has got.
+    /// The last entry handed to the owner.
     pub fn handed_over(&self) -> Index {
         self.handed_over
     }
@@ -112,7 +112,7 @@ impl Unapplied {
         (from <= through).then_some((from, through))
     }
 
-    /// Takes in entries from the log.
+    /// Adds entries that were read from the log.
     pub fn add_read(&mut self, records: Vec<Arc<Record>>) {
         for record in records {
             let last = self.read.back().map_or(self.handed_over, |last| index_of(last));

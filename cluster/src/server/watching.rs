@@ -1,4 +1,4 @@
-//! What a server checks on all its replicas a few times a second (CLUSTER.md §3, §7).
+//! Checks that a server runs on all its replicas a few times a second (CLUSTER.md §3, §7).
 //!
 //! - A follower whose leader's server has gone campaigns at once, not after the election timeout.
 //! - A replica answers direct gets only while it is current, and feeds consumers only while it is consistent.
@@ -22,17 +22,17 @@ const INTERVAL: Time = Time::from_millis(250);
 /// How long a replica still counts as current: a busy follower is often an entry behind, and a change of leader
 /// takes a moment.
 const CURRENT_FOR: Time = Time::from_millis(750);
-/// How long a consumer's leader goes on while its replica of the stream is not current.
+/// How long a consumer's leader keeps leading while its replica of the stream is not current.
 const BEHIND_FOR: Time = Time::from_secs(10);
 
-/// What a server keeps about all its replicas of streams and consumers, which it knows by the ids of their groups.
+/// The replication state of this server's streams and consumers. Ids are group ids unless noted.
 #[derive(Default)]
 pub(super) struct Replication {
     /// Replicas of streams that cannot apply their next entry yet.
     pub stalled: BTreeSet<u64>,
-    /// Streams and consumers, by their own ids, whose proposals wait for room in their groups.
+    /// Streams and consumers, by engine id, whose proposals wait for room in their groups.
     pub held_back: BTreeSet<u64>,
-    /// Replicas of streams whose review goes on in the next turn.
+    /// Stream replicas whose review continues in the next turn.
     pub reviewing: BTreeSet<u64>,
     /// Snapshots that wait for the syncs of their streams' stores.
     pub snapshots: BTreeMap<u64, PendingSnapshot>,
@@ -47,7 +47,7 @@ pub(super) struct Replication {
     pub requests_due: Time,
     pub repairs: RepairCounts,
     pub scrub: ScrubCursor,
-    /// Whether the assignments could be trusted when streams were last told so.
+    /// The value of `trusts_assignments()` that streams were last given.
     trusts_assignments: bool,
     check_due: Time,
     /// Counts the checks, to spread the snapshots of idle groups over them.
@@ -196,7 +196,7 @@ impl Cluster {
         })
     }
 
-    /// Tells a replica of a stream what it may do.
+    /// Tells a stream replica whether it is consistent, is current, and knows all its consumers.
     pub(super) fn update_standing(&mut self, id: u64, turn: &mut Turn<'_>) {
         let is_up_to_date = self.is_up_to_date(id, turn.time);
         let Some(copy) = self.copies.get_mut(&id) else { return };
@@ -225,7 +225,7 @@ impl Cluster {
         turn.engine.set_standing(copy.stream, standing, turn.out);
     }
 
-    /// Goes on with the reviews of interest and work-queue streams, one part of each.
+    /// Runs one step of each pending review of an interest or work-queue stream.
     pub(super) fn review_streams(&mut self, turn: &mut Turn<'_>) {
         for id in std::mem::take(&mut self.replication.reviewing) {
             let Some(copy) = self.copies.get(&id) else { continue };

@@ -1,4 +1,4 @@
-//! What is done by other threads than the one that has the engine.
+//! Jobs that run outside the thread that holds the engine.
 
 use super::groups::GroupWork;
 use crate::raft::storage::{GroupLog, LogOptions};
@@ -8,18 +8,18 @@ use jetstream::server::Job;
 use jetstream::time::Timestamp;
 use std::sync::Arc;
 
-/// Something that takes long or waits for the disk.
+/// A job that takes long or waits for the disk.
 pub struct Work(pub(super) Kind);
 
 pub(super) enum Kind {
-    /// Of the streams of this server.
+    /// A job for this server's streams.
     Streams(Job),
-    /// Of RAFT groups.
+    /// A job for RAFT groups.
     Groups(GroupWork),
 }
 
 impl Work {
-    /// Does it.
+    /// Runs the job.
     pub fn run(&mut self) {
         match &mut self.0 {
             Kind::Streams(job) => job.run(),
@@ -30,7 +30,7 @@ impl Work {
 
 type Opened = (GroupLog, Recovered, Option<Arc<Snapshot>>);
 
-/// The log of a group that is to be opened.
+/// A job that opens a group's log.
 pub(super) struct Opening {
     id: u64,
     options: LogOptions,
@@ -56,7 +56,7 @@ impl Opening {
         self.opened = Some(open(self.options.clone(), self.now));
     }
 
-    /// What came of it.
+    /// Returns the group id and the result.
     pub fn finish(self) -> (u64, StoreResult<Opened>) {
         let not_run = || Err(jetstream::error::StoreError::Closed);
         (self.id, self.opened.unwrap_or_else(not_run))

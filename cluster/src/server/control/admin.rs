@@ -127,7 +127,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The meta group has committed the removal of a server.
+    /// Heals streams and answers the request once the meta group has committed a server's removal.
     pub(crate) fn server_removed(&mut self, peer: PeerId, turn: &mut Turn<'_>) {
         self.control.usage.forget_peer(peer, turn.engine);
         if self.meta.leads.is_some() {

@@ -5,7 +5,7 @@ use jetstream::server::{ClientId, Outgoing};
 use serde_json::{Value, json};
 
 impl Cluster {
-    /// Publishes an advisory in an account, if anybody listens. `fields` is called only then.
+    /// Publishes an advisory in an account if the subject has interest. `fields` is called only then.
     fn advise(
         &mut self,
         account: &str,

@@ -14,9 +14,9 @@ use jetstream::server::{Announcement, Asked, JetStream, Level};
 use jetstream::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A group counts as leaderless when a hand-over would have ended by now.
+/// A group counts as leaderless after this long, which is enough for a leadership transfer to finish.
 const LEADERLESS_AFTER: Time = Time::from_secs(1);
-/// A group that is leaderless for so long has lost its quorum; a new one has as long to find it.
+/// A group that is leaderless this long has lost its quorum. A new group gets the same time to reach one.
 const QUORUM_LOST_AFTER: Time = Time::from_secs(10);
 /// How often the loss is reported again.
 const QUORUM_LOST_REPEAT: Time = Time::from_secs(60);
@@ -76,7 +76,7 @@ pub(super) struct Replicated {
     pub leads: Option<(Term, Timestamp)>,
     /// This server starts the first election.
     is_preferred: bool,
-    /// Another server does. A second early candidate would split the votes when the third peer is down.
+    /// Another server starts it. A second early candidate would split the votes when the third peer is down.
     prefers_other: bool,
     pub has_had_leader: bool,
     replies: Vec<Reply>,
@@ -88,18 +88,18 @@ struct Leaderless {
     next_report: Time,
 }
 
-/// All of them, by the numbers of their groups.
+/// The replicated assets on this server, by group id.
 #[derive(Default)]
 pub(super) struct Assets {
     groups: BTreeMap<u64, Replicated>,
-    /// The same numbers in the order of their assets: a stream, then its consumers.
+    /// The group ids in asset order: a stream, then its consumers.
     by_asset: BTreeMap<Asset, u64>,
     leaderless: BTreeMap<u64, Leaderless>,
     /// Groups that this server leads and that have replies to send.
     replying: BTreeSet<u64>,
 }
 
-/// Replies that wait for one group; the oldest clients have given up by then.
+/// The most replies that wait for one group. Beyond that the oldest is dropped: its client has given up.
 const MAX_REPLIES: usize = 1_024;
 
 impl Assets {
@@ -165,7 +165,7 @@ impl Cluster {
         assets.leaderless.get(&id).is_some_and(|found| found.since + grace <= turn.time)
     }
 
-    /// The group of a local asset is being opened.
+    /// Registers the group of a local asset while its log is being opened.
     pub(super) fn group_joined(
         &mut self,
         asset: Asset,
@@ -213,7 +213,7 @@ impl Cluster {
         }
     }
 
-    /// A local asset is as its assignment says. Its leader answers the request for that.
+    /// Called once a local asset matches its assignment. The asset's leader sends `reply`.
     pub(super) fn assignment_hosted(
         &mut self,
         asset: Asset,
@@ -242,7 +242,7 @@ impl Cluster {
         }
     }
 
-    /// Answers for the groups that this server leads; for a consumer, once its start has been committed.
+    /// Sends the waiting replies of the groups that this server leads; for a consumer, once its start is committed.
     pub(super) fn send_replies(&mut self, turn: &mut Turn<'_>) {
         for id in std::mem::take(&mut self.control.assets.replying) {
             let assets = &mut self.control.assets;

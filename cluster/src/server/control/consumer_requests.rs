@@ -179,7 +179,7 @@ impl Cluster {
     }
 }
 
-/// A source that has read another stream of this name is told so, and starts anew (spec 10a §10.1).
+/// Refuses a source that has read an earlier stream of this name, so that it starts over (spec 10a §10.1).
 fn check_identity(stream: &StreamAssignment, request: &Request<'_>) -> Result<(), ApiError> {
     let identity = names::identity(stream.created.to_timestamp());
     match headers::value(&request.message.header, headers::STREAM_IDENTITY) {
@@ -190,8 +190,8 @@ fn check_identity(stream: &StreamAssignment, request: &Request<'_>) -> Result<()
     }
 }
 
-/// Whether an update changes a deliver subject that somebody still listens to. The former leader of a mirror or
-/// source may, and must not hold up the next one.
+/// Whether an update changes a deliver subject that still has interest. Sourcing consumers are exempt: the former
+/// leader of a mirror or source may still be subscribed, and must not block its successor.
 fn takes_away_deliveries(old: &ConsumerAssignment, new: &ConsumerConfig, turn: &Turn<'_>) -> bool {
     let subject = &old.consumer.config.deliver_subject;
     *subject != new.deliver_subject
@@ -199,7 +199,7 @@ fn takes_away_deliveries(old: &ConsumerAssignment, new: &ConsumerConfig, turn: &
         && turn.out.has_interest(old.account(), subject.as_bytes())
 }
 
-/// The assignment with the subjects under which its consumer's leader answers the request.
+/// Adds the request's subject and reply subject to the assignment, so that the consumer's leader can answer.
 fn requested_by(assignment: ConsumerAssignment, request: &Request<'_>) -> ConsumerAssignment {
     ConsumerAssignment { subject: request.subject.to_owned(), reply: request.reply(), ..assignment }
 }

@@ -20,7 +20,7 @@ use jetstream::time::Timestamp;
 /// A consumer that was created within this time need not run yet. Clients create consumers all the time, and each
 /// would fail a readiness probe until it has a leader.
 const NEW_CONSUMER: Time = Time::from_secs(5);
-/// A replica of a stream that was current within this time still is: a busy follower is often an entry behind.
+/// A stream replica counts as current for this long after it last was: a busy follower is often an entry behind.
 const RECENTLY: Time = Time::from_secs(1);
 
 impl Member {
@@ -74,7 +74,7 @@ impl Cluster {
         })
     }
 
-    /// The end of a text that names the peers a damaged member has to hear from; empty if there are none.
+    /// A message suffix naming the peers that a damaged member must hear from; empty if there are none.
     fn awaited_peers(&self, id: u64) -> String {
         let awaited = self.groups.raft(id).map(|raft| raft.waits_for()).unwrap_or_default();
         if awaited.is_empty() {

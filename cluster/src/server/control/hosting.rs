@@ -1,7 +1,8 @@
 //! Makes this server's streams and consumers follow their assignments (spec 08b §5, §14, §19).
 //!
-//! Changes are queued and carried out a few at a time, in order for each stream. Those of a stream whose store
-//! is busy wait without holding up others; those of an account that is not loaded are made up for when it is.
+//! Changes are queued and carried out a few at a time, in order for each stream. Changes to a stream whose store is
+//! busy wait without blocking other streams. The streams of an account that is not loaded are queued again when it
+//! loads.
 
 use super::asset;
 use super::assets::Reply;
@@ -22,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const CHANGES_PER_TURN: usize = 8;
 /// How long changes wait for the claims of their account.
 const ACCOUNT_WAIT: Time = Time::from_secs(4);
-/// How often the claims of an account that is missing are asked for again.
+/// How often the claims of a missing account are requested again.
 const ACCOUNT_RETRY: Time = Time::from_secs(30);
 
 /// In the directory of a stream: see [`Cluster::note_last_log`].
@@ -31,11 +32,11 @@ const LAST_LOG_FILE: &str = "last-log";
 /// Where a change comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// It was committed while this server ran.
+    /// Committed while this server was running.
     Log,
-    /// It was committed before, and a leader has confirmed it.
+    /// Committed earlier, and confirmed by a meta leader.
     Recovery,
-    /// It is from this server's last snapshot and may be out of date: it may only open what is stored.
+    /// Read from this server's last snapshot and possibly stale: the change may only open assets that are stored.
     Unconfirmed,
 }
 
@@ -53,7 +54,7 @@ pub(super) struct Changes {
     blocked: BTreeMap<Asset, Blocked>,
     /// Accounts with streams on this server that are not loaded, and when to ask for each again.
     missing_accounts: BTreeMap<String, Time>,
-    /// Accounts with streams that run.
+    /// Accounts with running streams.
     accounts: BTreeSet<String>,
 }
 
@@ -121,7 +122,7 @@ impl Cluster {
             && !turn.engine.is_enabled(&stream.account)
             && !self.control.changes.missing_accounts.contains_key(&stream.account)
             && turn.time < since + ACCOUNT_WAIT
-            // The claims are in force a moment before the engine hears of them.
+            // The claims take effect shortly before the engine learns of them.
             && (since < turn.time || turn.out.load_account(&stream.account))
     }
 
@@ -145,7 +146,7 @@ impl Cluster {
         }
     }
 
-    /// Starts the streams of accounts that have come, and stops the groups of accounts that have gone.
+    /// Starts the streams of newly loaded accounts, and stops the groups of removed accounts.
     pub(crate) fn tick_accounts(&mut self, turn: &mut Turn<'_>) {
         let accounts = self.control.changes.accounts.iter();
         let gone: Vec<String> =
@@ -172,8 +173,8 @@ impl Cluster {
         }
     }
 
-    /// A change replaces the assignment that failed. The removal of a stream takes its consumers along.
-    /// Returns whether the assignment had failed.
+    /// Clears the recorded failure of the assignment that a change replaces; removing a stream also clears those of its
+    /// consumers. Returns whether the assignment had failed.
     fn forget_failures(&mut self, change: &Change) -> bool {
         let (mut changed, failures) = (stream_of(change), &mut self.control.failures);
         match change {
@@ -189,7 +190,7 @@ impl Cluster {
     }
 
     fn follow(&mut self, change: Change, origin: Origin, turn: &mut Turn<'_>) {
-        // Publishers are limited where they are connected, whichever servers have the stream.
+        // Rate limits apply on the publisher's server, whichever servers host the stream.
         if let Change::Stream(stream, _) | Change::NoStream(stream, _) = &change {
             let config = matches!(change, Change::Stream(..)).then_some(&stream.stream.config);
             turn.out.limit_rate(stream.account(), stream.name(), config);
@@ -313,7 +314,8 @@ impl Cluster {
         Ok(id)
     }
 
-    /// An unreplicated stream takes messages as soon as it is open, and must know by then which consumers need them.
+    /// Reopens a stream's consumers. An unreplicated stream accepts messages as soon as it is open, and must know by
+    /// then which consumers need them.
     fn reopen_consumers(&mut self, stream: &StreamAssignment, turn: &mut Turn<'_>) {
         let assigned = self.meta.assignments().stream(stream.account(), stream.name());
         for change in assigned.map(|found| found.as_changes()).unwrap_or_default() {
@@ -323,8 +325,8 @@ impl Cluster {
         }
     }
 
-    /// Records the name of the log that a stream is about to give up for running with one replica, or forgets it.
-    /// Whether that is durable.
+    /// Records the name of the log that a stream gives up as it scales down to one replica; `None` clears the record.
+    /// Returns whether the change is durable.
     pub(super) fn note_last_log(
         &self,
         account: &str,
@@ -338,7 +340,7 @@ impl Cluster {
             Some(log) if disk.exists(&dir) => {
                 disk.write_atomic(&path, log.as_bytes(), Durability::Synced).is_ok()
             }
-            // A file that came back after a power loss would have the rest of a deleted log replayed.
+            // If the file reappeared after a power loss, the remains of a deleted log would be replayed.
             _ if disk.exists(&path) => remove_file_if_exists(disk.as_ref(), &path)
                 .and_then(|_| disk.sync_dir(&dir))
                 .is_ok(),
@@ -352,8 +354,8 @@ impl Cluster {
         String::from_utf8(turn.engine.disk().read(&path).ok()?).ok()
     }
 
-    /// A server that was killed as its stream became unreplicated has acknowledged messages in the old log alone.
-    /// Returns the assignment with that log's group until the server leads it, and so has applied all of it.
+    /// A server killed while its stream became unreplicated may hold acknowledged messages only in the old log. Returns
+    /// the assignment with that log's group until this server leads the group, and so has applied the whole log.
     fn with_unreplayed_log(
         &self,
         new: &StreamAssignment,
@@ -370,7 +372,7 @@ impl Cluster {
         self.has_log(&group, turn).then(|| new.with_group(group))
     }
 
-    /// Leaves the group of a local asset if `group` is another one or needs no log. Whether it did.
+    /// Leaves a local asset's group if `group` replaces it or needs no log. Returns whether it left.
     fn leave_replaced_group(&mut self, local: u64, group: &Group, turn: &mut Turn<'_>) -> bool {
         let Some(id) = self.groups_of.get(&local).copied() else { return false };
         let is_same = self.control.assets.get(id).is_some_and(|found| found.group == group.name);
@@ -381,7 +383,8 @@ impl Cluster {
         true
     }
 
-    /// Whether this server answers a request to delete an asset: its leader does, and the meta leader if none can.
+    /// Whether this server answers a request to delete an asset. The asset's leader answers, or the meta leader if no
+    /// replica can.
     fn answers_removal(
         &self,
         asset: &Asset,
@@ -407,7 +410,7 @@ impl Cluster {
         let hosted = turn.engine.hosted(gone.account(), gone.name());
         let created = hosted.and_then(|id| turn.engine.stream(id).map(Stream::created));
         if created.is_some_and(|created| created != gone.created.to_timestamp()) {
-            // A stream that was created under the same name since.
+            // The local stream is a newer one with the same name.
             return;
         }
         if hosted.is_none() && gone.group.has(self.own) {
@@ -433,7 +436,7 @@ impl Cluster {
         self.unload_stream(stream, Files::Keep, turn);
     }
 
-    /// Stops a stream and its consumers. Their stores stay; `logs` says what becomes of their RAFT logs.
+    /// Stops a stream and its consumers. Their stores stay; `logs` says whether their RAFT logs do.
     pub(super) fn unload_stream(&mut self, stream: &Asset, logs: Files, turn: &mut Turn<'_>) {
         for id in self.control.assets.of_stream(stream) {
             self.stop_group(id, logs, turn);
@@ -443,7 +446,7 @@ impl Cluster {
         }
     }
 
-    /// Whether the files of a stream are those of this assignment, so that it cannot be badly out of date.
+    /// Whether a stream's files match this assignment, which then cannot be badly out of date.
     fn is_stored_as_assigned(&self, assignment: &StreamAssignment, turn: &Turn<'_>) -> bool {
         let (group, config) = (&assignment.group, assignment.running_config());
         if !group.has(self.own) || config.storage == StorageType::Memory {
@@ -565,7 +568,7 @@ impl Cluster {
         }
         self.remove_local_consumer(&consumer, reply, turn);
         if is_offline {
-            // It may have been all that kept its stream offline.
+            // This consumer may have been the only reason that its stream was offline.
             turn.engine.remove_stored_consumer(gone.account(), &gone.stream, &gone.name, turn.out);
             self.requeue(gone.account(), Some(&gone.stream));
         }
@@ -586,7 +589,7 @@ impl Cluster {
     }
 }
 
-/// What becomes of the log of a group that this server stops.
+/// Whether a stopped group's log is kept or deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Files {
     Keep,

@@ -10,12 +10,12 @@ use crate::server::{Cluster, Turn};
 use jetstream::api::responses::{Alternate, ClusterInfo, DesiredInfo, DesiredOrigin, ReplicaInfo};
 use jetstream::server::{JetStream, StreamView};
 
-/// A replica that has been silent for so long is not current, whatever it had then.
+/// A replica that has been silent this long is not current, whatever its last known lag.
 const SILENT: Time = Time::from_secs(10);
 
 impl Cluster {
-    /// Gives the engine what the next info of a local asset shows of the cluster. Alternates are listed only
-    /// for a `client`.
+    /// Gives the engine the cluster details for a local asset's next info response. Alternates are listed only for a
+    /// `client`.
     pub(crate) fn show_asset(
         &self,
         asset: &Asset,
@@ -90,7 +90,7 @@ impl Cluster {
         }
     }
 
-    /// These peers of a RAFT group, sorted by name. Only a leader knows how far the others are.
+    /// Info on the given peers of a RAFT group, sorted by name. Only a leader knows the others' progress.
     pub(crate) fn replica_infos(&self, id: u64, peers: &[PeerId], now: Time) -> Vec<ReplicaInfo> {
         let raft = self.groups.raft(id);
         let progress = raft.map(|raft| raft.replicas()).unwrap_or_default();
@@ -118,7 +118,7 @@ impl Cluster {
         replicas
     }
 
-    /// A server of which nothing but its presence is known.
+    /// A peer's name and online state, without its replication progress.
     pub(crate) fn peer_info(&self, peer: PeerId) -> ReplicaInfo {
         let (name, offline) = (self.nodes.name(peer), !self.nodes.is_online(peer));
         ReplicaInfo { name, offline, peer: peer.to_string(), ..ReplicaInfo::default() }

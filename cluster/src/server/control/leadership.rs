@@ -14,14 +14,14 @@ use jetstream::config::Placement;
 use jetstream::server::Level;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Leaders are spread from so long after a server has come, when it has opened its groups, ...
+/// Leader balancing starts this long after a server joins, by which time it has opened its groups.
 const BALANCE_AFTER: Time = Time::from_secs(3);
-/// ... until so long after that, or after the last transfer. At other times leaders stay where operators put them.
+/// Balancing ends this long after its start or its last transfer. Otherwise leaders stay where operators put them.
 const BALANCE_FOR: Time = Time::from_secs(60);
-/// A server hands a group over if it leads so many more than a peer does, of the groups that they share.
+/// A server transfers a group if, of the groups it shares with a peer, it leads this many more than the peer.
 const IMBALANCE: i64 = 3;
 
-/// Spreading of leaders, while it is under way.
+/// A round of leader balancing in progress.
 struct Balancing {
     from: Time,
     until: Time,
@@ -32,11 +32,11 @@ struct Balancing {
 /// Why this server may not lead.
 pub(super) struct Leadership {
     is_lame_duck: bool,
-    /// It extends the domain of another cluster over a leafnode; the meta leader is there.
+    /// This server extends another cluster's domain over a leafnode; the meta leader is in that cluster.
     is_meta_observer: bool,
     /// Accounts whose leafnode connection is down.
     observed_accounts: BTreeSet<String>,
-    /// Accounts that will be among them at that time.
+    /// Accounts that join `observed_accounts` at the given time.
     observed_from: BTreeMap<String, Time>,
     balancing: Option<Balancing>,
 }
@@ -56,7 +56,7 @@ impl Leadership {
         self.is_meta_observer
     }
 
-    /// A server has come that leads nothing yet.
+    /// Schedules leader balancing, because a server has joined that leads nothing yet.
     pub fn balance_soon(&mut self, now: Time) {
         let from = now + BALANCE_AFTER;
         self.balancing =
@@ -65,7 +65,7 @@ impl Leadership {
 }
 
 impl Cluster {
-    /// Serves a request to step down as the leader of a group. An asset without a group goes on as it is.
+    /// Serves a request to step down as a group's leader. Does nothing for an asset without a group.
     pub(crate) fn step_down(
         &mut self,
         id: Option<u64>,
@@ -106,8 +106,8 @@ impl Cluster {
         found.ok_or_else(|| refuse("no replacement peer connected".to_owned()))
     }
 
-    /// Hands a group over, if this server leads it. Without a `successor`, it takes a member that is online, and
-    /// so not in lame duck mode.
+    /// Transfers leadership of a group, if this server leads it. Without a `successor`, prefers a member that is
+    /// online, and so not in lame duck mode.
     fn transfer(&mut self, id: u64, successor: Option<PeerId>, turn: &mut Turn<'_>) {
         let Some(raft) = self.groups.raft(id) else { return };
         let mut peers = raft.replicas();
@@ -120,7 +120,7 @@ impl Cluster {
             .iter()
             .min_by_key(|found| (!self.nodes.is_online(found.peer), is_far(found.peer), found.lag));
         let (successor, time) = (successor.or(best.map(|found| found.peer)), turn.time);
-        // It refuses if it does not lead.
+        // RAFT refuses if this server does not lead.
         self.groups
             .call(id, time, turn.out, |raft, effects| raft.step_down(successor, time, effects));
     }
@@ -136,21 +136,21 @@ impl Cluster {
 
     /// Makes this server an observer of a group, if it has to be one.
     pub(super) fn apply_observer_rules(&mut self, id: u64, turn: &mut Turn<'_>) {
-        // A group of one has nobody else to lead it.
+        // A group of one has no other member to lead it.
         let has_others = self.groups.raft(id).is_some_and(|raft| raft.members().cluster_size > 1);
         if has_others && self.must_observe(id) {
             self.withdraw(id, turn);
         }
     }
 
-    /// Hands a group over, and does not campaign in it any more.
+    /// Transfers leadership of a group, and stops campaigning in it.
     pub(crate) fn withdraw(&mut self, id: u64, turn: &mut Turn<'_>) {
         self.transfer(id, None, turn);
         let time = turn.time;
         self.groups.call(id, time, turn.out, |raft, _| raft.set_observer(true, time));
     }
 
-    /// Hands over all groups, and leads none from now on. The replicas go on, and keep their groups' quorums.
+    /// Transfers leadership of all groups, and stops campaigning. The replicas keep running and count towards quorums.
     pub(crate) fn enter_lame_duck(&mut self, turn: &mut Turn<'_>) {
         self.control.leadership.is_lame_duck = true;
         self.nodes.gone(&self.settings.server_name);
@@ -203,7 +203,7 @@ impl Cluster {
         }
     }
 
-    /// A leafnode connection has shown whether this server extends the domain of its hub.
+    /// Sets whether this server extends its hub's domain, as a leafnode connection has shown.
     pub(crate) fn observe_meta(&mut self, observes: bool, turn: &mut Turn<'_>) {
         if std::mem::replace(&mut self.control.leadership.is_meta_observer, observes) == observes {
             return;

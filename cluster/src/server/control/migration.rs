@@ -26,7 +26,7 @@ const SOON: Time = Time::from_millis(5);
 const INTERVAL: Time = Time::from_millis(100);
 /// How often the same request to the meta leader is repeated.
 const REPEAT: Time = Time::from_millis(500);
-/// How long a peer's word that it has the messages counts, and an answer in RAFT shows it to be online.
+/// How long a peer's confirmation that it has the messages is valid, and how long a RAFT response counts as online.
 const RECENT: Time = Time::from_secs(3);
 /// Our servers answer here whether their replica is complete; Go servers are asked for `HEALTHZ` or `RAFTZ`.
 const CHECK_PREFIX: &str = "$JSC.STORED.";
@@ -39,7 +39,7 @@ struct Migration {
     requested: Option<(Step, Time)>,
     /// When each peer last said that it has the stream's messages.
     complete: BTreeMap<PeerId, Time>,
-    /// The asset can do without its log.
+    /// The asset no longer needs its log.
     is_prepared: bool,
 }
 
@@ -47,11 +47,11 @@ struct Migration {
 pub(super) struct Migrations {
     groups: BTreeMap<u64, Migration>,
     due: BTreeSet<(Time, u64)>,
-    /// The start of the subjects on which peers answer.
+    /// The prefix of the subjects on which peers answer.
     inbox: String,
 }
 
-/// The question whether a replica is complete. Its first two fields are also a request for `HEALTHZ`.
+/// A request to check whether a replica is complete. Its first two fields also form a `HEALTHZ` request.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Check {
@@ -108,7 +108,7 @@ impl Cluster {
         let parent = &stream.assignment;
         let Some(name) = &asset.consumer else { return Some((&parent.group, parent.replicas())) };
         let consumer = stream.consumers.get(name)?;
-        // The meta leader tells a consumer where to go when its stream changes.
+        // When a stream changes peers, its consumers wait for the meta leader to give them a desired state.
         let waits = parent.group.desired.is_some() && consumer.group.desired.is_none();
         let replicas = consumer_replicas(&consumer.consumer.config, &parent.stream.config);
         Some((&consumer.group, if waits { consumer.group.peers.len() } else { replicas }))
@@ -127,7 +127,7 @@ impl Cluster {
         }
     }
 
-    /// Takes the next step of a group. Whether it must be checked again.
+    /// Takes a group's next migration step. Returns whether the group must be checked again.
     fn migrate(&mut self, id: u64, turn: &mut Turn<'_>) -> bool {
         let Some(replicated) = self.control.assets.get(id) else { return false };
         let (asset, leads) = (replicated.asset.clone(), replicated.leads);
@@ -260,7 +260,8 @@ impl Cluster {
         }
     }
 
-    /// A step that leaves this server as the only peer deletes the log. Whether the asset is prepared for that.
+    /// Prepares an asset for a step that leaves this server as the only peer, which deletes the log. Returns whether
+    /// the step may proceed.
     fn is_durable_without_log(
         &mut self,
         id: u64,
@@ -347,8 +348,8 @@ impl Cluster {
         self.forward_proposal(op, turn);
     }
 
-    /// Drops the peers that an operator has removed from a group that has no leader because of them. Whether it
-    /// must be checked again.
+    /// Evicts peers that an operator has removed, from a group that cannot elect a leader while it counts them. Returns
+    /// whether the group must be checked again.
     fn evict(&mut self, id: u64, asset: &Asset, removed: &[PeerId], turn: &mut Turn<'_>) -> bool {
         let members =
             self.groups.raft(id).map(|raft| raft.committed_members().peers).unwrap_or_default();
@@ -395,7 +396,7 @@ impl Cluster {
         }
     }
 
-    /// Handles such a question or its answer; `false` for other subjects.
+    /// Handles a completeness check or its answer; `false` for other subjects.
     pub(super) fn migration_message(
         &mut self,
         subject: &str,

@@ -55,10 +55,10 @@ use usage::Usage;
 
 /// Interval of the periodic checks.
 const TICK: Time = Time::from_millis(250);
-/// How often waiting requests and changes look whether their account or stream is ready.
+/// How often waiting requests and changes check whether their account or stream is ready.
 const RETRY: Time = Time::from_millis(10);
 
-/// See the module.
+/// The state of the control side; see the module documentation.
 pub(super) struct Control {
     changes: Changes,
     assets: Assets,
@@ -131,7 +131,7 @@ impl Control {
 }
 
 impl Cluster {
-    /// Handles a message of the system account; `false` if its subject is for another part.
+    /// Handles a message in the system account; `false` if its subject belongs to another module.
     pub(super) fn control_message(
         &mut self,
         subject: &str,

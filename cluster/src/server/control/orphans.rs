@@ -1,8 +1,9 @@
 //! Stored streams, consumers and logs that no assignment names (spec 08b §5; CLUSTER.md §3).
 //!
-//! They are looked for only when a meta leader has confirmed the assignments. A stream is never deleted for being
-//! unknown: its directory moves to `.orphans` in the store directory, where it stays for a day. A server that had
-//! no meta state, such as a single server that has got a `cluster` block, proposes its streams as assignments.
+//! The server looks for orphans only after a meta leader has confirmed the assignments. It never deletes a stream for
+//! being unknown: the stream's directory moves to `.orphans` in the store directory, and stays there for a day. A
+//! server without meta state, such as a single server that was given a `cluster` block, proposes its streams as
+//! assignments.
 
 use super::asset;
 use super::hosting::Files;
@@ -25,18 +26,18 @@ use sublist::subject::subjects_collide;
 const ORPHANS_DIR: &str = ".orphans";
 /// The same for streams that the cluster could not take over. These stay until an operator removes them.
 const CONFLICTS_DIR: &str = ".conflicts";
-/// This file exists while the server has streams from before its membership to propose.
+/// This file exists while the server still has to propose streams that it stored before joining the cluster.
 const ADOPTION_FILE: &str = "adopting";
 /// How long an orphaned stream is kept.
 const KEPT_SECONDS: i64 = 24 * 60 * 60;
 /// Orphans are deleted sooner when the disk has less room than this.
 const LOW_SPACE_BYTES: u64 = 1 << 30;
-/// How often they are looked at.
+/// How often orphans are checked for deletion.
 const SWEEP_INTERVAL: Time = Time::from_secs(600);
 /// How soon proposals that may have been lost are repeated.
 const ADOPTION_RETRY: Time = Time::from_millis(500);
 
-/// See the module.
+/// The state of orphan checks and adoption.
 #[derive(Default)]
 pub(super) struct Orphans {
     /// The server had no meta state when it started.
@@ -57,7 +58,7 @@ impl Cluster {
         turn.engine.disk().exists(&self.adoption_file(turn))
     }
 
-    /// Records that the stored streams are unknown to the meta group, and so are no orphans.
+    /// Records that the stored streams are new to the meta group, so that they are not treated as orphans.
     pub(super) fn begin_adoption(&mut self, turn: &mut Turn<'_>) {
         if turn.engine.stored_stream_names().is_empty() {
             return;
@@ -107,7 +108,7 @@ impl Cluster {
         self.control.orphans.next_check = is_waiting.then_some(turn.time + ADOPTION_RETRY);
         self.control.orphans.next_sweep.get_or_insert(turn.time + SWEEP_INTERVAL);
         if is_adopting && !is_waiting {
-            // If it stays, the next start proposes streams that were deleted meanwhile; nothing is lost.
+            // If the file remains, the next start proposes streams that were deleted meanwhile; nothing is lost.
             let _ = turn.engine.disk().remove_file(&self.adoption_file(turn));
             for (account, name) in turn.engine.stored_stream_names() {
                 self.requeue(&account, Some(&name));
@@ -130,7 +131,7 @@ impl Cluster {
             && turn.engine.consumer_names_of(account, stream).iter().any(is_unknown)
     }
 
-    /// Removes or proposes the consumers of a stream that have no assignment. Whether any was proposed.
+    /// Removes or proposes a stream's consumers that have no assignment. Returns whether any was proposed.
     fn check_consumers(
         &mut self,
         account: &str,
@@ -186,7 +187,7 @@ impl Cluster {
         Group { name, peers: vec![self.own], storage, cluster, ..Group::default() }
     }
 
-    /// Proposes a stored stream with one replica on this server. Whether its assignment is awaited.
+    /// Proposes a stored stream with one replica on this server. Returns whether its assignment is pending.
     fn adopt_stream(&mut self, account: &str, name: &str, turn: &mut Turn<'_>) -> bool {
         let stored = turn.engine.stored_stream(account, name);
         let collides = |stored: &StreamMeta| {
@@ -197,7 +198,7 @@ impl Cluster {
                 own.iter().any(|own| subjects_collide(own.as_bytes(), other.as_bytes()))
             })
         };
-        // A replica of a replicated stream is not that stream.
+        // One replica of a replicated stream cannot be adopted as the whole stream.
         let Some(stored) =
             stored.filter(|stored| stored.config.num_replicas <= 1 && !collides(stored))
         else {
@@ -218,7 +219,7 @@ impl Cluster {
         true
     }
 
-    /// Sets a local stream aside that has the name of the assigned one and is another.
+    /// Sets aside a local stream that has the assigned stream's name but a different creation time.
     pub(super) fn set_aside_namesake(&mut self, assigned: &StreamAssignment, turn: &mut Turn<'_>) {
         let (account, name) = (assigned.account(), assigned.name());
         let created = match turn.engine.hosted(account, name) {
@@ -248,7 +249,7 @@ impl Cluster {
     /// Deletes the log of an asset that was deleted while it did not run here.
     pub(super) fn remove_unopened_log(&mut self, asset: &Asset, group: &Group, turn: &Turn<'_>) {
         let is_assigned = self.assigned_group(asset).is_some_and(|(now, _)| now.name == group.name);
-        // The name comes from another server.
+        // The name comes from another server, so check it before using it as a path.
         let is_log = group.name.contains("-R") && !group.name.contains('/');
         if is_log && group.has(self.own) && group.is_replicated() && !is_assigned {
             self.groups
@@ -256,7 +257,7 @@ impl Cluster {
         }
     }
 
-    /// Sets all stored streams aside; they do not run.
+    /// Sets aside all stored streams. None of them may be running.
     pub(super) fn set_aside_all(&mut self, turn: &mut Turn<'_>) {
         for (account, name) in turn.engine.stored_stream_names() {
             self.set_aside(&account, &name, false, turn);
@@ -264,7 +265,7 @@ impl Cluster {
         self.control.orphans.next_sweep.get_or_insert(turn.time + SWEEP_INTERVAL);
     }
 
-    /// Sets the store of a replica aside that ended before its first sync, which names the metadata files. The
+    /// Sets aside the store of a replica that stopped before its first sync, which names the metadata files. The
     /// group's log stays and refills the replica: no snapshot replaces a log before the store is synced.
     pub(super) fn set_aside_unsynced(&mut self, account: &str, name: &str, turn: &mut Turn<'_>) {
         let (disk, dir) = (turn.engine.disk(), turn.engine.stream_dir(account, name));
@@ -308,7 +309,7 @@ impl Cluster {
         turn.out.log(Level::Warn, &text);
     }
 
-    /// The logs of groups that this server is not in any more must not vote or be used again.
+    /// Removes the logs of groups that this server has left, so that it never votes with them or reuses them.
     fn remove_orphaned_logs(&mut self, turn: &mut Turn<'_>) {
         let mut used: BTreeSet<&str> =
             self.control.assets.iter().map(|(_, found)| &*found.group).collect();

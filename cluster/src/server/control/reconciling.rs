@@ -104,7 +104,7 @@ impl Cluster {
         ops
     }
 
-    /// The leader of a group asks for the next step towards its desired state.
+    /// Handles a group leader's request for the next step towards its desired state.
     pub(super) fn reconcile(&mut self, asset: &Asset, request: &Reconcile, turn: &mut Turn<'_>) {
         let Ok(stream) = self.planned_stream(&asset.account, &asset.stream) else { return };
         if stream.stream.unsupported().is_some() || request.term == 0 {
@@ -167,7 +167,7 @@ impl Cluster {
                 let node = desired.peers.first().and_then(|peer| self.nodes.get(*peer));
                 desired.cluster = node.map_or(&old.cluster, |node| &node.cluster).clone();
             }
-            // The log is deleted; a later scale-up must not find a rest of it.
+            // The log is deleted; a new name keeps a later scale-up from finding its remains.
             None if group.peers.len() == 1 => {
                 group.name = group_name(kind, 1, group.storage, &mut self.random);
             }

@@ -1,7 +1,7 @@
 //! What monitoring shows of the cluster: `meta_cluster`, `/raftz`, the peers in `/jsz`, and the streams that the
 //! status page warns of (spec 04 §3.9, §3.12; spec 10b §10).
 //!
-//! Every report is this server's view. Only the leader of a group knows how far the other members are.
+//! Every report is this server's view. Only a group's leader knows the progress of the other members.
 
 use super::asset;
 use crate::meta::assignment::StreamAssignment;

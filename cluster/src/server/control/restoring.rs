@@ -38,7 +38,7 @@ pub(super) struct Restore {
 }
 
 impl Cluster {
-    /// The meta leader places a stream that is to be restored.
+    /// Places a stream that is to be restored. Runs on the meta leader.
     pub(crate) fn assign_restore(
         &mut self,
         stream: &str,
@@ -83,8 +83,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Follows the assignment of a stream that is to be restored. The preferred peer starts to take the archive; another
-    /// peer gets the assignment with which it waits for that one.
+    /// Follows the assignment of a stream that is to be restored. The preferred peer starts receiving the archive and
+    /// returns `None`; any other peer returns an assignment that makes it wait for the preferred peer.
     pub(super) fn follow_restore(
         &mut self,
         new: &StreamAssignment,
@@ -111,7 +111,7 @@ impl Cluster {
         None
     }
 
-    /// Goes on with the restores whose archives have ended.
+    /// Completes the restores whose archives have ended.
     pub(super) fn follow_restores(&mut self, turn: &mut Turn<'_>) {
         for mut restore in std::mem::take(&mut self.control.restores) {
             if restore.unpacking.take_if(|id| !turn.engine.is_restoring(*id)).is_some() {
@@ -145,7 +145,7 @@ impl Cluster {
         let assigned = self.meta.assignments().stream(account, name);
         let is_assigned = assigned.is_some_and(|found| found.assignment.created == stream.created);
         let Some(id) = turn.engine.hosted(account, name) else {
-            // The client has got the error with the end of its archive.
+            // The client already received the error at the end of its archive.
             let error = ErrorKind::StreamRestore.with("the archive was not restored");
             let reply = Reply::of_stream(stream, None).filter(|_| is_assigned);
             self.report_failure(&asset(account, name, None), error, reply, turn);

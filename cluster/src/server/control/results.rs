@@ -1,8 +1,8 @@
 //! Assignments that a server could not carry out (spec 08b §12).
 //!
-//! The server reports to the meta leader. That answers the client, and removes an asset that was only just
-//! created, so that a failed request leaves nothing behind. A new stream that found no room is first tried in
-//! the clusters that are farther from its client.
+//! The server reports the failure to the meta leader. The meta leader answers the client, and removes the asset if it
+//! was only just created, so that a failed request leaves nothing behind. A new stream that found no room is first
+//! retried in the clusters farther from its client.
 
 use super::assets::Reply;
 use crate::meta::assignment::StreamAssignment;
@@ -17,7 +17,7 @@ use jetstream::time::DateTime;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// An asset that fails within so long after its creation is removed.
+/// An asset that fails within this time after its creation is removed.
 const NEW_FOR: Time = Time::from_secs(5);
 
 #[derive(Default, Deserialize)]
@@ -74,7 +74,7 @@ impl Cluster {
         turn.out.send_system(subject, report.to_string().as_bytes());
     }
 
-    /// The meta leader gets such a report.
+    /// Handles a failure report on the meta leader.
     pub(super) fn assignment_failed(&mut self, report: &[u8], turn: &mut Turn<'_>) {
         let Ok(report) = serde_json::from_slice::<Report>(report) else { return };
         let Some(stream) = self.meta.planned().stream(&report.account, &report.stream) else {
@@ -98,7 +98,7 @@ impl Cluster {
             if is_new(failed.created) && report.lacks_room() && self.place_farther(failed, turn) {
                 return;
             }
-            // A restore takes as long as its archive is; its stream exists for nobody before the end.
+            // A restore can take any time, and clients cannot use its stream before it ends.
             let removes = is_new(failed.created) || failed.restore_state.is_some();
             let removal = StreamAssignment { reply: String::new(), ..(**failed).clone() };
             (failed.reply.clone(), removes.then_some(Op::RemoveStream(removal)))
@@ -114,7 +114,7 @@ impl Cluster {
         self.propose_ops(removal.into_iter().collect(), turn);
     }
 
-    /// Replaces a new stream by one in a cluster that is farther from its client. Whether one was found.
+    /// Places a new stream again, in a cluster farther from its client. Returns whether one was found.
     fn place_farther(&mut self, failed: &StreamAssignment, turn: &mut Turn<'_>) -> bool {
         let (config, full) = (&failed.stream.config, &failed.group.cluster);
         if config.placement.as_ref().is_some_and(|placement| !placement.cluster.is_empty()) {

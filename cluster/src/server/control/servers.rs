@@ -12,18 +12,18 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-/// The meta leader takes a member for offline that has not answered its heartbeats for so long.
+/// The meta leader marks a member offline that has not answered heartbeats for this long.
 const UNRESPONSIVE: Time = Time::from_secs(4);
-/// How long a server with an empty or damaged log keeps asking one that has come for its state.
+/// How long a server with an empty or damaged log keeps asking a newly seen server for its state.
 const INQUIRE_FOR: Time = Time::from_secs(2);
-/// How often the log says why there is no meta leader.
+/// How often the reason for having no meta leader is logged.
 const LEADERLESS_REPORT: Time = Time::from_secs(10);
 /// The file with the names of the members, so that the log can name those that are missing after a restart.
 const NAMES_FILE: &str = "members.json";
 /// This file exists if the last leafnode connection showed that the server does not extend the hub's domain.
 pub(crate) const NOT_EXTENDED_FILE: &str = "not-extended";
 
-/// See the module.
+/// This server's view of the other servers and of its own membership.
 #[derive(Default)]
 pub(super) struct Servers {
     /// Why this server has left the cluster's JetStream.
@@ -32,9 +32,9 @@ pub(super) struct Servers {
     newcomers: BTreeSet<PeerId>,
     /// Servers whose subscriptions have been seen. When these vanish, the connection to the server has closed.
     connected: BTreeSet<PeerId>,
-    /// When the log next says why there is no meta leader.
+    /// When to log next why there is no meta leader.
     next_report: Option<Time>,
-    /// A server has come; its RAFT groups may not listen before this time.
+    /// Until when to keep asking a newly seen server, whose RAFT groups may not have subscribed yet.
     inquire_until: Time,
     /// The content of [`NAMES_FILE`].
     saved_names: Vec<String>,
@@ -46,7 +46,7 @@ impl Cluster {
         turn.engine.settings().store_dir.join(&self.settings.system_account).join("_js_")
     }
 
-    /// Reads what the last run has left beside the logs. Must be called before the meta group's log is opened.
+    /// Reads the files that the last run left beside the logs. Must be called before the meta group's log is opened.
     pub(crate) fn start_control(&mut self, turn: &mut Turn<'_>) {
         let (dir, disk) = (self.logs_dir(turn), turn.engine.disk().clone());
         let names = disk.read(&dir.join(NAMES_FILE)).unwrap_or_default();
@@ -140,7 +140,7 @@ impl Cluster {
         }
     }
 
-    /// The meta group has a new member, which may fill streams that lack a replica.
+    /// Handles a new member of the meta group, which may take the missing replicas of streams.
     pub(crate) fn server_added(&mut self, peer: PeerId, turn: &mut Turn<'_>) {
         if self.nodes.get(peer).is_none_or(|node| node.room.is_none()) {
             self.control.servers.newcomers.insert(peer);
@@ -149,7 +149,8 @@ impl Cluster {
         }
     }
 
-    /// An operator has removed this server. It keeps nothing that could come back under its old assignments.
+    /// Disables JetStream after an operator has removed this server. Deletes the logs and sets the streams aside, so
+    /// that nothing can restart under the old assignments.
     pub(crate) fn removed_from_cluster(&mut self, turn: &mut Turn<'_>) {
         turn.out
             .log(Level::Error, "JetStream being DISABLED, our server was removed from the cluster");

@@ -212,7 +212,7 @@ pub(super) fn read_peer(
     candidates.find(|peer| group.involves(*peer)).ok_or(ErrorKind::ClusterPeerNotMember.into())
 }
 
-/// The assignment with the subjects under which its stream's leader answers the request.
+/// Adds the request's subject and reply subject to the assignment, so that the stream's leader can answer.
 fn requested_by(assignment: StreamAssignment, request: &Request<'_>) -> StreamAssignment {
     StreamAssignment { subject: request.subject.to_owned(), reply: request.reply(), ..assignment }
 }

@@ -1,4 +1,4 @@
-//! What an account uses on all servers together: each server publishes its own part (spec 08b §20).
+//! An account's usage across all servers: each server publishes its own share (spec 08b §20).
 //!
 //! ```text
 //! memory u64 | storage u64 | API total u64 | API errors u64 | further tiers u32 | name length u64 | name
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 /// Followed by the account and the peer id of the sender.
 pub(super) const PREFIX: &str = "$JSC.ARU.";
-/// How often usage is published that has not changed, for servers that have missed it.
+/// How often unchanged usage is published again, for servers that missed it.
 const REPEAT: Time = Time::from_secs(5);
 
 /// The usage of accounts.
@@ -30,7 +30,7 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    /// Answers of the API on other servers, and the errors among them.
+    /// The number of API responses sent by other servers, and how many were errors.
     pub fn remote_api_counts(&self, account: &str) -> (u64, u64) {
         let all = self.remote.get(account).into_iter().flat_map(BTreeMap::values);
         all.fold((0, 0), |(total, errors): (u64, u64), usage| {
@@ -38,12 +38,12 @@ impl Usage {
         })
     }
 
-    /// The next tick publishes everything: a server has come.
+    /// Makes the next tick publish all usage, for a server that has just joined.
     pub fn publish_all(&mut self) {
         self.repeat_at = Time::ZERO;
     }
 
-    /// A server has left the cluster for good.
+    /// Drops the usage of a server that was removed from the cluster.
     pub fn forget_peer(&mut self, peer: PeerId, engine: &mut JetStream) {
         for (account, peers) in &mut self.remote {
             if peers.remove(&peer).is_some() {
@@ -109,7 +109,7 @@ fn decode(mut input: &[u8]) -> Option<LocalUsage> {
     };
     let (memory, storage) = (input.try_get_i64_le().ok()?, input.try_get_i64_le().ok()?);
     let (api_total, api_errors) = (input.try_get_u64_le().ok()?, input.try_get_u64_le().ok()?);
-    // Servers from before there were tiers end here.
+    // Messages from servers that predate tiers end here.
     let (further, first) = if input.is_empty() {
         (0, String::new())
     } else {
