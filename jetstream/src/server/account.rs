@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// What is known of an account when it is added.
+/// The properties of an account, as the driver supplies them.
 #[derive(Clone, Debug)]
 pub struct AccountFacts {
     /// Its name.
@@ -25,7 +25,7 @@ pub struct AccountFacts {
     pub limits: Option<Tiers>,
     /// It is the system account.
     pub is_system: bool,
-    /// It imports the API of another account. Unless it may use JetStream itself, it finds none here.
+    /// It imports another account's API. Unless it may use JetStream itself, this server offers it no API.
     pub asks_elsewhere: bool,
 }
 
@@ -34,17 +34,17 @@ pub(super) struct Account {
     pub limits: Tiers,
     pub enabled: bool,
     pub is_system: bool,
-    /// It finds the API here.
+    /// The engine is subscribed to the API in this account.
     pub has_api: bool,
     pub streams: BTreeMap<String, u64>,
-    /// Streams that are there and do not work.
+    /// Streams that are stored but cannot run.
     pub offline: BTreeMap<String, OfflineStream>,
     pub usage: Arc<AccountUsage>,
     pub context: Arc<ConsumerContext>,
     pub counters: Arc<AccountCounters>,
 }
 
-/// Some streams of an account, summed up by their number of replicas, which decides the tier.
+/// Totals over some of an account's streams, by replica count, which decides the tier.
 #[derive(Default)]
 pub(super) struct StreamSums(BTreeMap<i64, Sum>);
 
@@ -74,19 +74,19 @@ impl StreamSums {
     }
 }
 
-/// What the API is asked under.
+/// The wildcard subject of all API requests.
 pub(super) fn api_subject() -> String {
     format!("{PREFIX}>")
 }
 
 impl Account {
-    /// Replaces the limits, on a server of so many shards.
+    /// Replaces the limits. `shards` is the server's shard count.
     pub fn set_limits(&mut self, limits: Tiers, shards: usize) {
         self.usage.set_limits(&limits, |tier| self.counters.tier(tier, shards));
         self.limits = limits;
     }
 
-    /// Answers of the API on all shards, and how many of them were errors.
+    /// The number of API responses on all shards, and how many were errors.
     pub fn api_counts(&self) -> (u64, u64) {
         let AccountCounters { api_total, api_errors, .. } = &*self.counters;
         (api_total.load(Ordering::Relaxed), api_errors.load(Ordering::Relaxed))
@@ -94,10 +94,10 @@ impl Account {
 }
 
 impl JetStream {
-    /// Adds an account to a server of one shard, and brings back its streams.
+    /// Adds an account to a single-shard server, and recovers its streams.
     ///
     /// # Errors
-    /// When the account is promised more than the server has (spec 07a §A1.2).
+    /// When the account's limits exceed what the server has (spec 07a §A1.2).
     pub fn add_account(
         &mut self,
         facts: AccountFacts,
@@ -107,7 +107,7 @@ impl JetStream {
         self.set_account(facts, now, out)
     }
 
-    /// Adds an account that was admitted, and brings back this shard's streams of it.
+    /// Adds an admitted account, and recovers its streams on this shard.
     pub(super) fn insert_account(
         &mut self,
         facts: AccountFacts,
@@ -143,7 +143,7 @@ impl JetStream {
         }
     }
 
-    /// Makes an account find the API here, or not.
+    /// Subscribes to the API in an account, or unsubscribes.
     pub(super) fn set_api(&mut self, name: &str, has_api: bool, out: &mut dyn Outside) {
         let Some(account) = self.accounts.get_mut(name) else { return };
         if std::mem::replace(&mut account.has_api, has_api) == has_api {
@@ -156,7 +156,7 @@ impl JetStream {
         }
     }
 
-    /// Whether the server has what it promises its accounts, if `account` gets these limits in place of its own.
+    /// Checks that the server can cover the limits of all accounts if those of `account` become `limits`.
     pub(super) fn check_promise(&self, account: &str, limits: &Tiers) -> Result<(), ApiError> {
         for storage in [StorageType::Memory, StorageType::File] {
             let positive = |limits: &AccountLimits| usage::storage_limit(limits, storage).max(0);
@@ -187,9 +187,9 @@ impl JetStream {
         }
     }
 
-    /// Checks what a stream needs against what account and server have (spec 07a §A1.4). Streams of
-    /// the same name do not count; `added` is what it needs of the server beyond what it has.
-    /// In a cluster, what the servers have is looked at when a place is chosen.
+    /// Checks a stream's needs against the account's and the server's limits (spec 07a §A1.4). Streams of the same name
+    /// do not count; `added` is the number of bytes that it newly reserves on the server. In a cluster, placement
+    /// checks the servers' capacity instead.
     pub(super) fn check_limits_in(
         &self,
         scope: Scope<'_>,
@@ -238,7 +238,7 @@ impl JetStream {
         Ok(())
     }
 
-    /// What the other streams of the account reserve in the same storage and tier.
+    /// The bytes that the account's other streams reserve in the same storage and tier.
     fn reserved_by_others(&self, scope: Scope<'_>, account: &str, config: &StreamConfig) -> i64 {
         let Some(state) = self.accounts.get(account) else { return 0 };
         let tiered = state.usage.is_tiered();
@@ -252,8 +252,7 @@ impl JetStream {
         others.map(|other| usage::account_reservation(other, tiered)).fold(0, i64::saturating_add)
     }
 
-    /// Bytes an archive may unpack to that is to become a stream of this configuration, besides
-    /// what the stream reserves.
+    /// The bytes that an archive for a stream of this configuration may unpack to, beyond the stream's reservation.
     pub(super) fn room_for_archive(&self, account: &str, config: &StreamConfig) -> u64 {
         let storage = config.storage;
         let own = config.max_bytes.max(0);
@@ -273,7 +272,7 @@ impl JetStream {
         u64::try_from(room).unwrap_or(0)
     }
 
-    /// The streams that this shard holds of an account.
+    /// Totals of an account's streams on this shard.
     pub(super) fn stream_sums(&self, account: &str) -> StreamSums {
         let Some(state) = self.accounts.get(account) else { return StreamSums::default() };
         let online = state.streams.values().filter_map(|id| self.streams.get(id));
@@ -289,7 +288,7 @@ impl JetStream {
         self.account_info_with(account, &[StreamSums::of(streams)])
     }
 
-    /// Usage and limits of an account (spec 07c §C2). `streams` are all that it has.
+    /// Usage and limits of an account (spec 07c §C2). `streams` must cover all its streams.
     pub(super) fn account_info_with(
         &self,
         account: &str,
@@ -347,7 +346,7 @@ impl JetStream {
         })
     }
 
-    /// What this server holds for the accounts that have used JetStream here, and for those that `also` names.
+    /// This server's usage for the accounts that have used JetStream here, and for those that `also` accepts.
     pub fn local_usage(&self, also: impl Fn(&str) -> bool) -> Vec<(&str, LocalUsage)> {
         let in_use = self.accounts.iter().filter(|(name, account)| {
             account.enabled
@@ -366,7 +365,7 @@ impl JetStream {
         usage.filter(|(_, usage)| !usage.tiers.is_empty()).collect()
     }
 
-    /// Sets what the other servers hold for an account; its limits count that too.
+    /// Sets an account's usage on the other servers, which counts towards its limits.
     pub fn set_remote_usage<'a>(
         &self,
         account: &str,
@@ -385,7 +384,7 @@ impl JetStream {
         }
     }
 
-    /// Removes directories of an account that hold nothing any more.
+    /// Removes an account's empty directories.
     pub(super) fn remove_empty_account(&self, account: &str, out: &mut dyn Outside) {
         self.control.remove_unused_directories(account, || self.remove_empty_dirs(account, out));
     }
@@ -404,8 +403,8 @@ impl JetStream {
                 return out.log(Level::Warn, &text);
             }
         }
-        // Else a loss of power could take what the account stores anew away with what it had. This
-        // waits for the disk, but only when an account has lost its last stream.
+        // Without this sync, a power loss could remove the account's new files along with the old directory. It waits
+        // for the disk, but only when an account has lost its last stream.
         let store_dir = &self.settings.store_dir;
         if let Err(error) = self.disk.sync_dir(store_dir) {
             let text = format!("Could not sync directory {}: {error}", store_dir.display());

@@ -1,7 +1,7 @@
 //! Requests about a whole account: its usage, lists of its streams, its purge (spec 07c §C2, §C3).
 //!
-//! The shard that gets such a request checks it, gathers what all shards have ([`JetStream::gather`]) and answers
-//! then. It serves other requests meanwhile.
+//! The shard that receives such a request validates it, gathers the data from all shards ([`JetStream::gather`]), and
+//! then answers. It serves other requests meanwhile.
 
 use super::account::StreamSums;
 use super::api::{Answer, Request, answer, answer_or_error};
@@ -20,7 +20,7 @@ use crate::time::Timestamp;
 use std::collections::BTreeMap;
 use sublist::subject::subjects_collide;
 
-/// What the description of a waiting request's client takes, roughly.
+/// The approximate size of a waiting request's client info.
 const REQUESTER_BYTES: usize = 1 << 10;
 
 /// A request that waits for the other shards.
@@ -62,7 +62,7 @@ fn merged(parts: Vec<Listed>) -> Listed {
 }
 
 impl JetStream {
-    /// Returns the answer if the request is refused. Otherwise the answer is sent when all shards have told.
+    /// Returns the answer if the request is refused. Otherwise the answer is sent once all shards have replied.
     pub(super) fn account_info_request(
         &mut self,
         request: &Request<'_>,
@@ -90,8 +90,7 @@ impl JetStream {
         None
     }
 
-    /// This shard's streams of an account that have a subject in common with the given one: their ids, or why
-    /// they do not work.
+    /// This shard's streams of an account whose subjects overlap `subject`, each with its id or offline reason.
     fn streams_with(&self, account: &str, subject: &str) -> Listed {
         let Some(state) = self.accounts.get(account) else { return Vec::new() };
         let collides = |own: &String| subjects_collide(own.as_bytes(), subject.as_bytes());
@@ -171,7 +170,7 @@ impl JetStream {
         None
     }
 
-    /// Gathers the infos of a page. A stream that was deleted since its name was told is left out.
+    /// Gathers the infos of a page. A stream that was deleted since its name was gathered is left out.
     fn list_page(
         &mut self,
         waiting: Waiting,
@@ -204,8 +203,8 @@ impl JetStream {
         );
     }
 
-    /// Removes all streams of an account and its directory; answers like [`JetStream::account_info_request`].
-    /// An account that is not known has nothing but perhaps a directory.
+    /// Removes all streams of an account and its directory; answers like [`JetStream::account_info_request`]. An
+    /// unknown account has at most a directory.
     pub(super) fn purge_account(
         &mut self,
         account: &str,

@@ -79,21 +79,21 @@ struct Transfer<'a> {
     error: Option<&'a str>,
 }
 
-/// What is told of a snapshot or restore.
+/// The event that a snapshot or restore advisory reports.
 #[derive(Clone, Copy)]
 pub(super) enum TransferEvent<'a> {
     /// A snapshot begins.
     SnapshotCreate(&'a StreamState),
-    /// It ended; when it began, and why it is not complete, if that is so.
+    /// A snapshot ended: its start time, and its error if it is incomplete.
     SnapshotComplete(Timestamp, Option<&'a str>),
     /// A restore begins.
     RestoreCreate,
-    /// It ended; when it began, and the bytes received.
+    /// A restore ended: its start time, and the bytes received.
     RestoreComplete(Timestamp, u64),
 }
 
 impl JetStream {
-    /// Tells who listens about a snapshot or restore.
+    /// Publishes a snapshot or restore advisory, if it has interest.
     pub(super) fn advise_transfer(
         &mut self,
         account: &str,
@@ -148,7 +148,7 @@ impl JetStream {
         out.send(account, ClientId::API, Outgoing::plain(subject.as_bytes(), &json));
     }
 
-    /// Tells who listens what was asked and answered.
+    /// Publishes the audit advisory for a request and its response, if it has interest.
     pub(super) fn audit(&mut self, answered: &Answered<'_>, now: Timestamp, out: &mut dyn Outside) {
         let Answered { account, subject, request, response, requester, .. } = *answered;
         if !out.has_interest(account, AUDIT_SUBJECT.as_bytes()) {
@@ -170,7 +170,7 @@ impl JetStream {
         out.send(account, ClientId::API, Outgoing::plain(AUDIT_SUBJECT.as_bytes(), &json));
     }
 
-    /// Tells the log and the system account that requests were dropped.
+    /// Logs dropped requests, and reports them in the system account.
     pub(super) fn advise_dropped(
         &mut self,
         dropped: DroppedRequests,

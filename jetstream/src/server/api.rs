@@ -16,13 +16,13 @@ use serde::de::DeserializeOwned;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Who sent a request.
+/// The client that sent a request.
 pub trait Requester {
-    /// What advisories say of it (spec 07c §C8).
+    /// The client's description in advisories (spec 07c §C8).
     fn info(&self) -> serde_json::Value;
 }
 
-/// Nobody in particular.
+/// A requester without client info.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoRequester;
 
@@ -42,33 +42,33 @@ pub struct Answered<'a> {
     pub request: &'a [u8],
     /// The body of the answer.
     pub response: &'a [u8],
-    /// Whether that is an error.
+    /// Whether the answer is an error.
     pub is_error: bool,
-    /// Who asked.
+    /// The client that sent the request.
     pub requester: &'a dyn Requester,
 }
 
 /// The answer to a request.
 pub(super) struct Answer {
-    /// The header block; mostly there is none.
+    /// The header block; usually empty.
     pub header: Vec<u8>,
     pub json: Vec<u8>,
     /// It counts as an error.
     pub is_error: bool,
-    /// It counts at all, and is told to who listens.
+    /// It is counted and audited.
     pub is_counted: bool,
-    /// It leaves after [`OFFLINE_DELAY`].
+    /// It is sent after [`OFFLINE_DELAY`].
     pub is_delayed: bool,
-    /// It leaves when that is durable.
+    /// It is sent once this change is durable.
     pub awaits: Option<Awaited>,
 }
 
-/// How long an answer about an asset that does not work is held back: clients ask again at once.
+/// How long an answer about an offline asset is delayed, because clients ask again at once.
 const OFFLINE_DELAY: Duration = Duration::from_millis(500);
-/// Answers that are held back; further ones leave at once.
+/// The most delayed answers; further ones are sent at once.
 const MAX_DELAYED: usize = 10_000;
 
-/// An answer that leaves later.
+/// A delayed answer.
 pub(super) struct Delayed {
     pub at: Timestamp,
     account: String,
@@ -76,7 +76,7 @@ pub(super) struct Delayed {
     json: Vec<u8>,
 }
 
-/// A request with what was read of it.
+/// An API request and its context.
 pub(super) struct Request<'a> {
     pub account: &'a str,
     pub subject: &'a str,
@@ -85,15 +85,15 @@ pub(super) struct Request<'a> {
     /// The message of which subject, header and body are parts.
     pub message: &'a Incoming,
     pub requester: &'a dyn Requester,
-    /// What is done for it beside the engine.
+    /// The background work that the request has asked for, and its result.
     pub beside: Beside,
 }
 
-/// What is answered; the error is beside the body because some bodies are there in any case.
+/// The body of a successful answer, or the error.
 pub(super) type Outcome<T> = Result<T, ApiError>;
 
 impl Answer {
-    /// A request was served.
+    /// A successful answer.
     pub fn new(json: Vec<u8>) -> Answer {
         Answer {
             header: Vec::new(),
@@ -112,7 +112,7 @@ impl Answer {
     }
 }
 
-/// The answer with that outcome; `empty` is the body beside an error.
+/// Builds the answer for an outcome; `empty` is the body that accompanies an error.
 pub(super) fn answer<T: Serialize>(call: &Call<'_>, outcome: Outcome<T>, empty: T) -> Answer {
     let (body, error) = match outcome {
         Ok(body) => (body, None),
@@ -126,7 +126,7 @@ pub(super) fn answer<T: Serialize>(call: &Call<'_>, outcome: Outcome<T>, empty: 
     Answer { is_error, is_delayed, ..Answer::new(json) }
 }
 
-/// The answer with that outcome; there is no body beside an error.
+/// Builds the answer for an outcome; an error has no body.
 pub(super) fn answer_or_error<T: Serialize>(call: &Call<'_>, outcome: Outcome<T>) -> Answer {
     match outcome {
         Ok(body) => {
@@ -137,7 +137,7 @@ pub(super) fn answer_or_error<T: Serialize>(call: &Call<'_>, outcome: Outcome<T>
 }
 
 impl JetStream {
-    /// A request to the API.
+    /// Handles an API request.
     pub(super) fn api(
         &mut self,
         account: &str,
@@ -153,7 +153,7 @@ impl JetStream {
         }
     }
 
-    /// Answers a request, or has done what takes long first.
+    /// Answers a request, or starts the background task that it needs first.
     pub(super) fn answer_request(
         &mut self,
         account: &str,
@@ -236,7 +236,7 @@ impl JetStream {
         self.audit(answered, now, out);
     }
 
-    /// Sends an answer for a cluster half a second later, so that a better one from another server comes first.
+    /// Sends a cluster's answer after half a second, so that a better one from another server arrives first.
     pub fn answer_later(&mut self, reply: &Bytes, json: Vec<u8>, now: Timestamp) {
         if self.delayed.len() < MAX_DELAYED {
             let account = self.settings.answers_in("").to_owned();
@@ -245,7 +245,7 @@ impl JetStream {
         }
     }
 
-    /// What is asked in an account; `None` for what nobody answers.
+    /// Parses a request's subject in an account; `None` if the request gets no answer.
     fn call<'a>(&self, account: &str, subject: &'a str) -> Option<Call<'a>> {
         let is_system = self.accounts.get(account).is_some_and(|account| account.is_system);
         match Call::parse(subject) {
@@ -267,7 +267,7 @@ impl JetStream {
         }
     }
 
-    /// Answers to accounts without JetStream do not count.
+    /// Counts an answer, unless its account has no JetStream.
     fn count_answer(&mut self, account: &str, is_error: bool) {
         if !self.is_enabled(account) {
             return;
@@ -280,7 +280,7 @@ impl JetStream {
         }
     }
 
-    /// The answer; `None` if there is none, or it is sent when the other shards have done their part.
+    /// The answer; `None` if there is none, or if it is sent after the other shards have replied.
     fn answer(
         &mut self,
         call: &Call<'_>,
@@ -320,7 +320,7 @@ impl JetStream {
         self.accounts.get(account).is_some_and(|account| account.enabled)
     }
 
-    /// Whether the request asks for no more than this server has, and its account may ask.
+    /// Checks the API level that a request requires, and that its account may use JetStream.
     pub(super) fn admit(&self, request: &Request<'_>) -> Result<(), ApiError> {
         check_level(request)?;
         if self.is_enabled(request.account) {
@@ -329,10 +329,10 @@ impl JetStream {
         Err(ErrorKind::NotEnabledForAccount.into())
     }
 
-    /// Reads a request, for whoever answers it in the place of this engine.
+    /// Decodes a request for a caller that answers it instead of this engine.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// When the body cannot be decoded.
     pub fn read_request<T: DeserializeOwned + Default>(
         &self,
         subject: &str,
@@ -348,10 +348,10 @@ impl JetStream {
         read.value.map_err(|text| ErrorKind::InvalidJson.with(text))
     }
 
-    /// Whether a request with that header asks for no more than this server has, and its account may ask.
+    /// Checks the API level that a request's header requires, and that its account may use JetStream.
     ///
     /// # Errors
-    /// What speaks against it.
+    /// When the level is too high, or the account has no JetStream.
     pub fn admit_request(&self, account: &str, header: &[u8]) -> Result<(), ApiError> {
         if api_level::exceeds_level(header) {
             return Err(ErrorKind::RequiredApiLevel.into());
@@ -359,8 +359,8 @@ impl JetStream {
         if self.is_enabled(account) { Ok(()) } else { Err(ErrorKind::NotEnabledForAccount.into()) }
     }
 
-    /// Reads a request. A long one is read beside the engine: then this fails with an error that nobody
-    /// is told, and the request is handled again when it was read.
+    /// Decodes a request. A long one is decoded by a background task: this call then fails with an error that is never
+    /// sent, and the request is handled again when the task is done.
     pub(super) fn read<T: DeserializeOwned + Clone + Send + Sync + 'static>(
         &self,
         request: &Request<'_>,
@@ -385,7 +385,7 @@ impl JetStream {
         read.value.map_err(|text| ErrorKind::InvalidJson.with(text))
     }
 
-    /// Reads a request whose body may be missing.
+    /// Decodes a request whose body may be missing.
     pub(super) fn read_optional<T: DeserializeOwned + Default + Clone + Send + Sync + 'static>(
         &self,
         request: &Request<'_>,
@@ -400,11 +400,11 @@ impl JetStream {
     }
 }
 
-/// What was read of a request.
+/// A decoded request body.
 #[derive(Clone)]
 struct Reading<T> {
     value: Result<T, String>,
-    /// What is wrong with it, if that does not matter.
+    /// The error of strict decoding, if the server ignores it.
     passed_over: Option<String>,
 }
 
@@ -419,7 +419,7 @@ impl<T: DeserializeOwned> Reading<T> {
     }
 }
 
-/// Whether the request asks for no higher level of the API than this server has.
+/// Checks that this server supports the API level that a request requires.
 pub(super) fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
     if api_level::exceeds_level(request.header) {
         return Err(ErrorKind::RequiredApiLevel.into());

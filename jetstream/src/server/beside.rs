@@ -1,13 +1,12 @@
-//! Long work, done beside the engine.
+//! Long-running work, done by background tasks.
 //!
-//! A turn of the engine serves everybody, so none may take long. What takes time by what a client sent
-//! or by what a stream holds is a [`Task`]: some thread runs it like a job for the disk, and the engine
-//! goes on meanwhile.
+//! One engine turn serves all clients, so no turn may take long. Work whose cost depends on a client's input or on a
+//! stream's size is a [`Task`]: another thread runs it like a disk job while the engine continues.
 //!
-//! A request that needs such work is handled twice: the first time it asks for the work
-//! ([`JetStream::read`], [`JetStream::on_store`]) and its answer is dropped, the second time it finds the
-//! outcome. While a stream's store is lent for a task, what comes for the stream waits here
-//! ([`Meanwhile`]), in order; so others are served, and the stream is not asked for what it has not.
+//! A request that needs such work is handled twice. The first pass asks for the work ([`JetStream::read`],
+//! [`JetStream::on_store`]) and its answer is dropped; the second pass finds the result. While a stream's store is lent
+//! to a task, messages for the stream wait here in order ([`Meanwhile`]). So other streams are served, and nothing uses
+//! the absent store.
 
 use super::api::{Outcome, Request};
 use super::commit::{Job, Owner};
@@ -31,31 +30,31 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Bodies of requests that are longer are read beside the engine.
+/// Request bodies longer than this are decoded by a task.
 pub(super) const LONG_BODY: usize = 16 << 10;
-/// Tasks that are run at the same time: the other threads sync streams.
+/// The most tasks that run at once; the other threads stay free to sync streams.
 const MOST_TASKS: usize = 2;
-/// Stores that are looked after at the same time.
+/// The most stores that run their upkeep at once.
 const MOST_UPKEEP: usize = 2;
-/// Messages that waited for a stream and are handed in again in one turn.
+/// The most waiting messages of a stream that are processed in one turn.
 const HANDED_IN: usize = 256;
 /// Bytes that may wait for tasks before nothing more is taken from the inbox.
 const MOST_WAITING: usize = 64 << 20;
 /// What a waiting message takes besides its own bytes.
 const OVERHEAD: usize = 256;
 
-/// What came of a task; who asked for it knows the type.
+/// A task's result; the code that started the task knows its type.
 type Done = Box<dyn Any + Send>;
-/// What was read of a request; it may be needed more than once.
+/// A decoded request body, which may be needed more than once.
 type Read = Arc<dyn Any + Send + Sync>;
 
-/// Work that some thread does once.
+/// A closure that another thread runs once.
 pub(super) struct Task(Mutex<State>);
 
 enum State {
     Waiting(Box<dyn FnOnce() -> Done + Send>),
     Done(Done),
-    /// It is being done, or its outcome was taken.
+    /// It is running, or its result was taken.
     Empty,
 }
 
@@ -81,7 +80,7 @@ impl Task {
         }
     }
 
-    /// What came of it, once.
+    /// Takes the result; later calls return `None`.
     pub fn take<T: 'static>(&self) -> Option<T> {
         match self.replace(State::Empty) {
             State::Done(done) => done.downcast().ok().map(|done| *done),
@@ -90,8 +89,7 @@ impl Task {
     }
 }
 
-/// Tasks that nobody has taken yet. Accounts take turns, so that one that asks for much work does not
-/// keep the others waiting.
+/// Tasks that no thread has taken yet. Accounts take turns, so that one with much work does not starve the others.
 #[derive(Default)]
 pub(super) struct Tasks {
     accounts: VecDeque<(String, VecDeque<Job>)>,
@@ -129,13 +127,13 @@ impl Tasks {
     }
 }
 
-/// What stores have to do from time to time. A store is lent when a thread is there for it, not before:
-/// its stream goes on until then.
+/// Periodic maintenance of stores. A store is lent only once a thread is free for it; until then its stream keeps
+/// running.
 #[derive(Default)]
 pub(super) struct Upkeep {
-    /// Streams with something to do, and when that fell due.
+    /// Streams whose upkeep is due, and since when.
     due: VecDeque<(u64, Timestamp)>,
-    /// What is being done, by stream.
+    /// Running upkeep tasks, by stream.
     running: BTreeMap<u64, (Arc<Task>, Arc<LentStore>)>,
 }
 
@@ -145,7 +143,7 @@ impl Upkeep {
     }
 }
 
-/// What a request asked for, and what came of it before.
+/// The background work that a request asks for, and the results of its earlier passes.
 #[derive(Default)]
 pub(super) struct Beside {
     read: Option<Read>,
@@ -161,7 +159,7 @@ enum Asked {
 }
 
 impl Beside {
-    /// What `read` makes of the body of a request, if that was done already; else it is asked for.
+    /// The result of `read` if it has already run; otherwise asks for a task that runs it.
     pub fn read<T: Clone + Send + Sync + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
@@ -173,13 +171,13 @@ impl Beside {
         None
     }
 
-    /// Whether work was asked for: then what was answered is dropped.
+    /// Whether the request has asked for work, in which case its answer is dropped.
     pub fn is_asked(&self) -> bool {
         self.asked.borrow().is_some()
     }
 }
 
-/// Work that somebody waits for.
+/// A task whose result the engine waits for.
 pub(super) struct LongWork {
     account: String,
     task: Arc<Task>,
@@ -188,23 +186,23 @@ pub(super) struct LongWork {
     then: Then,
 }
 
-/// What follows the work.
+/// What the engine does when the task has finished.
 enum Then {
     /// The request is handled again.
     Request { message: Incoming, requester: Value, read: Option<Read>, reads: bool },
-    /// A message has replaced others.
+    /// A rollup has removed the messages that it replaces.
     RolledUp(PurgeRequest),
     /// A replica has applied a committed purge.
     Purged(PurgeRequest),
     /// A part of a replica was checked.
     Scrubbed,
-    /// Consumers know how much they have to deliver.
+    /// Consumers' pending messages were counted.
     Counted,
-    /// The last message of some subjects is found, which a publisher speaks of.
+    /// The last message on the subjects that a publisher refers to was looked up.
     FoundLast,
 }
 
-/// A client as it was when its message came.
+/// A client's info, recorded when its message arrived.
 pub(super) struct Noted(pub Value);
 
 impl Requester for Noted {
@@ -213,19 +211,19 @@ impl Requester for Noted {
     }
 }
 
-/// What came for a stream while its store was lent.
+/// The messages and events that arrived for a stream while its store was lent.
 #[derive(Default)]
 pub(super) struct Meanwhile {
     is_lent: bool,
-    /// The stream is in the middle of something, or consumers were not told of all that has become of
-    /// messages: see [`JetStream::catch_up`].
+    /// The stream has unfinished work, or its consumers have not yet been told of all changes to messages: see
+    /// [`JetStream::catch_up`].
     lags: bool,
     waiting: VecDeque<Waiting>,
-    /// Jobs for the disk that ended.
+    /// Disk jobs that have finished.
     ended: Vec<Owner>,
-    /// Consumers whose time came.
+    /// Consumers whose deadline has passed.
     due: Vec<u64>,
-    /// Messages of which those that no consumer needs are still to be removed, from and to.
+    /// Sequence ranges still to be checked for messages that no consumer needs.
     releases: VecDeque<(StreamSequence, StreamSequence)>,
 }
 
@@ -234,7 +232,7 @@ struct Waiting {
     account: String,
     message: Incoming,
     requester: Value,
-    /// What was read of it already, and done for it.
+    /// The request's decoded body and the result of its store task, if any.
     read: Option<Read>,
     done: Option<Done>,
 }
@@ -251,8 +249,7 @@ impl StreamEntry {
         self.meanwhile.as_ref().is_some_and(|meanwhile| meanwhile.is_lent)
     }
 
-    /// Whether what is to be done with it has to wait: another thread works on its store, or consumers do
-    /// not know yet how things stand.
+    /// Whether work on the stream must wait: another thread has its store, or its consumers are not up to date.
     pub(super) fn rests(&self) -> bool {
         self.meanwhile.as_ref().is_some_and(|meanwhile| meanwhile.is_lent || meanwhile.lags)
     }
@@ -264,9 +261,9 @@ impl StreamEntry {
 }
 
 impl JetStream {
-    /// Works on the store of a stream for a request. Where that may take long, the store is lent for
-    /// it: then this fails with an error that nobody is told, and the request is handled again when the
-    /// work is done. The stream is as it was left then.
+    /// Runs `work` on a stream's store for a request. If that may take long, the store is lent to a task: this call
+    /// then fails with an error that is never sent, and the request is handled again when the task is done. The stream
+    /// does not change in between.
     pub(super) fn on_store<T: Send + 'static>(
         &mut self,
         request: &Request<'_>,
@@ -276,7 +273,7 @@ impl JetStream {
         self.on_store_if(true, request, id, work)
     }
 
-    /// The same for work that may be known not to take long, whatever the stream holds.
+    /// The same, but runs `work` at once, whatever the stream's size, unless `may_take_long` is set.
     pub(super) fn on_store_if<T: Send + 'static>(
         &mut self,
         may_take_long: bool,
@@ -297,7 +294,7 @@ impl JetStream {
         Err(ErrorKind::StreamGeneral.into())
     }
 
-    /// Has done what a request asked for.
+    /// Starts the task that a request has asked for.
     pub(super) fn go_beside(&mut self, request: &Request<'_>, message: &Incoming) {
         let Some(asked) = request.beside.asked.take() else { return };
         let (task, lent, reads) = match asked {
@@ -336,7 +333,7 @@ impl JetStream {
         self.long_work.insert(id, LongWork { account, task, lent, then });
     }
 
-    /// Removes what a message of a large stream has replaced.
+    /// Starts a task that removes the messages which a rollup has replaced in a large stream.
     pub(super) fn roll_up_beside(&mut self, id: u64) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         if entry.rests() {
@@ -350,7 +347,7 @@ impl JetStream {
         self.start_task(account, task, Some((id, lent)), Then::RolledUp(purge));
     }
 
-    /// Has another thread apply a committed purge. False if the store cannot be lent.
+    /// Starts a task that applies a committed purge. False if the store cannot be lent.
     pub(super) fn purge_beside(&mut self, id: u64, purge: &PurgeRequest) -> bool {
         let Some(account) = self.streams.get(&id).map(|entry| entry.account.clone()) else {
             return false;
@@ -362,7 +359,7 @@ impl JetStream {
         true
     }
 
-    /// Has another thread read and check the part of a stream's store at `from`. False if the store is busy.
+    /// Starts a task that reads and checks the part of a stream's store at `from`. False if the store is busy.
     pub fn start_scrub(&mut self, id: u64, from: StreamSequence) -> bool {
         let Some(account) = self.streams.get(&id).map(|entry| entry.account.clone()) else {
             return false;
@@ -379,7 +376,7 @@ impl JetStream {
         if rests { None } else { self.lend_now(id) }
     }
 
-    /// Lends the store of a stream for what that itself waits for.
+    /// Lends a stream's store even while the stream lags, for work that it needs to catch up.
     fn lend_now(&mut self, id: u64) -> Option<Arc<LentStore>> {
         let entry = self.streams.get_mut(&id).filter(|entry| !entry.is_lent())?;
         if entry.meanwhile.is_none() {
@@ -389,14 +386,14 @@ impl JetStream {
         Some(entry.stream.lend_store())
     }
 
-    /// A task was run.
+    /// Handles a finished task.
     pub(super) fn end_long_work(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         self.tasks.ended();
         let Some(LongWork { account, task, lent, then }) = self.long_work.remove(&id) else {
             return;
         };
         if let Some((stream, lent)) = &lent {
-            // What the stream itself waits for is there before it goes on.
+            // Hand over the results that the stream waits for before it resumes.
             match &then {
                 Then::Counted => self.take_counts(&task),
                 Then::FoundLast => {
@@ -418,7 +415,7 @@ impl JetStream {
                 if reads {
                     read = task.take::<Read>();
                 } else {
-                    // The stream may have been removed with its account: then there is none.
+                    // There is no result if the stream was removed with its account.
                     done = task.take::<Option<Done>>().flatten();
                 }
                 if reads
@@ -426,7 +423,7 @@ impl JetStream {
                     && let Some(entry) = self.streams.get_mut(&stream)
                     && let Some(meanwhile) = &mut entry.meanwhile
                 {
-                    // Its turn comes behind what waits already.
+                    // The request queues behind the messages that already wait.
                     self.waiting_bytes += size(&message);
                     let target = Target::Api;
                     let waiting = Waiting { target, account, message, requester, read, done };
@@ -437,7 +434,7 @@ impl JetStream {
                     && let Some(meanwhile) = &mut entry.meanwhile
                     && meanwhile.lags
                 {
-                    // Nothing comes in between: the store stays as it was left.
+                    // The request goes first, so that the store stays as the task left it.
                     self.waiting_bytes += size(&message);
                     let target = Target::Api;
                     let waiting = Waiting { target, account, message, requester, read, done };
@@ -475,8 +472,8 @@ impl JetStream {
         }
     }
 
-    /// Has a batch synced, that is stored in the stream then. Publishers wait for it: it comes before all
-    /// other work.
+    /// Starts the sync of a staged batch, which is then stored in the stream. Publishers wait for it, so it goes before
+    /// all other work.
     pub(super) fn commit_beside(&mut self, id: u64, sync: Arc<DiskJob>) {
         if let Some(lent) = self.lend(id) {
             self.committing.insert(id, lent);
@@ -484,7 +481,7 @@ impl JetStream {
         }
     }
 
-    /// A batch was synced.
+    /// Stores a batch whose sync has finished.
     pub(super) fn commit_batch(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(lent) = self.committing.remove(&id) else { return };
         if let Some(entry) = self.streams.get_mut(&id) {
@@ -495,10 +492,10 @@ impl JetStream {
         self.ready.push_back(id);
     }
 
-    /// Does what has fallen due for a stream. What its store has to do is put off if it may wait for
-    /// the disk or take long. False if there is nothing to follow up.
+    /// Runs a stream's due timers. Store upkeep is deferred if it may wait for the disk or take long. False if there is
+    /// nothing to follow up.
     pub(super) fn tick_stream(&mut self, id: u64, now: Timestamp) -> bool {
-        // One whose store is lent is looked at when that is back.
+        // A stream whose store is lent is checked when the store returns.
         let entry = self.streams.get_mut(&id).filter(|entry| !entry.rests());
         let Some(entry) = entry else { return false };
         let takes_long = entry.is_large() || entry.stream.config().storage == StorageType::File;
@@ -514,13 +511,13 @@ impl JetStream {
         true
     }
 
-    /// Lends a store that has something to do.
+    /// Lends the next store whose upkeep is due, and returns the job.
     pub(super) fn next_upkeep(&mut self) -> Option<Job> {
         while self.upkeep.has_next() {
             let (id, due) = self.upkeep.due.pop_front()?;
             let Some(entry) = self.streams.get_mut(&id) else { continue };
             entry.awaits_upkeep = false;
-            // One that is lent already is looked at when it is back.
+            // A store that is already lent is checked when it returns.
             let Some(lent) = self.lend(id) else { continue };
             let store = lent.clone();
             let task = Task::new(move || store.with(|store| store.tick(due)));
@@ -530,7 +527,7 @@ impl JetStream {
         None
     }
 
-    /// A store has done what it had to.
+    /// Handles a store's finished upkeep.
     pub(super) fn end_upkeep(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some((task, lent)) = self.upkeep.running.remove(&id) else { return };
         if let Some(entry) = self.streams.get_mut(&id)
@@ -542,7 +539,7 @@ impl JetStream {
         self.ready.push_back(id);
     }
 
-    /// A stream has its store again.
+    /// Returns a lent store to its stream.
     fn take_back(&mut self, id: u64, lent: &LentStore, now: Timestamp, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         entry.stream.take_back_store(lent, now);
@@ -552,8 +549,8 @@ impl JetStream {
         }
     }
 
-    /// What is to be told of a stream, or done with it, is too much for one turn: the rest follows, and
-    /// what comes for the stream waits until then.
+    /// Marks a stream whose work or consumer notifications exceed one turn. The rest follows in later turns, and
+    /// messages for the stream wait until then.
     pub(super) fn lag(&mut self, id: u64) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         if entry.meanwhile.is_none() {
@@ -565,7 +562,7 @@ impl JetStream {
         }
     }
 
-    /// Does the next part of what a stream is in the middle of.
+    /// Does the next part of a stream's unfinished work.
     fn go_on(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         if let Some(filter) = entry.stream.wanted_last() {
@@ -585,8 +582,8 @@ impl JetStream {
         self.catch_up(id, now, out);
     }
 
-    /// Tells consumers what has become of messages, a bounded part of it, and has counted what they have to
-    /// deliver. When that is done, the stream catches up with what has ended or fallen due meanwhile.
+    /// Notifies consumers of a bounded number of changes to messages, and starts counting their pending messages. When
+    /// that is done, handles the jobs that finished and the deadlines that passed meanwhile.
     fn catch_up(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let lags = |engine: &mut JetStream, lags: bool| {
             let entry = engine.streams.get_mut(&id);
@@ -594,7 +591,7 @@ impl JetStream {
                 meanwhile.lags = lags;
             }
         };
-        // As long as it is marked, it does not come into the queue by itself.
+        // While the stream is marked as lagging, it does not add itself to the ready queue.
         lags(self, true);
         self.pump_stream(id, now, out);
         let Some(entry) = self.streams.get_mut(&id) else { return };
@@ -624,8 +621,8 @@ impl JetStream {
         }
     }
 
-    /// Has the messages counted that consumers of a stream have to deliver, where that takes long. Whether
-    /// there are such consumers.
+    /// Starts a task that counts the pending messages of a stream's consumers, where that takes long. Returns whether
+    /// it started one.
     fn count_beside(&mut self, id: u64) -> bool {
         let Some(entry) = self.streams.get_mut(&id) else { return false };
         if entry.uncounted.is_empty() {
@@ -648,7 +645,7 @@ impl JetStream {
         true
     }
 
-    /// Has counted what a consumer has to deliver when its filters have changed.
+    /// Counts a consumer's pending messages for an update that changes its filters.
     pub(super) fn count_for_update(
         &mut self,
         request: &Request<'_>,
@@ -667,8 +664,8 @@ impl JetStream {
         Ok(())
     }
 
-    /// Has counted what a consumer has to deliver when it has started anew. Whether the request to do so
-    /// waits for that.
+    /// Starts a task that counts a consumer's pending messages for a reset, if that takes long. Returns whether the
+    /// reset request waits for the task.
     pub(super) fn counts_for_reset(&mut self, id: u64, account: &str, message: &Incoming) -> bool {
         let Some(entry) = self.consumers.get(&id) else { return false };
         let Ok(sequence) = sequence_of(&message.payload) else { return false };
@@ -687,7 +684,7 @@ impl JetStream {
         true
     }
 
-    /// Gives a consumer what was counted for it.
+    /// Gives a consumer the count that a task has made for it.
     pub(super) fn take_prepared(&mut self, id: u64, beside: &Beside) {
         let counted = beside.done.borrow_mut().take().and_then(|done| done.downcast().ok());
         if let Some(entry) = self.consumers.get_mut(&id) {
@@ -695,14 +692,14 @@ impl JetStream {
         }
     }
 
-    /// What was counted holds for the request alone that it was counted for.
+    /// Drops a prepared count, which is valid only for the request that asked for it.
     pub(super) fn forget_prepared(&mut self, id: u64) {
         if let Some(entry) = self.consumers.get_mut(&id) {
             entry.consumer.prepare_count(None);
         }
     }
 
-    /// Has forgotten what was read of a long request: giving back its memory takes a while.
+    /// Drops a long request's decoded body in a task, because freeing its memory takes a while.
     pub(super) fn drop_beside(&mut self, account: &str, beside: Beside) {
         if let Some(read) = beside.read {
             let id = self.next_id();
@@ -719,7 +716,7 @@ impl JetStream {
         }
     }
 
-    /// Whether a stream's store is lent. What ended or fell due there is dealt with afterwards.
+    /// If a stream's store is lent or the stream lags, records an event for later with `note` and returns true.
     pub(super) fn put_off(&mut self, stream: u64, note: impl FnOnce(&mut Meanwhile)) -> bool {
         let entry = self.streams.get_mut(&stream);
         let meanwhile = entry.and_then(|entry| entry.meanwhile.as_mut());
@@ -731,7 +728,7 @@ impl JetStream {
         true
     }
 
-    /// The stream that a message is for, if what comes for it has to wait.
+    /// The stream that a message is for, if that stream's messages must wait.
     pub(super) fn busy_stream(&self, target: Target, account: &str, subject: &[u8]) -> Option<u64> {
         let id = match target {
             Target::Publish(id)
@@ -769,8 +766,7 @@ impl JetStream {
         meanwhile.waiting.push_back(Waiting { target, account, message, requester, read, done });
     }
 
-    /// Hands in what waited for a stream, a bounded part of it. False if it is no stream, or nothing
-    /// waited.
+    /// Processes a bounded part of the work that waited for a stream. False if `id` is no stream, or nothing waited.
     pub(super) fn hand_in_waiting(
         &mut self,
         id: u64,
@@ -796,11 +792,11 @@ impl JetStream {
             let Some(entry) = self.streams.get_mut(&id) else { return false };
             let Some(meanwhile) = &mut entry.meanwhile else { return false };
             if meanwhile.is_lent {
-                // It is queued again afterwards.
+                // The stream is queued again when its store returns.
                 return true;
             }
             if entry.subject_changes.is_some() || meanwhile.lags || !meanwhile.releases.is_empty() {
-                // What was handed in began something that comes first.
+                // The last message started work that must finish first.
                 break;
             }
             let Some(waiting) = meanwhile.waiting.pop_front() else {
@@ -823,7 +819,7 @@ impl JetStream {
         true
     }
 
-    /// Goes on later with removing what no consumer needs.
+    /// Defers the removal of messages that no consumer needs.
     pub(super) fn release_later(&mut self, id: u64, first: StreamSequence, last: StreamSequence) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         if entry.meanwhile.is_none() {
@@ -838,7 +834,7 @@ impl JetStream {
         if meanwhile.is_lent { None } else { meanwhile.releases.pop_front() }
     }
 
-    /// Forgets what waited for a stream that is gone.
+    /// Drops the messages that waited for a removed stream.
     pub(super) fn forget_waiting(&mut self, entry: &mut StreamEntry) {
         if let Some(meanwhile) = entry.meanwhile.take() {
             let bytes: usize = meanwhile.waiting.iter().map(|waiting| size(&waiting.message)).sum();
@@ -847,19 +843,19 @@ impl JetStream {
         }
     }
 
-    /// Whether so much waits for tasks that nothing more is to be taken in.
+    /// Whether so many bytes wait for tasks that the engine must take no more input.
     pub(super) fn has_too_much_waiting(&self) -> bool {
         self.waiting_bytes > MOST_WAITING
     }
 }
 
 impl Meanwhile {
-    /// A job for the disk has ended.
+    /// Records a finished disk job.
     pub fn note_end(&mut self, owner: Owner) {
         self.ended.push(owner);
     }
 
-    /// The time of a consumer has come.
+    /// Records that a consumer's deadline has passed.
     pub fn note_due(&mut self, consumer: u64) {
         self.due.push(consumer);
     }

@@ -1,11 +1,10 @@
-//! What the engine does when the wall clock is set.
+//! How the engine handles a step of the wall clock.
 
 use super::JetStream;
 use crate::clock::ClockStep;
 
 impl JetStream {
-    /// The wall clock was set: everything that runs moves along. To be called before the engine is told
-    /// the new time.
+    /// Shifts all running timers after a step of the wall clock. Call it before giving the engine the new time.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         for entry in self.streams.values_mut() {
             entry.stream.clock_stepped(step);

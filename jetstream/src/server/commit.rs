@@ -1,12 +1,12 @@
-//! Group commits: what was stored becomes durable, then what waited for that leaves.
+//! Group commits: stored data becomes durable, then the answers that waited for it are sent.
 //!
-//! The engine waits for no disk here. A stream that stored something gets one [`Job`], which some
-//! thread runs while the engine goes on; what is stored meanwhile waits for the next one. So does a
-//! consumer whose state is to be written, and a snapshot that is to be read.
+//! The engine never waits for the disk here. A stream that has stored something gets one [`Job`], which another thread
+//! runs while the engine continues; data stored meanwhile waits for the next job. Consumer state writes and snapshot
+//! reads are jobs too.
 //!
-//! Invariants: a stream whose answers wait, or a consumer, has one job at most, from
-//! [`JetStream::start_commit`] (or [`JetStream::tick`], for consumers) until [`JetStream::finish`]; a stream that is
-//! marked as dirty is in the list of those unless it has such a job, whose end puts it there.
+//! Invariants: a stream with waiting answers, or a consumer, has at most one job, from [`JetStream::start_commit`] (or
+//! [`JetStream::tick`], for consumers) until [`JetStream::finish`]. A stream marked dirty is in the dirty list unless
+//! it has such a job, whose end adds it.
 
 use super::beside::Task;
 use super::held::{Awaited, HeldAnswer, take_due};
@@ -18,13 +18,13 @@ use crate::time::Timestamp;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Answers that wait for the disk before nothing more is taken in: some 20 MiB.
+/// Answers that may wait for the disk before the engine takes no more input: about 20 MiB.
 const MAX_HELD_ANSWERS: usize = 1 << 16;
 
-/// Consumers whose states are written, and snapshots that are read, at the same time: a thousand of
-/// them must not keep the threads from syncing streams.
+/// The most consumer state writes and snapshot reads that run at once: a thousand of them must not keep the threads
+/// from syncing streams.
 const MAX_WRITING: usize = 3;
-/// When to look again at a stream that cannot be synced for now.
+/// When to retry a stream that cannot be synced now.
 const WAIT_FOR_STORE: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]
@@ -63,12 +63,12 @@ impl Job {
         Job { owner: Owner::Snapshot(snapshot), work: Work::Archive(archive) }
     }
 
-    /// Does what takes long.
+    /// Runs a long task.
     pub(super) fn task(owner: Owner, task: Arc<Task>) -> Job {
         Job { owner, work: Work::Task(task) }
     }
 
-    /// Does it. What came of it is found by [`JetStream::finish`].
+    /// Runs the job. [`JetStream::finish`] handles the result.
     pub fn run(&self) {
         match &self.work {
             // A failure is kept for the owner.
@@ -78,10 +78,10 @@ impl Job {
         }
     }
 
-    /// What went wrong when it was done. A snapshot knows that itself.
+    /// The error of a finished disk job. A snapshot keeps its own error.
     pub(super) fn failure(&self) -> Option<std::io::Error> {
         match &self.work {
-            // A job that was run only tells what came of it.
+            // Running a finished job again only returns its result.
             Work::Disk(disk) => disk.run().err().map(|failure| failure.error()),
             Work::Archive(_) | Work::Task(_) => None,
         }
@@ -89,7 +89,7 @@ impl Job {
 }
 
 impl JetStream {
-    /// Makes what was stored durable, and lets go what waited for that.
+    /// Makes stored data durable, and sends the answers that waited for it.
     pub fn commit(&mut self, now: Timestamp, out: &mut dyn Outside) {
         self.start_commit(now, out);
         while let Some(job) = self.next_job() {
@@ -99,7 +99,7 @@ impl JetStream {
         }
     }
 
-    /// Starts making durable what was stored. What need not wait for the disk leaves at once.
+    /// Starts making stored data durable. Answers that need not wait for the disk are sent at once.
     pub fn start_commit(&mut self, now: Timestamp, out: &mut dyn Outside) {
         self.debug_check();
         self.sync_vacated();
@@ -107,7 +107,7 @@ impl JetStream {
             self.write_consumer(id, now);
         }
         for id in std::mem::take(&mut self.dirty) {
-            // One whose store is lent comes back into the list with it.
+            // A stream whose store is lent rejoins the list when the store returns.
             let entry = self.streams.get_mut(&id).filter(|entry| !entry.rests());
             let Some(entry) = entry else { continue };
             entry.dirty = false;
@@ -115,7 +115,7 @@ impl JetStream {
             let in_files = config.storage == StorageType::File;
             let is_async = config.persist_mode == PersistMode::Async;
             let is_durable = self.settings.commit == Commit::Durable && !is_async;
-            // Its copies have everything in their logs.
+            // A replicated stream is durable through its replicas' logs.
             let is_replicated = entry.stream.is_replicated();
             let is_durable = is_durable && !is_replicated;
             if in_files && (is_durable || !entry.answers.is_empty()) {
@@ -139,15 +139,14 @@ impl JetStream {
         }
     }
 
-    /// Sends the answers that waited for a stream. `is_behind` says that there is something to sync
-    /// again.
+    /// Sends the answers that waited for a stream. `is_behind` means that another sync is needed.
     fn release_of_stream(&mut self, id: u64, is_behind: bool, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         if !entry.answers.is_empty() && entry.subject_changes.is_none() {
             let failed = entry.stream.write_error().map(ToString::to_string);
             let keeps_removals = entry.stream.store().keeps_removals();
             let due = take_due(&mut entry.answers, is_behind && failed.is_none());
-            // What is removed from a full disk is gone, whether or not anything can be stored.
+            // Removals succeed on a full disk, even though nothing can be stored.
             let is_kept = |answer: &HeldAnswer| keeps_removals && answer.removes;
             let (kept, others) = due.into_iter().partition(is_kept);
             self.release(kept, None, out);
@@ -160,13 +159,13 @@ impl JetStream {
         !self.dirty.is_empty() || !self.hurried.is_empty() || !self.vacated.is_empty()
     }
 
-    /// Whether so many answers wait for the disk that nothing more is to be handed in until some
-    /// have left: a disk that does not keep up must hold publishers back, not fill the memory.
+    /// Whether so many answers wait for the disk that the driver must stop handing in messages until some are sent: a
+    /// slow disk must hold publishers back, not fill the memory.
     pub fn is_congested(&self) -> bool {
         self.held + self.held_answers > MAX_HELD_ANSWERS || self.has_too_much_waiting()
     }
 
-    /// Work on the disk that nobody has taken yet. Streams come first: publishers wait for them.
+    /// The next job that no thread has taken yet. Stream syncs go first: publishers wait for them.
     pub fn next_job(&mut self) -> Option<Job> {
         if let Some(job) = self.jobs.pop_front() {
             return Some(job);
@@ -180,7 +179,7 @@ impl JetStream {
         self.next_upkeep().or_else(|| self.tasks.next())
     }
 
-    /// Whether [`JetStream::next_job`] gives one.
+    /// Whether [`JetStream::next_job`] has a job.
     pub fn has_jobs(&self) -> bool {
         !self.jobs.is_empty()
             || (!self.writes.is_empty() && self.writing < MAX_WRITING)
@@ -188,7 +187,7 @@ impl JetStream {
             || self.tasks.has_next()
     }
 
-    /// A job was run.
+    /// Handles the result of a job that has run.
     pub fn finish(&mut self, job: &Job, now: Timestamp, out: &mut dyn Outside) {
         match job.owner {
             Owner::Stream(id) => {
@@ -215,7 +214,7 @@ impl JetStream {
         }
     }
 
-    /// A stream was synced.
+    /// Handles a stream's finished sync.
     pub(super) fn end_sync(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let was_waited_for = std::mem::take(&mut entry.syncing);
@@ -223,7 +222,7 @@ impl JetStream {
         entry.is_new = false;
         let was_dirty = entry.dirty;
         entry.dirty |= is_behind;
-        // What was stored during a sync that was waited for is not in the list yet.
+        // A stream that stored data during an awaited sync is not in the dirty list yet.
         if entry.dirty && (was_waited_for || !was_dirty) {
             self.dirty.push(id);
         }
@@ -232,7 +231,7 @@ impl JetStream {
         self.pump_stream(id, now, out);
     }
 
-    /// The state of a consumer was written.
+    /// Handles a finished write of a consumer's state.
     pub(super) fn end_write(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let written = self.with_consumer(id, now, out, |entry, _| entry.consumer.end_write());
         let failed = written.and_then(Result::err).map(|error| error.to_string());
@@ -253,7 +252,7 @@ impl JetStream {
         }
         let stream = entry.stream;
         if failed.is_none() && self.streams.get(&stream).is_some_and(|stream| stream.is_new) {
-            // Without its stream, the consumer would be lost.
+            // The new stream is not durable yet, and without it the consumer would be lost.
             self.held_answers = self.held_answers.saturating_sub(due.len());
             for answer in due {
                 self.hold(Awaited::Stream(stream), answer, out);
@@ -263,7 +262,7 @@ impl JetStream {
         }
     }
 
-    /// More of a stream may be delivered.
+    /// Wakes the consumers that waited for more of a stream to become deliverable.
     pub(super) fn wake_waiting(&mut self, id: u64) {
         if let Some(entry) = self.streams.get_mut(&id) {
             self.ready.extend(entry.waiting.drain(..));
@@ -279,7 +278,7 @@ impl JetStream {
         }
     }
 
-    /// Makes durable what was acknowledged without being so.
+    /// Syncs the streams that have acknowledged data without syncing it, once the interval is over.
     pub(super) fn sync_late(&mut self, now: Timestamp) {
         if self.sync_at.is_none_or(|at| at > now) {
             return;
@@ -291,7 +290,7 @@ impl JetStream {
                 self.sync_at = Some(now.saturating_add(WAIT_FOR_STORE));
                 continue;
             }
-            // Nobody waits for it.
+            // No answer waits for this sync.
             if let Some(entry) = self.streams.get_mut(&id)
                 && let Some(disk) = entry.stream.start_sync()
             {

@@ -21,7 +21,7 @@ struct Created {
     /// What its answer waits for.
     awaited: Awaited,
     info: ConsumerInfo,
-    /// Which stream it is of, for mirrors and sources.
+    /// The stream's identity, for mirrors and sources.
     identity: Option<String>,
 }
 
@@ -87,8 +87,8 @@ impl JetStream {
         created.ok_or_else(|| Some(ErrorKind::ConsumerNotFound.into()))
     }
 
-    /// Which stream this is, for a mirror or source that asks for a consumer. One that means another
-    /// stream of the same name is told.
+    /// The stream's identity, for a mirror or source that asks for a consumer. Fails if the request means another
+    /// stream of the same name.
     fn check_identity(
         &self,
         request: &Request<'_>,
@@ -172,7 +172,7 @@ impl JetStream {
         info.ok_or_else(|| ErrorKind::ConsumerNotFound.into())
     }
 
-    /// Returns what it takes for the deletion to be durable, if anything.
+    /// Returns what the answer must wait for until the deletion is durable, if anything.
     fn delete_consumer_request(
         &mut self,
         stream: &str,
@@ -189,7 +189,7 @@ impl JetStream {
             return deleted.map(Some);
         }
         let id = self.find_consumer(request, stream, consumer)?;
-        // One that does not outlive its use ends soon, should it come back.
+        // An ephemeral consumer needs no sync: if it reappears, it soon expires.
         let outlives = self.settings.commit == Commit::Durable
             && self.consumers.get(&id).is_some_and(|entry| {
                 entry.consumer.config().is_durable() && entry.consumer.store().is_in_files()

@@ -1,6 +1,6 @@
 //! The calls by which a cluster drives the replicas of consumers on this server (spec 08b §10).
 //!
-//! A leader's deliveries and confirmations leave when the RAFT group has committed the proposals before them.
+//! A leader sends deliveries and confirmations once the RAFT group has committed the proposals before them.
 
 use super::commit::{Job, Owner};
 use super::consumers::unsubscribe;
@@ -23,7 +23,7 @@ const MAX_UNCOMMITTED: u64 = 16_384;
 /// The status that ends the pull requests of a former leader.
 const LEADERSHIP_CHANGE: &[u8] = b"NATS/1.0 409 Leadership Change\r\n\r\n";
 
-/// The proposals of a consumer's leader, and what waits for them to be committed.
+/// A consumer leader's proposals, and the effects and answers that wait for their commit.
 #[derive(Default)]
 pub(super) struct Unsent {
     /// Proposals that the cluster has not taken yet.
@@ -33,7 +33,7 @@ pub(super) struct Unsent {
     answers: VecDeque<(u64, HeldAnswer)>,
     proposed: u64,
     committed: u64,
-    /// A pull request has come since the followers were last told which ones wait.
+    /// A pull request has arrived since the followers last got the list of open requests.
     pub has_new_requests: bool,
     /// The info of a new consumer before its first delivery, for the response to its creation.
     pub first_info: Option<Box<ConsumerInfo>>,
@@ -67,7 +67,7 @@ impl ConsumerEntry {
 
     /// The consumer's next effect that need not wait for a proposal.
     pub(super) fn next_effect(&mut self) -> Option<ConsumerEffect> {
-        // The last words of a deleted consumer wait for nothing: its group is gone.
+        // A deleted consumer's last effects do not wait: its group is gone.
         let unsent = self.unsent.as_mut().filter(|_| !self.consumer.is_closed());
         let Some(unsent) = unsent else { return self.consumer.poll_effect() };
         let committed = unsent.committed;
@@ -99,7 +99,7 @@ impl ConsumerEntry {
         }
     }
 
-    /// The reply subjects of the pull requests that wait, or whose messages do.
+    /// The reply subjects of the pull requests that wait, or whose messages wait for a commit.
     fn open_requests(&self) -> Vec<Bytes> {
         let mut replies = self.consumer.waiting_requests();
         if let Some(unsent) = self.unsent.as_ref().filter(|_| !self.consumer.config().is_push()) {
@@ -121,7 +121,7 @@ impl JetStream {
     /// Starts or stops delivering a consumer's messages. A former leader ends the pull requests that it holds.
     ///
     /// # Errors
-    /// Those of reading messages to find its start.
+    /// When reading messages to find the consumer's start fails.
     pub fn lead_consumer(
         &mut self,
         id: u64,
@@ -185,7 +185,7 @@ impl JetStream {
         unsent.map(|unsent| std::mem::take(&mut unsent.proposals)).unwrap_or_default()
     }
 
-    /// Whether a pull request has come for a consumer since the last call.
+    /// Whether a pull request has arrived for a consumer since the last call.
     pub fn take_new_requests(&mut self, id: u64) -> bool {
         let unsent = self.consumers.get_mut(&id).and_then(|entry| entry.unsent.as_mut());
         unsent.is_some_and(|unsent| std::mem::take(&mut unsent.has_new_requests))
@@ -196,7 +196,7 @@ impl JetStream {
         self.consumers.get(&id).map(|entry| entry.open_requests()).unwrap_or_default()
     }
 
-    /// Name, time of creation and configuration of the consumers of a stream, but for those of mirrors and sources.
+    /// The name, creation time and configuration of a stream's consumers, except those of mirrors and sources.
     pub fn running_consumers(&self, stream: u64) -> Vec<(String, DateTime, ConsumerConfig)> {
         let ids = self.streams.get(&stream).into_iter().flat_map(|entry| entry.consumers.values());
         let consumers = ids.filter_map(|id| Some(&self.consumers.get(id)?.consumer));
@@ -206,9 +206,9 @@ impl JetStream {
             .collect()
     }
 
-    /// Writes the configuration of a replica to its directory, if its stream removes what no consumer needs. This
-    /// server reads it from the meta group. A reference server that takes the directory over looks there before
-    /// it has heard from that group, and would empty an interest stream that seems to have no consumers.
+    /// Writes a replica's configuration to its directory, if its stream has interest or work-queue retention. This
+    /// server reads the configuration from the meta group. But a reference server that takes over the directory reads
+    /// it there before it hears from that group, and would empty an interest stream that seems to have no consumers.
     pub(super) fn store_replica_config(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(stream) = self.stream_of_consumer(id) else { return };
         let is_needed = |found: &Stream| {
@@ -235,7 +235,7 @@ impl JetStream {
         });
         match write {
             Ok(write) => {
-                // Nobody waits for it.
+                // No answer waits for this write.
                 let owner = Owner::Removal(self.next_id());
                 self.jobs.extend(write.map(|write| Job::disk(owner, write)));
             }
@@ -286,7 +286,7 @@ impl JetStream {
         self.pump_consumer(id, now, out);
     }
 
-    /// A consumer has passed over messages without acknowledging each: its stream may not need them any more.
+    /// Requests a stream review after a consumer has skipped messages without acknowledging each of them.
     fn review_for_consumer(&mut self, id: u64) {
         let Some(entry) = self.consumers.get(&id) else { return };
         let delivered = entry.consumer.agreed_state().map(|state| state.delivered.stream);
@@ -302,19 +302,19 @@ impl JetStream {
         Some((stream.account.clone(), stream.name.clone(), entry.consumer.name().to_owned()))
     }
 
-    /// Whether it was agreed on where a consumer begins.
+    /// Whether a consumer's start has been committed.
     pub fn knows_consumer(&self, id: u64) -> bool {
         self.consumers.get(&id).is_some_and(|entry| entry.consumer.agreed_state().is_some())
     }
 
-    /// The state of a consumer that was agreed on, for a snapshot.
+    /// A consumer's committed state, for a snapshot.
     pub fn state_of_consumer(&self, id: u64, now: Timestamp) -> Option<Vec<u8>> {
         let consumer = &self.consumers.get(&id)?.consumer;
-        // An empty state would pass for one that starts at the first message.
+        // An empty state would be mistaken for one that starts at the first message.
         consumer.agreed_state().and_then(|_| consumer.encoded_agreement(now))
     }
 
-    /// Takes over the state of a snapshot.
+    /// Restores a consumer's state from a snapshot.
     ///
     /// # Errors
     /// When it cannot be read, or contradicts itself.

@@ -1,4 +1,4 @@
-//! Consumers come, change and go (spec 07b §B2), and what clients send them.
+//! Creating, updating and deleting consumers (spec 07b §B2), and handling clients' messages to them.
 
 use super::api::Request;
 use super::files::{Files, open_consumer};
@@ -31,7 +31,7 @@ use crate::time::{DateTime, Timestamp};
 use crate::types::StreamSequence;
 use std::sync::Arc;
 
-/// Messages that are looked at in one turn when it is to be seen whether somebody needs them.
+/// The most messages that one turn checks for whether a consumer still needs them.
 const RELEASED_AT_ONCE: usize = 250;
 
 /// The prefix of the deliver subjects of consumers that MQTT sessions create (spec 09 §16).
@@ -65,7 +65,7 @@ impl ConsumerView for View<'_> {
     }
 }
 
-/// What a consumer is made of besides its store.
+/// The parts of a consumer other than its store.
 pub(super) struct Found {
     name: String,
     created: DateTime,
@@ -79,7 +79,7 @@ pub(super) struct Found {
 }
 
 impl Found {
-    /// Makes the consumer.
+    /// Creates the consumer.
     pub fn start(
         self,
         messages: &mut dyn Store,
@@ -88,7 +88,7 @@ impl Found {
     ) -> StoreResult<Consumer> {
         let Found { name, created, context, seed, visible, recovering, asleep, now } = self;
         let mut turn = Turn { store: messages, interest, visible, now };
-        // Who listens is told by the watch.
+        // The interest watch reports later whether the consumer is active.
         let active = false;
         let new = NewConsumer { name, created, store, context, seed, active, recovering, asleep };
         Consumer::new(&mut turn, new)
@@ -96,8 +96,8 @@ impl Found {
 }
 
 impl StreamEntry {
-    /// Remembers a consumer that was updated or recovered with deliveries under way: its filters may
-    /// have been others when these were made.
+    /// Records a consumer that was updated or recovered with deliveries in flight: these may not match its current
+    /// filters.
     fn note_refiltered(&mut self, id: u64, consumer: &Consumer) {
         if consumer.holds_deliveries() {
             self.refiltered.insert(id);
@@ -120,7 +120,7 @@ impl JetStream {
         }
     }
 
-    /// Creates or updates a consumer as a client asked for it; its id, and whether it is new.
+    /// Creates or updates a consumer for a client's request. Returns its id, and whether it is new.
     #[expect(clippy::too_many_arguments)] // The request is taken apart already.
     pub(super) fn create_consumer(
         &mut self,
@@ -166,11 +166,11 @@ impl JetStream {
         let directory = self.consumer_directory(stream_id).ok_or_else(not_found)?;
         let (storage, disk) = (stream.storage, self.disk.clone());
         let found = self.new_consumer(stream_id, &name, created, now).ok_or_else(not_found)?;
-        // Without a filter, the start of most is known, and so is what is to be delivered.
+        // Without a filter, most consumers know their start and their pending count without a search.
         let policy = config.deliver_policy;
         let searches = config.filters().next().is_some() || policy == DeliverPolicy::ByStartTime;
         let made = self.on_store_if(searches, request, stream_id, move |store| {
-            // What a creation that was cut short left is no part of a new one.
+            // Remove the leftovers of an interrupted creation.
             let left = directory.path.join(&found.name);
             remove_dir_if_exists(disk.as_ref(), &left)
                 .map_err(|error| StoreError::Io(error.to_string()))?;
@@ -242,7 +242,7 @@ impl JetStream {
         Ok(())
     }
 
-    /// Adapts what follows from a consumer's configuration.
+    /// Updates the filter index, stream interest and delivery watch after a consumer's configuration has changed.
     fn refresh_consumer(
         &mut self,
         id: u64,
@@ -261,7 +261,7 @@ impl JetStream {
         self.note_interest(stream_id, old);
         self.note_interest(stream_id, &config);
         if self.consumers.get(&id).is_some_and(|entry| entry.consumer.is_asleep()) {
-            // The stream's leader may be this server, where the consumer does not ask for that itself.
+            // A follower does not request this itself, and this server may lead the stream.
             if !old.filters().eq(config.filters()) {
                 self.release_from(stream_id, StreamSequence::ZERO, now, out);
             }
@@ -285,7 +285,7 @@ impl JetStream {
         Some(stream.consumer_directory.get_or_insert_with(make).clone())
     }
 
-    /// What a consumer is made of besides its store.
+    /// Collects the parts of a new consumer other than its store.
     pub(super) fn new_consumer(
         &mut self,
         stream_id: u64,
@@ -302,7 +302,7 @@ impl JetStream {
         Some(Found { name, created, context, seed, visible, recovering, asleep, now })
     }
 
-    /// Brings a consumer back that is stored.
+    /// Recovers a stored consumer.
     pub(super) fn restore_consumer(
         &mut self,
         stream_id: u64,
@@ -335,7 +335,7 @@ impl JetStream {
         Ok(())
     }
 
-    /// Takes a consumer in, new or brought back, and subscribes for it.
+    /// Registers a new or recovered consumer, and subscribes for it.
     pub(super) fn add_consumer(
         &mut self,
         stream_id: u64,
@@ -369,7 +369,7 @@ impl JetStream {
         Ok(id)
     }
 
-    /// Subscribes to what clients send to a consumer.
+    /// Subscribes to a consumer's acknowledgements, flow control and pull requests.
     pub(super) fn subscribe_consumer(&mut self, id: u64, out: &mut dyn Outside) {
         let Some(entry) = self.consumers.get(&id) else { return };
         let (stream_id, name) = (entry.stream, entry.consumer.name().to_owned());
@@ -425,17 +425,17 @@ impl JetStream {
         if self.snapshots.contains_key(&consumer) {
             return self.snapshot_interest(consumer, active, now, out);
         }
-        // Somebody who listens to everything is no receiver: messages would pass for delivered.
+        // A wildcard subscriber does not count as a receiver: its messages would be treated as delivered.
         self.with_consumer(consumer, now, out, |entry, turn| {
             entry.consumer.interest_changed(active, turn.now);
         });
     }
 
-    /// Tells a stream whether its consumers still take, or take now, what one of them has taken or takes.
+    /// Updates a stream's interest in the filters of one consumer that was added, changed or removed.
     fn note_interest(&mut self, stream_id: u64, config: &ConsumerConfig) {
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         let count = stream.consumers.len().saturating_sub(stream.direct_consumers) as u64;
-        // Other streams do not ask.
+        // Only interest streams use the filters.
         if stream.stream.config().retention != RetentionPolicy::Interest {
             return stream.stream.set_interest([], count);
         }
@@ -445,11 +445,11 @@ impl JetStream {
         }
     }
 
-    /// Tells a stream what its consumers take.
+    /// Gives a stream the filters of all its consumers.
     pub(super) fn tell_interest(&mut self, stream_id: u64) {
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         let mut filters: Vec<&[u8]> = Vec::new();
-        // Other streams do not ask, and may have very many consumers.
+        // Only interest streams use the filters, and other streams may have very many consumers.
         if stream.stream.config().retention == RetentionPolicy::Interest {
             let consumers = stream.consumers.values().filter_map(|id| self.consumers.get(id));
             for config in consumers.map(|entry| entry.consumer.config()) {
@@ -463,7 +463,7 @@ impl JetStream {
         stream.stream.set_interest(filters, count as u64);
     }
 
-    /// The stream's configuration changed.
+    /// Updates a stream's consumers after its configuration has changed.
     pub(super) fn adopt_stream_config(&mut self, stream_id: u64) {
         if let Some(stream) = self.streams.get(&stream_id) {
             let retention = stream.stream.config().retention;
@@ -476,11 +476,11 @@ impl JetStream {
         self.tell_interest(stream_id);
     }
 
-    /// Deletes a consumer. Its stream is not, or not yet.
+    /// Deletes a consumer whose stream still exists.
     pub(super) fn remove_consumer(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(entry) = self.consumers.get_mut(&id) else { return };
         let stream_id = entry.stream;
-        // What it still needed lies behind its floor, but for messages it gave up.
+        // The messages that it still needed are above its ack floor, except those that it gave up on.
         let needed_from =
             entry.consumer.store().state().map_or(StreamSequence::default(), |state| {
                 let floor = state.ack_floor.stream.next();
@@ -490,7 +490,7 @@ impl JetStream {
             let name = entry.consumer.name();
             out.log(Level::Warn, &format!("Could not remove consumer '{name}': {error}"));
         }
-        // What it still says is said before it is gone.
+        // Carry out its last effects before removing it.
         self.pump_consumer(id, now, out);
         let Some(mut entry) = self.consumers.remove(&id) else { return };
         self.release(std::mem::take(&mut entry.answers), None, out);
@@ -526,9 +526,9 @@ impl JetStream {
         }
     }
 
-    /// Removes what no consumer needs any more of some messages of a stream that keeps only what is
-    /// needed: they were acknowledged, or the interest of a consumer changed. Where they are many, a
-    /// part at a time; what comes for the stream waits until then.
+    /// Removes the messages in a range that no consumer needs any more, after acknowledgements or a change of interest
+    /// in an interest or work-queue stream. A large range takes several turns, and messages for the stream wait until
+    /// then.
     pub(super) fn release_acked(
         &mut self,
         stream_id: u64,
@@ -547,7 +547,7 @@ impl JetStream {
         self.pump_stream(stream_id, now, out);
     }
 
-    /// Returns where to go on, if anything is left.
+    /// Returns the sequence to continue at, if any is left.
     fn release_part(
         &mut self,
         stream_id: u64,
@@ -597,8 +597,7 @@ impl JetStream {
         }
     }
 
-    /// Removes what no consumer of a stream needs: what was acknowledged, and what was for a consumer
-    /// that is gone.
+    /// Removes the messages that no consumer of a stream needs: acknowledged ones, and those of deleted consumers.
     pub(super) fn remove_unneeded(
         &mut self,
         stream_id: u64,
@@ -617,8 +616,8 @@ impl JetStream {
         self.pump_stream(stream_id, now, out);
     }
 
-    /// The interest of a consumer changed: where nothing is kept without interest, what no consumer
-    /// takes any more is removed from this message on.
+    /// After a change of a consumer's interest, removes from an interest stream the messages from `first` on that no
+    /// consumer needs.
     pub(super) fn release_from(
         &mut self,
         stream_id: u64,

@@ -1,14 +1,14 @@
-//! Control: what the shards of one server decide together (DESIGN.md §6).
+//! Control: the state and decisions that all shards of one server share (DESIGN.md §6).
 //!
 //! [`Assignments`] has the configuration of every stream of the server. A shard that creates, updates or restores
 //! a stream locks them, checks the request against all streams (limits, reservations, subject overlap, cycles of
 //! sources) and records the result before it unlocks. It touches stores and subscriptions only afterwards. So of
 //! two requests that exclude each other, exactly one succeeds.
 //!
-//! Publishes, acknowledgements, pulls, direct gets and requests about consumers never come here.
+//! Publishes, acknowledgements, pulls, direct gets and requests about consumers never take this lock.
 //!
-//! Invariants: a stream is assigned from before its files are made until its subscriptions have ended; nobody
-//! waits for the disk or takes another lock while the assignments are locked.
+//! Invariants: a stream is assigned from before its files are created until its subscriptions have ended; no thread
+//! waits for the disk or takes another lock while it holds the assignments.
 
 use super::usage::{Bytes, ServerUsage};
 use crate::api_error::{ApiError, ErrorKind};
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use sublist::gsl::GenericSublist;
 
-/// Subjects of other streams that are looked at one after the other before all are compared at once.
+/// The most subjects of other streams that an overlap check visits one by one before it compares all at once.
 const MOST_LOOKED_AT: usize = 200_000;
 
 /// The state that all shards of a server share.
@@ -34,16 +34,16 @@ pub(super) struct Control {
     directories: Mutex<()>,
 }
 
-/// What all shards count together for one account.
+/// One account's counters, shared by all shards.
 #[derive(Debug, Default)]
 pub(super) struct AccountCounters {
-    /// Answers of the API.
+    /// API responses.
     pub api_total: AtomicU64,
-    /// Those that were errors.
+    /// API responses that were errors.
     pub api_errors: AtomicU64,
-    /// Snapshots under way.
+    /// Snapshots in progress.
     pub snapshots: AtomicUsize,
-    /// Bytes of removed messages that those keep.
+    /// Bytes of removed messages that these snapshots keep.
     pub kept_bytes: AtomicI64,
     /// An entry lives as long as some shard has the tier.
     tiers: Mutex<BTreeMap<String, Weak<Bytes>>>,
@@ -71,7 +71,7 @@ struct Assignment {
     config: StreamConfig,
     /// Its key in the subject index, once it runs.
     key: Option<u64>,
-    /// It is not opened, and reserves nothing of the server.
+    /// The stream is offline, and reserves no bytes on the server.
     is_offline: bool,
 }
 
@@ -80,7 +80,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The value that other holders have under that name, or a new one.
+/// The shared value of that name, or a new one if it has no holder.
 fn shared<T>(all: &Mutex<BTreeMap<String, Weak<T>>>, name: &str, new: impl Fn() -> T) -> Arc<T> {
     let mut all = lock(all);
     all.get(name).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -114,7 +114,7 @@ impl Control {
         shared(&self.counters, account, AccountCounters::default)
     }
 
-    /// A shard has dropped an account.
+    /// Drops an account's counters once no shard has the account.
     pub fn forget_account(&self, account: &str) {
         let mut counters = lock(&self.counters);
         if counters.get(account).is_some_and(|found| found.strong_count() == 0) {
@@ -124,7 +124,7 @@ impl Control {
 
     /// Runs `remove`, which removes the directories of an account, unless the account has a stream in files.
     ///
-    /// A stream that is assigned meanwhile makes its files afterwards ([`Control::await_directory_removal`]).
+    /// A stream that is assigned meanwhile creates its files afterwards ([`Control::await_directory_removal`]).
     pub fn remove_unused_directories<T>(
         &self,
         account: &str,
@@ -154,7 +154,7 @@ impl AccountCounters {
 }
 
 impl Assignment {
-    /// Adds to what the server has promised to streams, or with a negative `sign` takes it back.
+    /// Adds the stream's reservation to the server's total, or with a negative `sign` subtracts it.
     fn reserve(&self, usage: &ServerUsage, sign: i64) {
         if self.config.max_bytes > 0 && !self.is_offline {
             usage.reserved.add(self.config.storage, self.config.max_bytes.saturating_mul(sign));
@@ -182,7 +182,7 @@ impl Assignments {
         self.insert(account, config, false);
     }
 
-    /// Records a stream that is not opened.
+    /// Records an offline stream.
     pub(super) fn assign_offline(&mut self, account: &str, config: &StreamConfig) {
         self.insert(account, config, true);
     }
@@ -202,7 +202,7 @@ impl Assignments {
         }
     }
 
-    /// A shard runs the stream, and indexes its subjects under `key`.
+    /// Records that a shard runs the stream and indexes its subjects under `key`.
     pub(super) fn start(&mut self, account: &str, config: &StreamConfig, key: u64) {
         self.assign(account, config);
         let Some(streams) = self.accounts.get_mut(account) else { return };
@@ -226,19 +226,19 @@ impl Assignments {
         }
     }
 
-    /// A stream has subscribed to a subject.
+    /// Indexes a subject that a stream has subscribed to.
     pub(super) fn index_subject(&mut self, account: &str, key: u64, subject: &str) {
         if let Some(streams) = self.accounts.get_mut(account) {
-            // Only subjects that can be kept are subscribed to.
+            // Streams subscribe only to subjects that the index accepts.
             let _ = streams.subjects.insert(subject.as_bytes(), key);
         }
     }
 
-    /// A stream is not subscribed to these subjects any more.
+    /// Removes subjects from the index that a stream has unsubscribed from.
     pub(super) fn forget_subjects(&mut self, account: &str, key: u64, subjects: &[String]) {
         let Some(streams) = self.accounts.get_mut(account) else { return };
         for subject in subjects {
-            // One that was not there is gone too.
+            // A subject that was not indexed needs no removal.
             let _ = streams.subjects.remove(subject.as_bytes(), &key);
         }
         if streams.by_name.is_empty() && streams.subjects.count() == 0 {
@@ -246,7 +246,7 @@ impl Assignments {
         }
     }
 
-    /// The index has all of `subjects` for a stream.
+    /// Records that the index has all of a stream's `subjects`.
     pub(super) fn mark_indexed(&mut self, account: &str, name: &str, subjects: &[String]) {
         if let Some(streams) = self.accounts.get_mut(account)
             && streams.by_name.get(name).is_some_and(|found| *found.config.subjects == *subjects)
@@ -255,7 +255,7 @@ impl Assignments {
         }
     }
 
-    /// Checks that no other stream of the account takes some of the same subjects.
+    /// Checks that the subjects overlap with no other stream of the account.
     pub(super) fn check_overlap(
         &self,
         account: &str,
@@ -272,7 +272,7 @@ impl Assignments {
         steps::count(MOST_LOOKED_AT - left);
         match found {
             Some(Some(_)) => Err(ErrorKind::StreamSubjectOverlap.into()),
-            // With so many, all are compared at once.
+            // Too many to visit one by one: compare all at once.
             Some(None) => check_overlap_with(config, self.configs(account)),
             None => {
                 let unindexed = streams.unindexed.iter();
@@ -282,7 +282,7 @@ impl Assignments {
     }
 }
 
-/// Checks that none of `streams` with another name takes some of the subjects of `config`.
+/// Checks that the subjects of `config` overlap with no stream of another name in `streams`.
 pub(super) fn check_overlap_with<'a>(
     config: &'a StreamConfig,
     streams: impl Iterator<Item = &'a StreamConfig>,

@@ -1,5 +1,5 @@
-//! Opening what is stored: it needs nothing of the engine, so that at the start many streams can be
-//! opened at once, by whatever threads the driver has.
+//! Opening stored streams and consumers. This needs no engine state, so that at start-up the driver's threads can open
+//! many streams at once.
 
 use super::offline::{self, StoredConsumer};
 use super::{Commit, Secrets, Settings, layout};
@@ -22,7 +22,7 @@ const META: &str = "meta.inf";
 const META_SUM: &str = "meta.sum";
 const META_KEY: &str = "meta.key";
 
-/// What opening needs.
+/// The context for opening stores.
 pub(super) struct Files<'a> {
     pub disk: &'a SharedDisk,
     pub settings: &'a Settings,
@@ -30,17 +30,17 @@ pub(super) struct Files<'a> {
     pub spread: &'a Spread,
 }
 
-/// What the directory of a stream holds.
+/// The contents of a stream's directory.
 pub(super) struct FoundStream {
     pub meta: StreamMeta,
-    /// Why the stream does not work here, if that is so.
+    /// Why the stream cannot run on this server, if so.
     pub offline: Option<String>,
-    /// Its consumers, or what is wrong with them.
+    /// Its consumers, or the errors of reading them.
     pub consumers: Vec<Result<StoredConsumer, String>>,
 }
 
 impl FoundStream {
-    /// Whether everything in that directory is as it should be.
+    /// Whether the stream and all consumers in `dir` are readable, supported and correctly named.
     fn can_run(&self, dir: &Path) -> bool {
         let is_fine = |found: &Result<StoredConsumer, String>| {
             found.as_ref().is_ok_and(|consumer| {
@@ -53,8 +53,8 @@ impl FoundStream {
     }
 }
 
-/// A stream's store with the configuration it was opened with, and those of its consumers. These are
-/// large and may be many: they lie in one piece, which leaves no holes between what stays of them.
+/// A stream's store with the configuration it was opened with, and its consumers' stores. These are large and may be
+/// many, so they share one allocation, which leaves no holes in the heap when it is freed.
 struct OpenedStream {
     account: String,
     config: StreamConfig,
@@ -62,8 +62,8 @@ struct OpenedStream {
     consumers: HashMap<String, ConsumerStore>,
 }
 
-/// What was opened before the engine came to it, by stream. Anything that is not there, or was opened
-/// with another configuration than it is wanted with, is opened when it is needed.
+/// Stores that were opened ahead of the engine, by stream. A store that is missing here, or was opened with a different
+/// configuration, is opened when it is needed.
 #[derive(Default)]
 pub(super) struct Opened(BTreeMap<String, OpenedStream>);
 
@@ -165,9 +165,8 @@ impl Files<'_> {
         })
     }
 
-    /// Reads what is in those directories of an account's streams, and opens the streams that can be
-    /// run as they are, each with its consumers. Whoever wants one that is not opened opens it then,
-    /// and meets the error.
+    /// Reads these stream directories of an account, and opens the streams that can run as they are, each with its
+    /// consumers. The caller opens any other stream itself, and gets the error then.
     pub fn open_together(
         &self,
         account: &str,
@@ -229,7 +228,7 @@ impl Files<'_> {
         (found, Opened(opened))
     }
 
-    /// What the directory of a stream holds, but for its consumers.
+    /// Reads a stream's directory, except its consumers.
     pub fn find_stream(&self, account: &str, dir: &Path) -> Result<FoundStream, String> {
         let name = dir.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
         let content = self.read_meta(account, dir, &name, true)?;
@@ -263,7 +262,7 @@ impl Files<'_> {
         Ok(StoredConsumer { name, meta, offline })
     }
 
-    /// The consumers of the stream in that directory, or what is wrong with them.
+    /// The consumers of the stream in `dir`, or the errors of reading them.
     pub fn find_consumers(
         &self,
         account: &str,
@@ -274,9 +273,9 @@ impl Files<'_> {
         dirs.iter().map(|dir| self.find_consumer(account, stream, dir)).collect()
     }
 
-    /// `meta.inf` and `meta.sum` are staged, then renamed one after the other. Where the server was
-    /// killed between the two, the staged file fits the one that has its name already: it gets its
-    /// own. Nothing happens when the two files fit, or no pair does.
+    /// Completes an interrupted metadata change. `meta.inf` and `meta.sum` are staged, then renamed one after the
+    /// other. If the server was killed in between, the staged file matches the renamed one, and is renamed too. Does
+    /// nothing if the two files match, or if no pair does.
     fn finish_meta_change(&self, dir: &Path) {
         let (meta, sum) = (dir.join(META), dir.join(META_SUM));
         let (staged_meta, staged_sum) = (staging_path(&meta), staging_path(&sum));
@@ -298,7 +297,7 @@ impl Files<'_> {
         } else {
             return;
         };
-        // What fails shows when the two are read.
+        // A failure shows when the two files are read.
         let renamed = staged.iter().try_for_each(|(from, to)| {
             // The killed server may not have synced the file, and a power loss would leave it empty.
             self.disk.open(from, crate::disk::OpenMode::ReadWrite)?.sync_data()?;
@@ -307,8 +306,8 @@ impl Files<'_> {
         let _ = renamed.and_then(|()| self.disk.sync_dir(dir));
     }
 
-    /// The checked content of an asset's `meta.inf`; `name` is what its key is derived with. The
-    /// checksum of a consumer must be there, but is not looked at (spec 06 §3).
+    /// The verified content of an asset's `meta.inf`; its key is derived from `name`. A consumer's checksum file must
+    /// exist, but is not compared (spec 06 §3).
     pub fn read_meta(
         &self,
         account: &str,
@@ -350,7 +349,7 @@ impl Files<'_> {
     }
 }
 
-/// What `meta.sum` says of a `meta.inf` in that directory.
+/// The expected `meta.sum` for a `meta.inf` in `dir`.
 fn expected_sum(dir: &Path, content: &[u8]) -> String {
     let hashed = dir.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
     NamedHash::new(&hashed).sum(content).iter().map(|b| format!("{b:02x}")).collect()
@@ -370,8 +369,7 @@ pub(super) fn open_consumer(
     ConsumerStore::in_files(directory.clone(), name, created, config)
 }
 
-/// A configuration as this version has it: repairs what earlier ones stored and this one does not
-/// accept (spec 07a §A15).
+/// Repairs a configuration that earlier versions stored and this one does not accept (spec 07a §A15).
 pub(super) fn repaired(mut config: StreamConfig) -> StreamConfig {
     if config.subjects.iter().any(|subject| subject.trim() != subject) {
         config.subjects = config.subjects.iter().map(|s| s.trim().to_owned()).collect();

@@ -1,7 +1,7 @@
-//! Answers of the API that leave when what they tell of survives a power loss.
+//! API answers that are held until the change they report survives a power loss.
 //!
-//! The engine does not wait for that: what was changed becomes durable with the next job of its
-//! stream or consumer, beside whatever else waits for the disk there.
+//! The engine does not wait for that: the change becomes durable with the next job of its stream or consumer, together
+//! with their other pending writes.
 
 use super::api::Answer;
 use super::commit::{Job, Owner};
@@ -19,24 +19,24 @@ use std::sync::Arc;
 /// What an answer waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Awaited {
-    /// A stream that was made or changed.
+    /// A stream that was created or updated.
     Stream(u64),
-    /// A stream of which something was removed.
+    /// A stream from which messages were removed.
     Messages(u64),
     /// A consumer that was changed.
     Consumer(u64),
-    /// A consumer that was made: it delivers when that was told.
+    /// A consumer that was created; it starts delivering after the answer is sent.
     Creation(u64),
     /// The removal of a stream or a consumer.
     Removal(u64),
 }
 
-/// Jobs after which a change is durable: one may have begun before it.
+/// The number of jobs after which a change is durable: the first may have started before the change.
 const JOBS_OF_CHANGE: u8 = 2;
 /// The same for messages that are removed: files are unlinked between two syncs.
 const JOBS_OF_REMOVAL: u8 = 3;
 
-/// An answer with what it takes to send it.
+/// A held answer and its destination.
 #[derive(Debug)]
 pub(super) struct HeldAnswer {
     account: String,
@@ -44,16 +44,16 @@ pub(super) struct HeldAnswer {
     /// The header block, unless the disk fails.
     header: Vec<u8>,
     json: Vec<u8>,
-    /// The type of the answer, and the error it is should the disk fail.
+    /// The answer's type, and the error to send if the disk fails.
     kind: String,
     failure: ErrorKind,
-    /// Ends of jobs that are left to wait for.
+    /// The number of jobs that must still finish.
     jobs: u8,
-    /// It tells that messages are removed.
+    /// The answer reports removed messages.
     pub removes: bool,
-    /// The consumer that delivers once this has left.
+    /// The consumer that starts delivering once this answer is sent.
     announces: Option<u64>,
-    /// It is no answer, but tells a cluster that everything until then is durable.
+    /// If set, this is not an answer but a mark that tells the cluster that all earlier changes are durable.
     mark: Option<u64>,
 }
 
@@ -78,7 +78,7 @@ impl HeldAnswer {
         HeldAnswer { account, reply, header, json, kind, failure, jobs, removes, announces, mark }
     }
 
-    /// The answer to a consumer's reset, which is no request to the API.
+    /// The answer to a consumer reset, which is not a regular API request.
     pub fn to_reset(account: &str, reply: Bytes, json: Vec<u8>) -> HeldAnswer {
         let (account, kind) = (account.to_owned(), RESET_TYPE.to_owned());
         let failure = ErrorKind::ConsumerStoreFailed;
@@ -92,12 +92,12 @@ impl HeldAnswer {
         HeldAnswer { header, ..self }
     }
 
-    /// A mark instead of an answer. It is reached when also what was removed is gone for good.
+    /// Turns the answer into a mark, which is reached once removals are durable too.
     pub fn into_mark(self, mark: u64) -> HeldAnswer {
         HeldAnswer { jobs: JOBS_OF_REMOVAL, mark: Some(mark), ..self }
     }
 
-    /// Sends the answer, or what went wrong instead.
+    /// Sends the answer, or the error in `failed` instead.
     pub fn send(self, failed: Option<&str>, out: &mut dyn Outside) {
         let (header, json) = match failed {
             None => (self.header, self.json),
@@ -112,7 +112,7 @@ impl HeldAnswer {
 }
 
 impl Answer {
-    /// The answer leaves when that is durable.
+    /// Holds the answer until `awaited` is durable.
     pub fn once_durable(mut self, awaited: Option<Awaited>) -> Answer {
         if !self.is_error {
             self.awaits = awaited;
@@ -121,8 +121,7 @@ impl Answer {
     }
 }
 
-/// Takes out the answers that need not wait any more when a job has ended. `is_behind` says that
-/// there is something to make durable again.
+/// Takes the answers that are due after a job has finished. `is_behind` means that another sync is needed.
 pub(super) fn take_due(answers: &mut Vec<HeldAnswer>, is_behind: bool) -> Vec<HeldAnswer> {
     let is_due = |answer: &mut HeldAnswer| {
         answer.jobs = answer.jobs.saturating_sub(1);
@@ -130,7 +129,7 @@ pub(super) fn take_due(answers: &mut Vec<HeldAnswer>, is_behind: bool) -> Vec<He
     };
     let due = answers.extract_if(.., is_due).collect();
     if answers.is_empty() {
-        // Most consumers hold an answer once, and are many.
+        // Free the buffer: consumers are many, and most hold an answer only once.
         *answers = Vec::new();
     }
     due
@@ -187,7 +186,7 @@ impl JetStream {
     fn send_held(&mut self, answer: HeldAnswer, failed: Option<&str>, out: &mut dyn Outside) {
         let announced = answer.announces;
         if let Some(mark) = answer.mark {
-            // Where that failed, the log keeps what the files lack.
+            // If the sync failed, the log keeps the entries that the files lack.
             self.for_cluster.marks.push_back((mark, failed.is_none()));
             return;
         }
@@ -215,7 +214,7 @@ impl JetStream {
         }
     }
 
-    /// Has the rest of a stream's removal done; returns what an answer is to wait for.
+    /// Queues the disk job that completes a stream's removal; returns what an answer must wait for.
     pub(super) fn start_removal(&mut self, account: &str, disk: Arc<DiskJob>) -> Awaited {
         let id = self.next_id();
         self.removals.insert(id, Removal { account: account.to_owned(), answers: Vec::new() });
@@ -223,8 +222,8 @@ impl JetStream {
         Awaited::Removal(id)
     }
 
-    /// Something was removed from a directory; returns what an answer is to wait for. All removals from
-    /// one directory until the next commit share a sync.
+    /// Records a removal from a directory; returns what an answer must wait for. All removals from one directory until
+    /// the next commit share a sync.
     pub(super) fn keep_removed(&mut self, account: &str, dir: PathBuf) -> Awaited {
         if let Some(id) = self.vacated.get(&dir) {
             return Awaited::Removal(*id);
@@ -235,7 +234,7 @@ impl JetStream {
         Awaited::Removal(id)
     }
 
-    /// Has the directories synced from which something was removed.
+    /// Queues syncs of the directories from which entries were removed.
     pub(super) fn sync_vacated(&mut self) {
         for (dir, id) in std::mem::take(&mut self.vacated) {
             let mut sync = DiskJob::default();
@@ -244,11 +243,11 @@ impl JetStream {
         }
     }
 
-    /// A removal has ended.
+    /// Handles a finished removal job.
     pub(super) fn end_removal(&mut self, id: u64, job: &Job, out: &mut dyn Outside) {
         let Some(Removal { account, answers }) = self.removals.remove(&id) else { return };
         let failed = job.failure();
-        // Its account may have been removed with all in it.
+        // The account's whole directory may have been removed.
         let failed = failed.filter(|error| error.kind() != std::io::ErrorKind::NotFound);
         let failed = failed.map(|error| error.to_string());
         if let Some(error) = &failed {

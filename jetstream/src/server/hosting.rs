@@ -1,5 +1,5 @@
-//! Streams and consumers that a cluster has assigned to this server: it was judged and agreed on elsewhere
-//! that there are to be, and how they are configured.
+//! Streams and consumers that a cluster has assigned to this server. The meta group has already validated and committed
+//! their existence and configuration.
 
 use super::api::{Answer, Answered, Requester, answer_or_error};
 use super::files::open_consumer;
@@ -19,12 +19,12 @@ use crate::stream::Action;
 use crate::time::{DateTime, Timestamp};
 use bytes::Bytes;
 
-/// Who is to be told that something was made.
+/// Where to send the answer to a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Asked<'a> {
     /// The account in which the answer is sent.
     pub account: &'a str,
-    /// Where.
+    /// The reply subject.
     pub reply: &'a str,
 }
 
@@ -40,7 +40,7 @@ impl Asked<'_> {
 pub enum Announcement {
     /// It was created.
     Created,
-    /// It was there already, as it was requested.
+    /// It already existed as requested.
     Exists,
     /// It was updated.
     Updated,
@@ -75,12 +75,11 @@ impl JetStream {
         self.streams.get(&stream)?.consumers.get(consumer).copied()
     }
 
-    /// Makes a stream, or opens the one that is there from an earlier start. Its consumers follow by
-    /// themselves. One of several copies does nothing before it is told to. Returns its id, and whether it is
-    /// new.
+    /// Creates a stream, or opens the one stored by an earlier run. Its consumers are hosted separately. A replica
+    /// stays idle until the cluster drives it. Returns the stream's id, and whether it is new.
     ///
     /// # Errors
-    /// When its files cannot be made or read.
+    /// When its files cannot be created or read.
     pub fn host_stream(
         &mut self,
         account: &str,
@@ -106,7 +105,7 @@ impl JetStream {
                 && meta.config.storage == config.storage
         };
         let Some(found) = found.filter(|found| is_same(&found.meta)) else {
-            // What is left of another stream of that name is no part of this one.
+            // Remove the leftovers of another stream of that name.
             if let Err(error) = remove_dir_if_exists(self.disk.as_ref(), &dir) {
                 return Err(ErrorKind::StreamCreate.with(error));
             }
@@ -140,10 +139,10 @@ impl JetStream {
         self.begin_stream(id, now, out);
     }
 
-    /// Changes a stream as it was decided.
+    /// Applies a committed configuration to a stream.
     ///
     /// # Errors
-    /// Those of its store.
+    /// When its store fails.
     pub fn change_hosted_stream(
         &mut self,
         id: u64,
@@ -160,11 +159,11 @@ impl JetStream {
         updated.map_err(|error| ErrorKind::StreamUpdate.with(error))
     }
 
-    /// Makes a consumer, opens the one that is there from an earlier start, or changes the one that runs. One
-    /// whose state other servers have too does nothing before it is told to. Returns its id.
+    /// Creates a consumer, opens the one stored by an earlier run, or updates the running one. A replica stays idle
+    /// until the cluster drives it. Returns the consumer's id.
     ///
     /// # Errors
-    /// When its files cannot be made or read, or it cannot be changed so.
+    /// When its files cannot be created or read, or the update is not allowed.
     #[expect(clippy::too_many_arguments, reason = "`now` and `out` come with every call")]
     pub fn host_consumer(
         &mut self,
@@ -200,7 +199,7 @@ impl JetStream {
         let mut found = self.new_consumer(stream, name, created, now).ok_or_else(not_found)?;
         (found.recovering, found.asleep) = (is_there && !is_copy, is_copy);
         let open = || open_consumer(&directory, storage, name, created, config.clone());
-        // A replica's state is in its log. Its files are from the time before there was one.
+        // A replica's state is in its log. Any state in its files predates the log.
         let earlier = (is_copy && is_there).then(open).and_then(Result::ok);
         let earlier =
             earlier.filter(ConsumerStore::has_state).and_then(|store| store.state().ok().cloned());
@@ -241,7 +240,7 @@ impl JetStream {
     /// Writes the state of a replica to the consumer's own files, and waits for the disk.
     ///
     /// # Errors
-    /// Those of its files.
+    /// When its files cannot be written.
     pub fn save_consumer(&mut self, id: u64, now: Timestamp) -> StoreResult<()> {
         self.consumer_files(id, now)?.stop(now)
     }
@@ -250,7 +249,7 @@ impl JetStream {
     /// is durable when this returns; clients with pull requests are told to ask again.
     ///
     /// # Errors
-    /// Those of its files.
+    /// When its files cannot be read or written.
     pub fn convert_consumer(
         &mut self,
         id: u64,
@@ -379,7 +378,7 @@ impl JetStream {
         self.hold(awaited, asked.answer(&call, json).with_header(header), out);
     }
 
-    /// Deletes a stream with its consumers, if it runs here; who asked for that is told once it is durable.
+    /// Deletes a stream with its consumers, if it runs here, and answers `asked` once that is durable.
     pub fn remove_hosted_stream(
         &mut self,
         id: Option<u64>,
@@ -392,7 +391,7 @@ impl JetStream {
         self.announce_removal(&call, deleted, asked, out);
     }
 
-    /// Deletes a consumer, if it runs here; who asked for that is told once it is durable.
+    /// Deletes a consumer, if it runs here, and answers `asked` once that is durable.
     pub fn remove_hosted_consumer(
         &mut self,
         id: Option<u64>,

@@ -12,20 +12,20 @@ use crate::time::Timestamp;
 use crate::types::StreamState;
 use std::collections::BTreeMap;
 
-/// What is shown of a stream besides the usual.
+/// The optional parts of a stream's info.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Shown {
-    /// What only responses carry in the metadata.
+    /// The version metadata that only responses carry.
     pub versions: bool,
     /// The domain.
     pub domain: bool,
-    /// Where it is.
+    /// The `cluster` object.
     pub cluster: bool,
-    /// It was asked to be created.
+    /// The info answers a create request.
     pub did_create: bool,
 }
 
-/// What the info of a stream shows that only the cluster knows.
+/// The parts of a stream's info that only the cluster knows.
 #[derive(Clone, Debug)]
 pub struct StreamView {
     /// Its peers.
@@ -96,7 +96,7 @@ impl JetStream {
         })
     }
 
-    /// Consumers that are shown.
+    /// The number of a stream's consumers, except those of mirrors and sources.
     fn consumer_count(&self, id: u64) -> u64 {
         let Some(entry) = self.streams.get(&id) else { return 0 };
         let consumers = entry.consumers.values().filter_map(|id| self.consumers.get(id));
@@ -120,7 +120,7 @@ impl JetStream {
     }
 }
 
-/// Messages of each subject that matches.
+/// The message count of each subject that matches `filter`.
 pub(super) fn subjects_of(store: &mut dyn Store, filter: &str) -> Vec<(String, u64)> {
     let totals = store.subjects_totals(filter.as_bytes()).unwrap_or_default();
     let text = |subject: &[u8]| String::from_utf8_lossy(subject).into_owned();

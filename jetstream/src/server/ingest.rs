@@ -1,10 +1,8 @@
-//! What is dropped because more comes at once than may wait (spec 07a §A7.10, 07c §C1.3).
+//! Dropping messages and requests when more arrive at once than may wait (spec 07a §A7.10, 07c §C1.3).
 //!
-//! Everything handed in to a shard at the same time waited together: that is what the limits count.
-//! A stream
-//! has limits only where the operator set them, since connections whose messages wait are not read
-//! on. Requests have them always; here those within the limit are served, where the reference drops
-//! these too.
+//! All input that a shard receives with the same timestamp has waited together, and the limits count that. A stream has
+//! limits only if the operator sets them, since the server stops reading connections whose messages wait. Requests
+//! always have limits; we serve those within the limit, whereas the reference drops them too.
 
 use super::advisory::DroppedRequests;
 use super::{Incoming, JetStream, Outside, Settings, StreamEntry};
@@ -12,7 +10,7 @@ use crate::api::subjects::{Call, ConsumerCall, StreamCall};
 use crate::clock::ClockStep;
 use crate::time::Timestamp;
 
-/// What came at one time.
+/// The input that arrived at one time.
 #[derive(Debug, Default)]
 pub(super) struct Burst {
     at: Timestamp,
@@ -20,7 +18,7 @@ pub(super) struct Burst {
     bytes: u64,
 }
 
-/// The most that may come at one time; 0 for any number.
+/// The most that may arrive at one time; 0 for no limit.
 #[derive(Clone, Copy, Debug, Default)]
 struct Most {
     count: u64,
@@ -28,7 +26,7 @@ struct Most {
 }
 
 impl Burst {
-    /// Counts one more; false if it is too much.
+    /// Counts one more message; false if it exceeds the limit.
     fn takes(&mut self, bytes: u64, most: Most, now: Timestamp) -> bool {
         if self.at != now {
             *self = Burst { at: now, ..Burst::default() };
@@ -43,7 +41,7 @@ impl Burst {
     }
 }
 
-/// Requests that came, and how many of them were dropped.
+/// The current bursts of requests, and how many requests were dropped.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     changes: Burst,
@@ -53,13 +51,13 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// The wall clock was set.
+    /// Follows a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift([&mut self.changes.at, &mut self.questions.at]);
     }
 }
 
-/// Whether a request only asks for something.
+/// Whether a request is an info or list request.
 fn is_question(call: &Call<'_>) -> bool {
     match call {
         Call::AccountInfo | Call::StreamNames | Call::StreamList => true,
@@ -72,7 +70,7 @@ fn is_question(call: &Call<'_>) -> bool {
 }
 
 impl JetStream {
-    /// Counts a request against the queue limits. Whether it is served.
+    /// Counts a request against the queue limits. Returns whether to serve it.
     pub fn takes_request(&mut self, call: &Call<'_>, now: Timestamp) -> bool {
         let requests = &mut self.requests;
         let most = |count| Most { count, bytes: 0 };
@@ -89,7 +87,7 @@ impl JetStream {
         takes
     }
 
-    /// When dropped requests are to be told of.
+    /// When dropped requests must be reported.
     pub(super) fn drops_deadline(&self) -> Option<Timestamp> {
         let requests = &self.requests;
         let changes = (requests.dropped_changes > 0).then_some(requests.changes.at);
@@ -97,7 +95,7 @@ impl JetStream {
         changes.into_iter().chain(questions).min()
     }
 
-    /// Tells of requests that were dropped.
+    /// Reports dropped requests.
     pub(super) fn tell_drops(&mut self, now: Timestamp, out: &mut dyn Outside) {
         let requests = &mut self.requests;
         let dropped = [
@@ -111,7 +109,7 @@ impl JetStream {
 }
 
 impl StreamEntry {
-    /// Whether the stream takes a message in; else its publisher has been told.
+    /// Whether the stream accepts a message; if not, its publisher has been notified.
     pub(super) fn takes(
         &mut self,
         message: &Incoming,

@@ -1,4 +1,4 @@
-//! What holds for a shard between any two calls of its driver.
+//! The invariants of a shard between any two calls from its driver.
 
 use super::JetStream;
 

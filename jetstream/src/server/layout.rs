@@ -1,4 +1,4 @@
-//! Where everything is in the store directory (spec 06 §1 to §3, spec 07c §C7).
+//! Paths in the store directory (spec 06 §1 to §3, spec 07c §C7).
 
 use std::path::{Path, PathBuf};
 

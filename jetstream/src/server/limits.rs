@@ -6,13 +6,13 @@ use crate::api_error::ApiError;
 use crate::time::Timestamp;
 
 impl JetStream {
-    /// Gives an account new limits on a server of one shard. An account that is not known is added,
-    /// with the streams that are stored for it. One that may not use JetStream any more keeps its
-    /// streams, which take and deliver nothing until it may again.
+    /// Sets an account's limits on a single-shard server. An unknown account is added, and its stored streams are
+    /// recovered. An account that loses JetStream keeps its streams, which accept and deliver nothing until it is
+    /// enabled again.
     ///
     /// # Errors
-    /// When the account is promised more than the server has; what it had before stays. One that had
-    /// nothing finds no API here: another server may have the room.
+    /// When the limits exceed what the server has; the account keeps its previous limits. An account that had none gets
+    /// no API here: another server may have the room.
     pub fn set_account(
         &mut self,
         facts: AccountFacts,
@@ -24,11 +24,11 @@ impl JetStream {
         verdict
     }
 
-    /// The part of [`JetStream::set_account`] that one shard does for all: it decides whether the server has what
-    /// the account is promised. Reservations change at any time, so shards that each decided could disagree.
+    /// The part of [`JetStream::set_account`] that one shard does for all: it decides whether the server can cover the
+    /// account's limits. Reservations change at any time, so shards that decided separately could disagree.
     ///
     /// # Errors
-    /// When the account is promised more than the server has.
+    /// When the limits exceed what the server has.
     pub fn admit_account(
         &self,
         facts: &AccountFacts,
@@ -80,8 +80,7 @@ impl JetStream {
         }
     }
 
-    /// An account is deleted. Its streams are stopped; those in files are there again when it is
-    /// added again.
+    /// Removes an account and stops its streams. File streams are recovered if the account is added again.
     pub fn remove_account(&mut self, name: &str, now: Timestamp, out: &mut dyn Outside) {
         let Some(account) = self.accounts.get(name) else { return };
         for stream in account.streams.values().copied().collect::<Vec<_>>() {
@@ -106,8 +105,8 @@ impl JetStream {
         }
     }
 
-    /// Counts anew what the account's streams hold on this shard: its tiers are others than before, or a stream is
-    /// in another one. This server holds one copy, whatever the stream is configured for.
+    /// Recounts the bytes of an account's streams on this shard, after its tiers or a stream's tier have changed. This
+    /// server holds one replica, whatever the configured replica count.
     pub(super) fn count_usage(&mut self, account: &str) {
         let Some(state) = self.accounts.get(account) else { return };
         for tier in state.usage.tiers() {

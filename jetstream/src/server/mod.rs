@@ -2,24 +2,22 @@
 //! spec 07c).
 //!
 //! A [`JetStream`] is one shard of the server: it owns the streams whose names hash to it, with their consumers
-//! ([`JetStream::shards`]). What spans streams is in `control`, which all shards share. A shard does no input or
-//! output but through its disk and its [`Outside`]. Its driver
-//! 1. adds the accounts ([`JetStream::add_account`]), which brings back what is stored, and tells of
-//!    changes of what they may do ([`JetStream::set_account`]);
-//! 2. hands in what arrives at its subscriptions ([`JetStream::received`]) and changes of the
-//!    interest it watches ([`JetStream::interest_changed`]);
-//! 3. calls [`JetStream::start_commit`] when it has handed in all there was, has every job of
-//!    [`JetStream::next_job`] run, by whatever thread, and tells with [`JetStream::finish`]: what was
-//!    stored becomes durable with one sync a stream, and is acknowledged and delivered then. Or it
-//!    calls [`JetStream::commit`], which does all of it while the driver waits;
+//! ([`JetStream::shards`]). State that spans streams is in `control`, which all shards share. A shard does I/O only
+//! through its disk and its [`Outside`]. Its driver
+//! 1. adds the accounts ([`JetStream::add_account`]), which recovers their stored streams, and reports changes of their
+//!    limits ([`JetStream::set_account`]);
+//! 2. hands in the messages that arrive on the shard's subscriptions ([`JetStream::received`]) and changes of the
+//!    interest that it watches ([`JetStream::interest_changed`]);
+//! 3. calls [`JetStream::start_commit`] after handing in all pending input, runs every job from [`JetStream::next_job`]
+//!    on any thread, and passes it to [`JetStream::finish`]: stored messages become durable with one sync per stream,
+//!    and are then acknowledged and delivered. Or it calls [`JetStream::commit`], which does all this synchronously;
 //! 4. calls [`JetStream::tick`] once [`JetStream::next_deadline`] has passed, and
 //!    [`JetStream::work`] as long as [`JetStream::has_work`];
 //! 5. with several shards, hands each request to the shard that [`shard_of_request`] names, gives all shards the
 //!    same accounts in the same order ([`JetStream::admit_account`]), and delivers their messages to each other
 //!    ([`JetStream::take_shard_messages`]).
 //!
-//! Ids of streams and consumers are never used twice in a shard, so that what arrives for one that is gone
-//! finds nothing.
+//! A shard never reuses the id of a stream or consumer, so a message for a deleted one finds nothing.
 
 mod account;
 mod account_api;
@@ -108,29 +106,29 @@ use std::sync::Arc;
 use streams::SubjectChanges;
 use usage::ServerUsage;
 
-/// Makes sources of randomness that cannot be guessed.
+/// Creates cryptographically secure random sources.
 pub type Secrets = Arc<dyn Fn() -> Box<dyn RandomSource + Send> + Send + Sync>;
 
-/// A map by id. It is never iterated, so that its order reaches nothing.
+/// A map by id. It is never iterated, so its order cannot affect any output.
 type ById<T> = HashMap<u64, T, RandomState>;
 
-/// A stream with what belongs to it.
+/// A stream and the engine's state for it.
 struct StreamEntry {
     account: String,
     name: String,
     stream: Stream,
     /// Its consumers by name.
     consumers: BTreeMap<String, u64>,
-    /// One of them takes acknowledgements: the stream is subscribed to those of version 2.
+    /// Some consumer takes acknowledgements, so the stream is subscribed to the version 2 ack subjects.
     takes_acks: bool,
-    /// Where they keep their files, once one was made.
+    /// The directory of its consumers' files, once the first consumer is created.
     consumer_directory: Option<Arc<ConsumerDirectory>>,
-    /// Those of them that mirrors and sources have.
+    /// The number of its consumers that serve mirrors and sources.
     direct_consumers: usize,
-    /// Which of them get a message.
+    /// Its consumers by filter, to find those that get a message.
     filters: FilterIndex<u64>,
-    /// The consumer that was found to need a message when another one acknowledged it. It is asked
-    /// first the next time: consumers mostly follow each other.
+    /// The consumer that last still needed a message which another one had acknowledged. It is checked first next time,
+    /// because consumers mostly follow each other.
     last_needed_by: u64,
     /// Consumers that may hold deliveries their filters do not match any more.
     refiltered: BTreeSet<u64>,
@@ -138,57 +136,57 @@ struct StreamEntry {
     subjects: Arc<[String]>,
     /// Something was stored that is not committed yet.
     dirty: bool,
-    /// What came at one time.
+    /// The current burst of messages.
     burst: Burst,
-    /// Its store has something to do that may take long, and nobody has begun it.
+    /// Its store's upkeep is due, may take long, and has not started.
     awaits_upkeep: bool,
     /// A sync that answers wait for is under way.
     syncing: bool,
-    /// It is not durable yet that there is the stream.
+    /// The stream's creation is not durable yet.
     is_new: bool,
     /// Answers of the API that wait for a sync.
     answers: Vec<HeldAnswer>,
-    /// Answers that wait for one.
+    /// The number of publish answers that wait for a sync.
     held: usize,
-    /// Consumers that wait for it: what they would deliver next is not durable yet.
+    /// Consumers that wait for the stream: their next message is not durable yet.
     waiting: Vec<u64>,
     /// Its subscriptions for mirror and sources, by number.
     sources: BTreeMap<u64, SubscriptionId>,
     /// Its subscriptions for direct gets, with their targets.
     direct: Vec<(String, Target)>,
-    /// What came while its store was lent, until the stream has caught up.
+    /// Input that arrived while its store was lent; kept until the stream has caught up.
     meanwhile: Option<Box<Meanwhile>>,
     /// Subscriptions that are still to be made or ended.
     subject_changes: Option<Box<SubjectChanges>>,
-    /// Consumers are to be told more than fits into one turn.
+    /// Its consumers have more notifications pending than fit into one turn.
     is_cut_short: bool,
-    /// What those that are left are to be told first.
+    /// The notification that the remaining consumers must get first.
     news: Option<Box<News>>,
-    /// Consumers for which messages are to be counted, which takes long.
+    /// Consumers whose pending messages must be counted, which takes long.
     uncounted: BTreeSet<u64>,
     /// What its info shows of the cluster, if there is one.
     cluster: Option<Box<StreamView>>,
 }
 
 impl StreamEntry {
-    /// How the log names it.
+    /// The stream's name in log messages.
     fn label(&self) -> String {
         format!("'{} > {}'", self.account, self.name)
     }
 }
 
-/// A consumer with what belongs to it.
+/// A consumer and the engine's state for it.
 struct ConsumerEntry {
     stream: u64,
     consumer: Consumer,
     /// It waits for its turn to deliver, or for a sync of its stream.
     queued: bool,
-    /// Answers of the API that wait for it to be written.
+    /// API answers that wait for its state to be written.
     answers: Vec<HeldAnswer>,
-    /// The answer to its creation has not left: it delivers nothing yet, for what is not acknowledged
-    /// in time comes again, and who asked for the consumer may not look before the answer.
+    /// The answer to its creation has not been sent, so it delivers nothing yet: the client may not read before it has
+    /// the answer, and messages that are not acknowledged in time are redelivered.
     unannounced: bool,
-    /// What waits until other servers know of it, where they have the consumer's state too.
+    /// On the leader of a replicated consumer: the proposals, and the output that waits for their commit.
     unsent: Option<Box<Unsent>>,
     /// What its info shows of the cluster, if there is one.
     cluster: Option<Box<ClusterInfo>>,
@@ -203,7 +201,7 @@ pub struct JetStream {
     disk: SharedDisk,
     secrets: Secrets,
     accounts: BTreeMap<String, Account>,
-    /// One more or one less may use JetStream, or has streams.
+    /// An account has gained or lost JetStream, its first stream or its last.
     accounts_changed: bool,
     streams: ById<StreamEntry>,
     /// Boxed: a consumer is large, and a growing map has room for twice as many as there are.
@@ -212,60 +210,58 @@ pub struct JetStream {
     random: Random,
     last_id: u64,
     schedule: Schedule,
-    /// Streams with something to commit, but for those with a sync under way.
+    /// Streams with data to commit, except those with a sync in progress.
     dirty: Vec<u64>,
     snapshots: BTreeMap<u64, Snapshot>,
     /// See [`JetStream::set_old_peers`].
     has_old_peers: bool,
     restores: BTreeMap<u64, Restoring>,
-    /// Syncs of streams that nobody has taken yet.
+    /// Stream syncs that no thread has taken yet.
     jobs: VecDeque<Job>,
     /// Consumers whose states are to be written at once, for acknowledgements to be confirmed.
     hurried: Vec<u64>,
-    /// Writes of consumers and reads of snapshots that nobody has taken yet.
+    /// Consumer writes and snapshot reads that no thread has taken yet.
     writes: VecDeque<Job>,
-    /// Those that somebody has taken.
+    /// The number of those that are running.
     writing: usize,
     /// Streams and consumers that are being removed from the disk.
     removals: ById<Removal>,
-    /// Long work that is not for the disk, and who waits for it.
+    /// Background tasks other than disk jobs, and what follows each.
     tasks: Tasks,
     long_work: ById<LongWork>,
     /// Streams that commit a batch as soon as it is synced, with their stores.
     committing: BTreeMap<u64, Arc<LentStore>>,
-    /// What stores have to do from time to time.
+    /// Periodic maintenance of stores.
     upkeep: Upkeep,
     /// Answers to direct gets that are being sent, with their streams.
     direct_gets: ById<(u64, DirectGet)>,
-    /// Subjects of streams that are gone, of which their accounts still have the first ones.
+    /// The subjects of deleted streams: account, subjects, and how many of the first ones are still indexed.
     gone_subjects: ById<(String, Arc<[String]>, usize)>,
-    /// Streams for which messages may have to wait.
+    /// The number of streams whose messages may have to wait.
     busy: usize,
     /// Bytes of messages that wait for tasks.
     waiting_bytes: usize,
-    /// Directories from which something was removed that is to stay gone, each with its removal: the
-    /// next commit syncs them.
+    /// Directories from which an entry was removed, each with its removal id. The next commit syncs them.
     vacated: BTreeMap<PathBuf, u64>,
     /// Answers that wait for the disk, of all streams.
     held: usize,
     /// The same for answers of the API.
     held_answers: usize,
-    /// Streams with something that is not durable although it was acknowledged, and when that is
-    /// to be over.
+    /// Streams with acknowledged data that is not durable yet, and when to sync them.
     unsynced: BTreeSet<u64>,
     sync_at: Option<Timestamp>,
-    /// What requests came at one time.
+    /// The current bursts of requests.
     requests: Requests,
-    /// Answers that leave later, in the order in which they do.
+    /// Delayed answers, in the order in which they are due.
     delayed: VecDeque<Delayed>,
     /// Consumers with something to deliver, and snapshots with something to send.
     ready: VecDeque<u64>,
     /// How streams are opened at the start.
     spread: Spread,
-    /// What was opened and not taken over yet.
+    /// Stores that were opened ahead, and not yet taken by the engine.
     opened: Opened,
     for_cluster: ForCluster,
-    /// Why nothing is taken any more.
+    /// Why the shard takes no more input.
     failed: Option<String>,
     api_total: u64,
     api_errors: u64,
@@ -391,7 +387,7 @@ impl JetStream {
         }
     }
 
-    /// Has streams opened with several threads at the start.
+    /// Lets several threads open streams at start-up.
     pub fn set_spread(&mut self, spread: Spread) {
         self.spread = spread;
     }
@@ -415,7 +411,7 @@ impl JetStream {
         &self.disk
     }
 
-    /// Makes sources of randomness that cannot be guessed.
+    /// Creates cryptographically secure random sources.
     pub fn secrets(&self) -> &Secrets {
         &self.secrets
     }
@@ -425,22 +421,22 @@ impl JetStream {
         &self.settings
     }
 
-    /// What the server holds and promised.
+    /// The server's used and reserved bytes.
     pub fn usage(&self) -> &Arc<ServerUsage> {
         &self.usage
     }
 
-    /// Answers of the API that this shard gave, and how many of them were errors.
+    /// The number of this shard's API responses, and how many were errors.
     pub fn api_counts(&self) -> (u64, u64) {
         (self.api_total, self.api_errors)
     }
 
-    /// Why nothing is taken any more, if that is so.
+    /// Why the shard takes no more input, if it has failed.
     pub fn failed(&self) -> Option<&str> {
         self.failed.as_deref()
     }
 
-    /// Something arrived at a subscription.
+    /// Handles a message that arrived on a subscription.
     pub fn received(
         &mut self,
         target: Target,
@@ -461,7 +457,7 @@ impl JetStream {
         self.receive(target, account, message, requester, now, out);
     }
 
-    /// Takes in what does not have to wait.
+    /// Handles a message that need not wait.
     fn receive(
         &mut self,
         target: Target,
@@ -474,7 +470,7 @@ impl JetStream {
         match target {
             Target::Publish(id) => self.publish(id, message, now, out),
             Target::Api => match self.consumer_to_reset(account, &message.subject) {
-                // Only its leader answers.
+                // Only the consumer's leader answers.
                 Some(id) if self.consumers.get(&id).is_some_and(|c| c.consumer.is_asleep()) => {}
                 Some(id) if self.counts_for_reset(id, account, &message) => {}
                 Some(id) => self.reset_consumer(id, &message, account, now, out),
@@ -497,7 +493,7 @@ impl JetStream {
             }
             Target::SnapshotAck(id) => self.snapshot_acked(id),
             Target::Restore(id) => self.restore_chunk(id, &message, now, out),
-            // These are for who has this engine.
+            // The cluster layer around this engine handles these.
             Target::Group(_) | Target::Cluster => {}
         }
     }
@@ -514,7 +510,7 @@ impl JetStream {
         [self.schedule.next(), self.sync_at, delayed, drops].into_iter().flatten().min()
     }
 
-    /// Ends everything: clients that wait are told, and stores are closed.
+    /// Stops the shard: notifies waiting clients, and closes the stores.
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Outside) {
         let accounts = self.accounts.values();
         let streams: Vec<u64> = accounts.flat_map(|a| a.streams.values().copied()).collect();
@@ -522,7 +518,7 @@ impl JetStream {
         self.leave(out);
     }
 
-    /// Stops streams and their consumers. The disk is waited for once for all of them, as far as it can.
+    /// Stops streams and their consumers. Their disk jobs run together, in parallel where possible.
     fn stop_streams(&mut self, streams: &[u64], now: Timestamp, out: &mut dyn Outside) {
         let mut jobs = Vec::new();
         for id in streams {
@@ -535,7 +531,7 @@ impl JetStream {
             }
         }
         let run = |at: usize| {
-            // What came of it is asked below.
+            // The result is checked below.
             let _ = jobs.get(at).map(|(_, job)| job.run());
         };
         (self.spread)(jobs.len(), &run);
@@ -547,7 +543,7 @@ impl JetStream {
         }
     }
 
-    /// Stops the consumers of a stream; what they still have to write is added to the jobs.
+    /// Stops a stream's consumers, and adds their final writes to `jobs`.
     fn stop_consumers(
         &mut self,
         stream: u64,
@@ -567,21 +563,20 @@ impl JetStream {
         }
     }
 
-    /// An id for something that has messages of its own: those of streams and consumers are of the same
-    /// numbers.
+    /// A new id for anything that has its own messages, from the same sequence as stream and consumer ids.
     pub fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
     }
 
-    /// Nothing can be stored any more: clients are to find nobody who would.
+    /// Stops JetStream on all shards because nothing can be stored, so that clients get no responders.
     fn shut_down(&mut self, error: StoreError, out: &mut dyn Outside) {
         let reason = error.to_string();
         self.announce_failure(&reason);
         self.stop_serving(reason, out);
     }
 
-    /// Takes nothing any more on this shard.
+    /// Stops taking input on this shard.
     fn stop_serving(&mut self, reason: String, out: &mut dyn Outside) {
         self.failed = Some(reason);
         self.leave(out);
@@ -638,7 +633,7 @@ impl JetStream {
             || self.is_being_placed(account, name)
     }
 
-    /// The consumer that a request asks to start anew, if it does.
+    /// The consumer that a request asks to reset, if it is such a request.
     fn consumer_to_reset(&self, account: &str, subject: &[u8]) -> Option<u64> {
         let (stream, consumer) = reset_consumer(subject)?;
         self.streams.get(&self.stream_id(account, stream)?)?.consumers.get(consumer).copied()
@@ -650,18 +645,18 @@ impl JetStream {
     }
 }
 
-/// The time from one moment to the other, as log lines show it.
+/// The time between two moments, formatted for log lines.
 fn elapsed(from: Timestamp, to: Timestamp) -> String {
     let nanos = to.saturating_since(from).as_nanos();
     crate::duration::format(i64::try_from(nanos).unwrap_or(i64::MAX))
 }
 
-/// What a stream itself is subscribed to, but for its mirror and sources.
+/// The targets of a stream's own subscriptions, except those for its mirror and sources.
 fn of_stream(id: u64) -> [Target; 4] {
     [Target::Publish(id), Target::DirectGet(id), Target::DirectGetLast(id), Target::StreamAck(id)]
 }
 
-/// The subject behind `$JS.API.DIRECT.GET.<stream>.`.
+/// The subject after `$JS.API.DIRECT.GET.<stream>.`.
 fn last_subject(subject: &[u8]) -> &[u8] {
     let mut tokens = subject.splitn(6, |byte| *byte == b'.');
     tokens.nth(5).unwrap_or_default()

@@ -25,20 +25,20 @@ pub struct Totals {
     pub consumers: usize,
     /// Their messages.
     pub messages: u64,
-    /// The bytes of those.
+    /// The bytes of their messages.
     pub bytes: u64,
 }
 
 /// Which accounts use JetStream.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AccountsInUse {
-    /// How many may.
+    /// How many have JetStream enabled.
     pub enabled: usize,
     /// Those that have streams.
     pub with_streams: BTreeSet<String>,
 }
 
-/// What of accounts is to be shown.
+/// Which account details to show.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Wanted {
     /// One account alone.
@@ -47,7 +47,7 @@ pub struct Wanted {
     pub accounts: bool,
     /// Their streams.
     pub streams: bool,
-    /// The consumers of those.
+    /// The streams' consumers.
     pub consumers: bool,
     /// The consumers of mirrors and sources, too.
     pub direct_consumers: bool,
@@ -78,7 +78,7 @@ pub struct ApiDetail {
 pub struct AccountDetail {
     /// The name that is shown.
     pub name: String,
-    /// Its own name.
+    /// Its account name.
     pub id: String,
     memory: u64,
     storage: u64,
@@ -88,7 +88,7 @@ pub struct AccountDetail {
     ha_assets: usize,
     /// Its requests to the API.
     pub api: ApiDetail,
-    /// Its streams by name, as far as they were asked for.
+    /// Its streams by name, if they were asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stream_detail: Vec<StreamDetail>,
 }
@@ -134,10 +134,10 @@ pub struct ConsumerRaftGroup {
     pub raft_group: String,
 }
 
-/// Why something is not as it should be.
+/// A problem that a health check has found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unhealthy {
-    /// There is no such thing. Otherwise it cannot do its work.
+    /// The account, stream or consumer does not exist. If false, it exists but does not work.
     pub missing: bool,
     /// The account.
     pub account: String,
@@ -145,7 +145,7 @@ pub struct Unhealthy {
     pub stream: String,
     /// The consumer; empty if it is about the stream.
     pub consumer: String,
-    /// Why, in words.
+    /// The error text.
     pub error: String,
 }
 
@@ -208,7 +208,7 @@ impl JetStream {
         entry.consumers.values().filter(is_public).count()
     }
 
-    /// Which accounts use JetStream, if that changed since it was asked last.
+    /// Which accounts use JetStream, if that has changed since the last call.
     pub fn changed_accounts(&mut self) -> Option<AccountsInUse> {
         if !std::mem::take(&mut self.accounts_changed) {
             return None;
@@ -235,9 +235,8 @@ impl JetStream {
         }
     }
 
-    /// What is wanted of an account, with at most `count` of its streams on this shard, those whose names come
-    /// after `after`. Whoever wants all of them asks again and again, so that streams are served
-    /// meanwhile.
+    /// The requested details of an account, with at most `count` of its streams on this shard whose names follow
+    /// `after`. The caller pages through the streams, so that the engine can serve them between calls.
     pub fn account_detail(
         &mut self,
         name: &str,
@@ -322,10 +321,10 @@ impl JetStream {
         })
     }
 
-    /// Whether everything stored for this shard is there and works; empty names stand for all there are.
+    /// Checks that all of this shard's stored assets are present and working; an empty name stands for all.
     ///
     /// # Errors
-    /// What is wrong, in the order in which it was found.
+    /// The problems, in the order in which they were found.
     pub fn check_health(
         &self,
         account: &str,

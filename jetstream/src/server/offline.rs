@@ -1,8 +1,7 @@
 //! Assets this server does not understand (spec 07a §A1.7, 07c §C1.6).
 //!
-//! A stream that a newer server stored, or that has a consumer that one stored, is not opened: its
-//! files stay as they are, for that server to find. The API shows that it is there and why it does
-//! not work, and can delete it.
+//! A stream is not opened if a newer server stored it or one of its consumers: its files stay untouched for that
+//! server. The API shows that the stream exists and why it is offline, and can delete it.
 
 use super::api::Outcome;
 use super::held::Awaited;
@@ -19,28 +18,27 @@ use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// What is told of changes to a stream that is not opened.
+/// The error text for changes to an offline stream.
 pub(super) const STREAM_CLOSED: &str = "stream closed";
 
 /// A stream that is not opened.
 pub(super) struct OfflineStream {
     pub config: StreamConfig,
-    /// Why.
+    /// Why it is offline.
     pub reason: String,
     pub dir: PathBuf,
-    /// Its consumers, and why they do not work themselves, if that is so.
+    /// Its consumers, each with its own offline reason, if it has one.
     pub consumers: BTreeMap<String, Option<String>>,
 }
 
-/// What a stored consumer is, and why it does not work, if that is so.
+/// A stored consumer, and its offline reason, if it has one.
 pub(super) struct StoredConsumer {
     pub name: String,
     pub meta: ConsumerMeta,
     pub offline: Option<String>,
 }
 
-/// Why a stored asset with that metadata does not work here; `strict` is the outcome of reading
-/// it without allowing for fields that are not known.
+/// Why a stored asset with this metadata is offline; `strict` is the result of decoding it with unknown fields refused.
 fn reason(metadata: &Metadata, strict: Result<(), String>) -> Option<String> {
     if api_level::supports(metadata) {
         return strict.err().map(|error| format!("decoding error: {error}"));
@@ -57,13 +55,13 @@ fn reason(metadata: &Metadata, strict: Result<(), String>) -> Option<String> {
     })
 }
 
-/// Why a stream with that `meta.inf` does not work here.
+/// Why a stream with this `meta.inf` is offline.
 pub(super) fn stream_reason(json: &[u8], config: &StreamConfig) -> Option<String> {
     let strict = decode::<IgnoredAny>(json, &shapes::STREAM_META, true).map(|_| ());
     reason(&config.metadata, strict)
 }
 
-/// Why a consumer with that `meta.inf` does not work here.
+/// Why a consumer with this `meta.inf` is offline.
 pub(super) fn consumer_reason(json: &[u8], meta: &ConsumerMeta) -> Option<String> {
     let strict = decode::<IgnoredAny>(json, &shapes::CONSUMER_META, true).map(|_| ());
     reason(&meta.config.metadata, strict)
@@ -74,7 +72,7 @@ impl JetStream {
         self.accounts.get(account)?.offline.get(name)
     }
 
-    /// Keeps a stream out of work.
+    /// Registers a stream as offline.
     pub(super) fn keep_offline(
         &mut self,
         account: &str,
@@ -90,7 +88,7 @@ impl JetStream {
         }
     }
 
-    /// The answer for a stream that is there but does not work.
+    /// Fails if the stream is offline.
     pub(super) fn check_online(&self, account: &str, stream: &str) -> Result<(), ApiError> {
         match self.offline_stream(account, stream) {
             Some(found) => Err(ErrorKind::StreamOfflineReason.with(&found.reason)),
@@ -98,12 +96,12 @@ impl JetStream {
         }
     }
 
-    /// Whether a stream is there and does not work.
+    /// Whether a stream exists but is offline.
     pub(super) fn is_offline(&self, account: &str, stream: &str) -> bool {
         self.offline_stream(account, stream).is_some()
     }
 
-    /// The answer for a consumer of a stream that does not work; `None` if the stream works.
+    /// The error for a consumer of an offline stream; `None` if the stream is not offline.
     pub(super) fn offline_consumer(
         &self,
         account: &str,
@@ -117,8 +115,7 @@ impl JetStream {
         })
     }
 
-    /// Removes a stream that does not work; `None` if there is no such stream, else what an answer is
-    /// to wait for.
+    /// Removes an offline stream. Returns what the answer must wait for; `None` if there is no such stream.
     pub(super) fn delete_offline(
         &mut self,
         account: &str,
@@ -134,8 +131,8 @@ impl JetStream {
         Some(removed.map_err(|error| ErrorKind::StreamDelete.with(error)))
     }
 
-    /// Removes a consumer of a stream that does not work; `None` if there is no such stream, else what
-    /// an answer is to wait for. The stream works again after the next start, if that was what kept it.
+    /// Removes a consumer of an offline stream. Returns what the answer must wait for; `None` if there is no such
+    /// stream. If that consumer kept the stream offline, the stream runs again after the next start.
     pub(super) fn delete_offline_consumer(
         &mut self,
         account: &str,
@@ -152,8 +149,7 @@ impl JetStream {
         Some(removed.map_err(|error| ErrorKind::StreamGeneral.with(error)))
     }
 
-    /// Names of the consumers of a stream that does not work, with the reasons of those that do
-    /// not work themselves.
+    /// The names of an offline stream's consumers, each with its own offline reason, if it has one.
     pub(super) fn offline_consumers(
         &self,
         account: &str,
@@ -163,11 +159,10 @@ impl JetStream {
     }
 }
 
-/// Assets by name, each with its id, or why it does not work.
+/// Assets by name, each with its id or offline reason.
 pub(super) type Listed<Id = u64> = Vec<(String, Result<Id, String>)>;
 
-/// A page of a list in which some do not work: those that do, up to `limit`, and the reasons of
-/// those that do not, among them.
+/// A page of a list with offline assets: up to `limit` online assets, and the reasons of the offline ones among them.
 pub(super) struct MixedPage<Id = u64> {
     pub page: Page,
     pub online: Vec<Id>,
@@ -176,7 +171,7 @@ pub(super) struct MixedPage<Id = u64> {
 }
 
 impl<Id> MixedPage<Id> {
-    /// Takes the page out of all, which are in order.
+    /// Takes a page from a sorted list.
     pub fn of(all: Listed<Id>, offset: i64, limit: usize) -> MixedPage<Id> {
         let (page, _) = Page::of(&all, offset, limit);
         let mut mixed =
@@ -224,7 +219,7 @@ mod tests {
         assert_eq!(stream_reason(full.as_bytes(), &stream.config), None);
         let json = serde_json::to_vec(&stream).expect("JSON");
         assert_eq!(stream_reason(&json, &stream.config), None);
-        // A file with every field has every field again.
+        // A file with every field keeps them all in a round trip.
         let written: Value = serde_json::from_slice(&json).expect("JSON");
         for (name, _) in shapes::STREAM_CONFIG.fields {
             assert!(written.get(*name).is_some(), "{name}");

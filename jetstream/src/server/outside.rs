@@ -1,9 +1,9 @@
-//! What the engine asks of whoever drives it: messages, subscriptions, the log.
+//! What the engine needs from its driver: messages, subscriptions, logging.
 
 use crate::config::StreamConfig;
 use bytes::Bytes;
 
-/// Who an account's messages come from: a stream, or the API.
+/// The internal client that sends a message in an account: a stream, or the API.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct ClientId(pub u64);
 
@@ -12,8 +12,8 @@ impl ClientId {
     pub const API: ClientId = ClientId(0);
 }
 
-/// What a subscription is for. The driver hands what arrives to
-/// [`JetStream::received`](super::JetStream::received) with it.
+/// What a subscription is for. The driver passes it with each message to
+/// [`JetStream::received`](super::JetStream::received).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Target {
     /// Requests to the API. Every shard subscribes to them, and the driver hands each request to one shard.
@@ -24,7 +24,7 @@ pub enum Target {
     DirectGet(u64),
     /// The same, with the subject of the message at the end of the request's.
     DirectGetLast(u64),
-    /// Messages and answers for the sources of a stream: the stream, and its own number.
+    /// Messages and answers for a stream's source: the stream's id and the source's number.
     Source(u64, u64),
     /// Acknowledgements for a consumer.
     Ack(u64),
@@ -42,7 +42,7 @@ pub enum Target {
     Restore(u64),
     /// Messages of a RAFT group.
     Group(u64),
-    /// What the servers of a cluster tell each other of JetStream.
+    /// JetStream messages between the servers of a cluster.
     Cluster,
 }
 
@@ -51,14 +51,14 @@ pub enum Target {
 pub struct Delivery<'a> {
     /// The deliver subject, which is literal.
     pub subject: &'a str,
-    /// The queue group whose members are delivered to, if not everybody.
+    /// The queue group to deliver to, if any.
     pub queue: Option<&'a str>,
 }
 
-/// A message on its way out.
+/// An outgoing message.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Outgoing<'a> {
-    /// By which subject it is routed.
+    /// The subject by which it is routed.
     pub to: &'a [u8],
     /// The subject receivers see.
     pub subject: &'a [u8],
@@ -77,7 +77,7 @@ impl<'a> Outgoing<'a> {
     }
 }
 
-/// A message that came in. Its parts may be slices of a shared buffer.
+/// An incoming message. Its parts may be slices of a shared buffer.
 #[derive(Clone, Debug, Default)]
 pub struct Incoming {
     /// The subject.
@@ -90,28 +90,28 @@ pub struct Incoming {
     pub payload: Bytes,
 }
 
-/// How much a line of the log matters.
+/// The severity of a log line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Level {
-    /// For operators who look closely.
+    /// Detail for debugging.
     Debug,
-    /// As usual.
+    /// Normal operation.
     Info,
-    /// To be looked at.
+    /// Needs an operator's attention.
     Warn,
-    /// To be repaired.
+    /// Needs repair.
     Error,
 }
 
 /// The driver, as the engine sees it. Nothing here may call the engine back.
 pub trait Outside {
-    /// Sends a message in an account. Whether anybody gets it.
+    /// Sends a message in an account. Returns whether it had a receiver.
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool;
 
     /// Sends a message in the system account, if there is one.
     fn send_system(&mut self, subject: &str, payload: &[u8]);
 
-    /// Whether anybody in the account would get a message of that subject.
+    /// Whether the subject has interest in the account.
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool;
 
     /// Subscribes in an account. The same target may have several subjects.
@@ -130,12 +130,12 @@ pub trait Outside {
     /// Ends all subscriptions for a target.
     fn unsubscribe_all(&mut self, target: Target);
 
-    /// Watches the interest in the deliver subject of a consumer or a snapshot, instead of what was
-    /// watched for it before, and says whether there is some now; `None` watches nothing. Changes
-    /// go to [`JetStream::interest_changed`](super::JetStream::interest_changed).
+    /// Watches the interest in the deliver subject of a consumer or a snapshot, replacing any earlier watch for `id`;
+    /// `None` ends the watch. Returns whether there is interest now. Changes go to
+    /// [`JetStream::interest_changed`](super::JetStream::interest_changed).
     fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: u64) -> bool;
 
-    /// Asks for the claims of an account that is not loaded. Whether they may come.
+    /// Requests the claims of an account that is not loaded. Returns whether they may arrive.
     fn load_account(&mut self, _account: &str) -> bool {
         false
     }
@@ -145,8 +145,8 @@ pub trait Outside {
         Vec::new()
     }
 
-    /// A stream has this configuration from now on, or is gone: publishers on this server are to keep to
-    /// its [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers ignores it.
+    /// Reports a stream's new configuration, or its removal, so that the driver holds local publishers to its
+    /// [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers ignores it.
     fn limit_rate(&mut self, _account: &str, _stream: &str, _config: Option<&StreamConfig>) {}
 
     /// Writes a line to the log.

@@ -1,5 +1,5 @@
-//! Where an account's streams are looked for when a request for one is judged: the rules are the same on a
-//! single server and in a cluster.
+//! Validation of stream and consumer requests against an account's existing streams. The rules are the same on a single
+//! server and in a cluster.
 
 use super::{Assignments, JetStream};
 use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
@@ -24,35 +24,35 @@ pub trait Catalogue {
     ) -> Box<dyn Iterator<Item = (&'a str, &'a ConsumerConfig)> + 'a>;
 }
 
-/// Where streams are looked for.
+/// Where existing streams are looked up.
 #[derive(Clone, Copy)]
 pub enum Scope<'a> {
-    /// On the shards of this server, which has all there are.
+    /// On the shards of this standalone server.
     Server(&'a Assignments),
     /// On any server.
     Cluster(&'a dyn Catalogue),
 }
 
-/// What becomes of a request for a stream.
+/// The outcome of planning a stream request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Planned {
-    /// It is to be made like this.
+    /// The stream must be created with this configuration.
     New(StreamConfig),
-    /// It is there, and is like this.
+    /// The stream already exists with this configuration.
     There(StreamConfig),
 }
 
-/// What becomes of a request for a consumer.
+/// The outcome of planning a consumer request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PlannedConsumer {
-    /// It is to be made, or to be changed into this.
+    /// The consumer must be created or updated with this configuration.
     Wanted(String, Box<ConsumerConfig>),
-    /// It is there, and is like this.
+    /// The consumer already exists as requested.
     There(String),
 }
 
-/// A requested configuration with its defaults, which holds for itself. `current` is that of the consumer of
-/// its name, `name` one for a consumer that has none.
+/// Applies the defaults to a requested configuration, and validates it in isolation. `current` is the configuration of
+/// the existing consumer of that name; `name` is used if the consumer has none.
 ///
 /// # Errors
 /// The first rule of spec 07b §B2 that it breaks.
@@ -74,10 +74,10 @@ pub(super) fn complete_consumer(
     validate::check(config, stream, limits, false)
 }
 
-/// Whether a consumer that is there need not be changed.
+/// Whether an existing consumer already matches the request.
 ///
 /// # Errors
-/// When it would have to be, and only a new one was asked for.
+/// When it does not, and the request allows only creation.
 pub(super) fn is_wanted_as_it_is(
     config: &mut ConsumerConfig,
     current: &ConsumerConfig,
@@ -94,10 +94,10 @@ pub(super) fn is_wanted_as_it_is(
 }
 
 impl JetStream {
-    /// What is to become of a request for a consumer of a cluster's stream (spec 07b §B2).
+    /// Plans a request for a consumer of a clustered stream (spec 07b §B2).
     ///
     /// # Errors
-    /// What speaks against it, in the reference's order.
+    /// The first check that fails, in the reference's order.
     pub fn plan_consumer(
         &mut self,
         catalogue: &dyn Catalogue,
@@ -131,7 +131,7 @@ impl JetStream {
             if stream.retention == RetentionPolicy::WorkQueue {
                 admission::check_partition(&config, others)?;
             }
-            // The caller checks whether somebody listens where it delivers.
+            // The caller checks whether the deliver subject has interest.
             update::check(current, &config, false)?;
             return Ok(PlannedConsumer::Wanted(given, Box::new(config)));
         }

@@ -1,4 +1,4 @@
-//! Carrying out what streams and consumers ask for.
+//! Carrying out the effects of streams and consumers.
 
 use super::beside::Task;
 use super::commit::Owner;
@@ -14,30 +14,30 @@ use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use std::time::Duration;
 
-/// Streams and consumers that are looked at in one call because their time has come. Thousands of
-/// streams may be due at once, and writing the index of one waits for the disk.
+/// The most due streams and consumers that one call handles. Thousands of streams may be due at once, and writing a
+/// stream's index waits for the disk.
 const MAX_DUE: usize = 16;
 
-/// What consumers of a stream are told in one turn: so many units, of which a new message costs each consumer
-/// one, and a message that has gone several.
+/// The budget for notifying a stream's consumers in one turn. A new message costs one unit per consumer, and a removed
+/// message several.
 const TOLD_AT_ONCE: usize = 4_000;
 const COST_OF_REMOVAL: usize = 4;
 
-/// What each consumer of a stream is to be told.
+/// A notification for every consumer of a stream.
 pub(super) struct News {
     what: What,
-    /// Those that are left.
+    /// The consumers not yet notified.
     consumers: Vec<u64>,
 }
 
 enum What {
-    /// Many messages went away at once.
+    /// Many messages were removed at once.
     Removed,
-    /// These were purged; the first message that is left of them, or the next one.
+    /// Messages matching `filter` were purged; `first` is the first remaining match, or the next sequence.
     Purged { filter: SubjectFilter, first: StreamSequence },
 }
 
-/// Who listens, as consumers ask.
+/// Answers consumers' questions about interest.
 pub(super) struct Listeners<'a> {
     pub out: &'a dyn Outside,
     pub account: &'a str,
@@ -49,7 +49,7 @@ impl ReplyInterest for Listeners<'_> {
     }
 }
 
-/// What came of a stream's effects that concerns the consumers as a whole.
+/// Follow-up work that a stream's effects require.
 #[derive(Default)]
 struct Follow {
     failed: Option<StoreError>,
@@ -76,14 +76,14 @@ fn send(out: &mut dyn Outside, account: &str, from: ClientId, message: &Outbound
 }
 
 impl JetStream {
-    /// Carries out what a stream asks for, until it asks for nothing more.
+    /// Carries out a stream's pending effects.
     pub(super) fn pump_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let (consumers, ready, waiting) =
             (&mut self.consumers, &mut self.ready, &mut entry.waiting);
         let visible = entry.stream.committed_sequence();
         let mut follow = Follow::default();
-        // Consumers that have something to say in their turn.
+        // Consumers that may have effects of their own now.
         let mut touched: Vec<u64> = Vec::new();
         let mut told = 0;
         entry.is_cut_short = false;
@@ -159,7 +159,7 @@ impl JetStream {
                 }
                 StreamEffect::Purged { filter, matching_first, last, .. } => {
                     let consumers = entry.consumers.values().copied().collect();
-                    // Nothing left of it: what comes next is behind the last message.
+                    // No matching message is left, so the next one follows the stream's last.
                     let first = if matching_first.is_zero() { last.next() } else { matching_first };
                     let what = What::Purged { filter, first };
                     entry.news = Some(Box::new(News { what, consumers }));
@@ -213,7 +213,7 @@ impl JetStream {
         let lags = entry.is_cut_short || entry.stream.has_more();
         for removal in entry.stream.take_removals() {
             let account = &entry.account;
-            // Nobody waits for it.
+            // No answer waits for this task.
             self.last_id += 1;
             let task = Task::new(move || drop(removal.run()));
             self.tasks.push(account, Owner::LongWork(self.last_id), task);
@@ -223,7 +223,7 @@ impl JetStream {
         if must_commit {
             self.mark_dirty(id);
         }
-        // Each is asked once.
+        // Pump each consumer once.
         touched.sort_unstable();
         touched.dedup();
         for consumer in touched {
@@ -246,8 +246,8 @@ impl JetStream {
         }
     }
 
-    /// A store cannot go on (spec 06 §12.1). Others may, and what is deleted makes room: only where
-    /// nothing may be written at all, everything ends.
+    /// Handles a failed store (spec 06 §12.1). Other stores keep running, and deletions free space. JetStream stops
+    /// entirely only if it may not write at all.
     fn store_failed(
         &mut self,
         stream: &str,
@@ -266,7 +266,7 @@ impl JetStream {
         }
     }
 
-    /// Runs `f` on a consumer with its turn, then carries out what it asks for.
+    /// Runs `f` on a consumer with its turn, then carries out the consumer's effects.
     pub(super) fn with_consumer<R>(
         &mut self,
         id: u64,
@@ -287,7 +287,7 @@ impl JetStream {
         Some(result)
     }
 
-    /// Carries out what a consumer asks for, until it asks for nothing more.
+    /// Carries out a consumer's pending effects.
     pub(super) fn pump_consumer(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let mut acked: Vec<(StreamSequence, StreamSequence)> = Vec::new();
         let mut review = None;
@@ -319,7 +319,7 @@ impl JetStream {
                 ConsumerEffect::Send { subject, reply, header } => {
                     let (reply, header) = (&reply[..], &header[..]);
                     let message = Outgoing { reply, header, ..Outgoing::plain(&subject, b"") };
-                    // Who has left needs no status.
+                    // Ignore the result: a client that has left needs no status.
                     out.send(account, from, message);
                 }
                 // Not from the stream's client, which does not get its own messages: the consumer's
@@ -350,7 +350,7 @@ impl JetStream {
                         out.send(account, ClientId::API, message);
                     }
                 }
-                // It was taken out already.
+                // `next_effect` has already taken the proposals.
                 ConsumerEffect::Propose(_) => {}
                 ConsumerEffect::Acked { first, last } => acked.push((first, last)),
                 ConsumerEffect::InterestChanged { from } => review = Some(from),
@@ -391,8 +391,7 @@ impl JetStream {
         }
     }
 
-    /// Delivers what consumers have to deliver, a bounded part of it. To be called while
-    /// [`JetStream::has_work`].
+    /// Does a bounded amount of pending delivery work. To be called while [`JetStream::has_work`].
     pub fn work(&mut self, now: Timestamp, out: &mut dyn Outside) {
         for _ in 0..self.ready.len() {
             let Some(id) = self.ready.pop_front() else { return };
@@ -441,12 +440,12 @@ impl JetStream {
         }
     }
 
-    /// Does what has fallen due, a bounded part of it: what is left is still due afterwards.
+    /// Runs a bounded number of due timers; the rest stay due.
     pub fn tick(&mut self, now: Timestamp, out: &mut dyn Outside) {
         self.sync_late(now);
         self.send_delayed(now, out);
         self.tell_drops(now, out);
-        // What an asset arms anew while it is looked at comes later, so that this ends.
+        // Collect first, so that deadlines armed during this call wait for the next one and the loop ends.
         let mut due = Vec::new();
         while due.len() < MAX_DUE
             && let Some(asset) = self.schedule.take_due(now)
@@ -473,7 +472,7 @@ impl JetStream {
         }
     }
 
-    /// Does what has fallen due for a consumer.
+    /// Runs a consumer's due timers.
     pub(super) fn tick_consumer(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         self.with_consumer(id, now, out, |entry, turn| entry.consumer.tick(turn));
         self.write_consumer(id, now);

@@ -1,4 +1,4 @@
-//! Bringing back what is stored (spec 06 §4.4).
+//! Recovery of stored streams and consumers (spec 06 §4.4).
 
 use super::files::{FoundStream, Opened, repaired};
 use super::offline::{OfflineStream, StoredConsumer};
@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 
 /// Streams whose files are opened together, before the engine takes them over.
 const OPENED_TOGETHER: usize = 256;
-/// How many streams the log hears of progress after.
+/// Progress is logged after this many streams.
 const PROGRESS: usize = 1_000;
 
 impl JetStream {
-    /// Brings back this shard's streams of an account, each with its consumers.
+    /// Recovers this shard's streams of an account, each with its consumers.
     pub(super) fn recover_account(&mut self, account: &str, now: Timestamp, out: &mut dyn Outside) {
         let dir = layout::streams(&self.settings.store_dir, account);
         let Ok(entries) = self.disk.list(&dir) else { return };
@@ -96,7 +96,7 @@ impl JetStream {
             .map_err(|error| format!("  Error recreating stream {label}: {error}"))?;
         let messages = store.fast_state().messages;
         let id = self.add_stream(account, config, meta.created.to_timestamp(), store, now, out);
-        // Nobody else is served yet.
+        // No client is served yet, so subscribe to everything at once.
         while !self.change_subjects(id, out) {}
         if !consumers.is_empty() {
             let count = consumers.len();
@@ -136,7 +136,7 @@ impl JetStream {
         }
     }
 
-    /// Has a stream start its work once its consumers are back.
+    /// Starts a stream once its consumers are recovered.
     pub(super) fn begin_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         self.remove_unneeded(id, now, out);
         if let Some(entry) = self.streams.get_mut(&id) {
@@ -146,8 +146,8 @@ impl JetStream {
         self.pump_stream(id, now, out);
     }
 
-    /// Stores the rest of a batch whose first part was stored when the server stopped. Whether
-    /// nothing that was staged is needed any more.
+    /// Stores the rest of a batch that was partly stored when the server stopped. Returns whether the staged data can
+    /// be removed.
     fn finish_batch(
         &mut self,
         id: u64,
@@ -189,7 +189,7 @@ impl JetStream {
         let restored = self.restore_consumer(stream, &name, meta.config, created, now, out);
         let Err(error) = restored else { return Ok(()) };
         let text = format!("    Error restoring consumer '{name}' state: {error}");
-        // Nobody knows what it has delivered: whoever uses it is to make it anew.
+        // Its delivery state is unknown, so remove it: its client must create it again.
         if matches!(error, StoreError::CorruptState)
             && let Some(stream) = self.streams.get(&stream)
         {

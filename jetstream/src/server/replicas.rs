@@ -15,14 +15,14 @@ use crate::types::{StreamSequence, StreamState};
 use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
 
-/// What the engine has for the cluster.
+/// The engine's pending output for the cluster layer.
 #[derive(Default)]
 pub(super) struct ForCluster {
     /// Streams and consumers with proposals.
     pub proposers: BTreeSet<u64>,
-    /// Consumers that nobody uses any more.
+    /// Inactive consumers.
     pub unused: VecDeque<u64>,
-    /// Marks of streams, and whether their files have everything up to there.
+    /// Marks of streams, and whether the stream's files are durable up to the mark.
     pub marks: VecDeque<(u64, bool)>,
     /// Streams whose committed purge has ended, and how many messages it removed.
     pub purged: VecDeque<(u64, StoreResult<u64>)>,
@@ -31,13 +31,13 @@ pub(super) struct ForCluster {
 }
 
 impl JetStream {
-    /// Whether one of the four `take_` methods below has something.
+    /// Whether there are proposers, inactive consumers, marks or finished purges to take.
     pub fn has_news_for_cluster(&self) -> bool {
         let ForCluster { proposers, unused, marks, purged, .. } = &self.for_cluster;
         !(proposers.is_empty() && unused.is_empty() && marks.is_empty() && purged.is_empty())
     }
 
-    /// The streams and consumers that have got proposals since the last call.
+    /// The streams and consumers that have new proposals since the last call.
     pub fn take_proposers(&mut self) -> BTreeSet<u64> {
         std::mem::take(&mut self.for_cluster.proposers)
     }
@@ -80,7 +80,7 @@ impl JetStream {
         }
         entry.stream.set_leads(leads, now);
         if leads {
-            // The last leader may have ended before it removed what consumers had acknowledged.
+            // The last leader may have stopped before it removed the messages that consumers had acknowledged.
             let last = entry.stream.last_sequence();
             entry.stream.request_review(StreamSequence::ZERO, last);
         } else {
@@ -102,7 +102,7 @@ impl JetStream {
         self.streams.get(&id).is_some_and(|entry| entry.stream.leads())
     }
 
-    /// How much may wait for the leader of a stream: what the operator has set, else the default.
+    /// The queue limits of a stream's leader: the operator's settings, or else the defaults.
     pub(super) fn queue_limits(&self) -> QueueLimits {
         let (usual, settings) = (QueueLimits::default(), &self.settings);
         let or = |set: u64, usual: u64| if set == 0 { usual } else { set };
@@ -115,7 +115,7 @@ impl JetStream {
     /// Makes an unreplicated stream a replica that does not lead yet. Does nothing to a replica.
     ///
     /// # Errors
-    /// Those of syncing its store.
+    /// When syncing its store fails.
     pub fn replicate_stream(
         &mut self,
         id: u64,
@@ -147,7 +147,7 @@ impl JetStream {
         }
     }
 
-    /// Notes what the cluster knows about a replica: its consumers and direct gets stop or go on.
+    /// Sets a replica's standing, which pauses or resumes its consumers and direct gets.
     pub fn set_standing(&mut self, id: u64, standing: Standing, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let before = entry.stream.standing();
@@ -175,7 +175,7 @@ impl JetStream {
         !self.streams.get(&id).is_some_and(is_busy)
     }
 
-    /// Carries out what follows from the entries applied to a stream: acknowledgements, deliveries, proposals.
+    /// Carries out the effects of the entries applied to a stream: acknowledgements, deliveries, proposals.
     pub fn end_applying(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id).filter(|entry| !entry.is_lent()) else {
             return;
@@ -217,7 +217,7 @@ impl JetStream {
     /// Whether clients may purge a stream, or delete one of its messages.
     ///
     /// # Errors
-    /// What the stream's configuration has against it.
+    /// When the stream's configuration forbids it.
     pub fn check_removal(&self, id: u64, purge: Option<&PurgeRequest>) -> Result<(), ApiError> {
         let entry = self.streams.get(&id).ok_or(ErrorKind::StreamNotFound)?;
         match purge {
@@ -266,7 +266,7 @@ impl JetStream {
     /// log once [`JetStream::take_reached`] reports `mark`.
     ///
     /// # Errors
-    /// Those of its store.
+    /// When its store fails.
     pub fn mark_stream(
         &mut self,
         id: u64,
@@ -281,7 +281,7 @@ impl JetStream {
         Ok(state)
     }
 
-    /// Does a part of the review of an interest or work-queue stream. Whether the next part can follow at once.
+    /// Runs one step of an interest or work-queue stream's review. Returns whether the next step can follow at once.
     pub fn review_part(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) -> bool {
         if !self.can_apply(id) {
             return false;
@@ -304,7 +304,7 @@ impl JetStream {
         goes_on
     }
 
-    /// What a stream holds.
+    /// A stream's state.
     pub fn state_of_stream(&self, id: u64) -> Option<StreamState> {
         self.streams.get(&id).map(|entry| entry.stream.state())
     }

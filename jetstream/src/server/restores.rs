@@ -1,11 +1,11 @@
-//! Restores: what a client sends on its way into a stream (spec 07c §C6, spec 10b §4.4).
+//! Restores: turning a client's archive into a stream (spec 07c §C6, spec 10b §4.4).
 //!
-//! The stream is made of it as it arrives, beside the account's streams. Complete, it is moved to
-//! its place and taken in like a stream that is found at start; anything else removes it again. The client
-//! is told what went wrong when it has sent everything.
+//! The stream is built as the archive arrives, in a directory beside the account's streams. Once complete, it is moved
+//! into place and added like a stream recovered at start-up; on any failure it is removed. The client gets the error
+//! after it has sent everything.
 //!
-//! All that takes time by what the archive holds is done by tasks ([`Unpacker`]): the engine only looks at
-//! what came of one, and starts the next.
+//! Tasks do all work whose cost depends on the archive ([`Unpacker`]): the engine only handles a task's result, and
+//! starts the next.
 
 use super::advisory::TransferEvent;
 use super::api::{Outcome, Request};
@@ -43,27 +43,27 @@ const CHUNK_WAIT: Duration = Duration::from_secs(5);
 /// Bytes of chunks that may wait to be unpacked. Clients wait for each one to be acknowledged, or for
 /// a few together.
 const MOST_WAITING: usize = 32 << 20;
-/// Stands for a chunk that is not looked at any more.
+/// The placeholder for a chunk that is discarded after a failure.
 const PASSED_OVER: &[u8] = b"-";
 
 /// An archive being unpacked.
 pub(super) struct Restoring {
     account: String,
-    /// What the stream is to be like.
+    /// The stream's configuration.
     config: StreamConfig,
-    /// When it counts as created, if not as the archive says.
+    /// The creation time, if it overrides the archive's.
     created: Option<DateTime>,
     /// Where the archive is unpacked.
     dir: PathBuf,
-    /// What does the work, unless a task has it.
+    /// The unpacker, unless a task has it.
     unpacker: Option<Unpacker>,
     task: Option<Arc<Task>>,
     /// Chunks with their reply subjects; the first one is being unpacked. An empty one is the end.
     chunks: VecDeque<(Bytes, Bytes)>,
     waiting_bytes: usize,
-    /// Why there will be no stream. The client is told when it has sent everything.
+    /// Why the restore has failed. The client gets the error after it has sent everything.
     failed: Option<ApiError>,
-    /// The archive is being made a stream, whose name is taken.
+    /// The stream is being moved into place, and its name is reserved.
     is_placed: bool,
     received_bytes: u64,
     deadline: Timestamp,
@@ -72,7 +72,7 @@ pub(super) struct Restoring {
 }
 
 impl Restoring {
-    /// The wall clock was set.
+    /// Follows a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift([&mut self.deadline, &mut self.started]);
     }
@@ -82,13 +82,13 @@ impl Restoring {
     }
 }
 
-/// What came of a task.
+/// The result of a restore task.
 enum Step {
-    /// A part was unpacked; whether there is more of what has arrived.
+    /// A part was unpacked; `true` if more received data remains.
     Unpacked(Box<Unpacker>, Result<bool, ApiError>),
-    /// All of it was.
+    /// The whole archive was unpacked.
     Complete(Result<Box<Complete>, ApiError>),
-    /// It is in its place, and open.
+    /// The stream is in place and open.
     Placed(Result<Box<Placed>, ApiError>),
 }
 
@@ -130,8 +130,8 @@ impl JetStream {
         Ok(self.start_restore(account, config, None, request.requester.info(), now, out).1)
     }
 
-    /// Starts to take the archive of a stream that is decided on. In a cluster the stream gets the time `created` of
-    /// its assignment. Returns the id of the restore, and the answer for the client.
+    /// Starts receiving the archive of a validated stream. In a cluster, `created` is the time of the stream's
+    /// assignment. Returns the id of the restore, and the answer for the client.
     pub fn start_restore(
         &mut self,
         account: &str,
@@ -178,7 +178,7 @@ impl JetStream {
         self.restores.contains_key(&id)
     }
 
-    /// How a stream is to be made.
+    /// The plan for building a restored stream.
     fn plan(&self, account: &str, config: &StreamConfig, dir: &Path) -> Plan {
         let usage = self.accounts.get(account).map(|state| state.usage.clone()).unwrap_or_default();
         let room_for_files = self.room_for_archive(account, config);
@@ -191,14 +191,14 @@ impl JetStream {
             config: config.clone(),
             dir: dir.to_owned(),
             consumer_limits: self.consumer_limits(account, config.num_replicas),
-            // What the stream reserves is there for it.
+            // The stream may also use its own reservation.
             room: room_for_files.saturating_add(u64::try_from(config.max_bytes).unwrap_or(0)),
             room_for_files,
             claim: Claim::new(self.usage.clone(), &usage, config),
         }
     }
 
-    /// A chunk arrived, or the end.
+    /// Handles a chunk; an empty one ends the archive.
     pub(super) fn restore_chunk(
         &mut self,
         id: u64,
@@ -213,7 +213,7 @@ impl JetStream {
             let label = restoring.label();
             let text = format!("restore for stream {label} requires reply subject for each chunk");
             out.log(Level::Warn, &text);
-            // It ends here, and nobody can be told.
+            // The restore ends here, and there is no reply subject for the error.
             restoring.chunks.push_back((Bytes::new(), Bytes::new()));
             return self.fail_restore(id, failed(text), now, out);
         }
@@ -229,7 +229,7 @@ impl JetStream {
         self.go_on_restoring(id, now, out);
     }
 
-    /// There will be no stream. What was unpacked is removed, when no task is at work for it any more.
+    /// Fails a restore. The unpacked files are removed once no task is running for it.
     fn fail_restore(&mut self, id: u64, error: ApiError, now: Timestamp, out: &mut dyn Outside) {
         let Some(restoring) = self.restores.get_mut(&id) else { return };
         restoring.failed.get_or_insert(error);
@@ -246,7 +246,7 @@ impl JetStream {
         self.go_on_restoring(id, now, out);
     }
 
-    /// Has the first chunk that waits unpacked, unless a task is at work.
+    /// Starts a task that unpacks the first waiting chunk, unless one is running.
     fn go_on_restoring(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(restoring) = self.restores.get_mut(&id) else { return };
         if restoring.task.is_some() {
@@ -283,7 +283,7 @@ impl JetStream {
         self.tasks.push(&restoring.account, Owner::Restore(id), task);
     }
 
-    /// A task of a restore was run.
+    /// Handles a finished restore task.
     pub(super) fn end_restore_task(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         self.tasks.ended();
         let Some(restoring) = self.restores.get_mut(&id) else { return };
@@ -291,7 +291,7 @@ impl JetStream {
         restoring.deadline = now.saturating_add(CHUNK_WAIT);
         if let Some(error) = restoring.failed.clone() {
             if let Step::Placed(Ok(mut placed)) = step {
-                // The first error is the one to tell.
+                // Report only the first error.
                 let _ = placed.store.delete();
             }
             return self.fail_restore(id, error, now, out);
@@ -332,11 +332,11 @@ impl JetStream {
         self.fail_restore(id, error, now, out);
     }
 
-    /// The wait for a chunk may be over.
+    /// Ends a restore whose client has stopped sending chunks.
     pub(super) fn tick_restore(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(restoring) = self.restores.get(&id) else { return };
         if restoring.deadline > now || !restoring.chunks.is_empty() {
-            // While there is something to unpack, it is not the client that is waited for.
+            // While chunks wait to be unpacked, the delay is not the client's.
             let deadline = restoring.deadline.max(now.saturating_add(CHUNK_WAIT));
             return self.schedule.arm(Asset::Restore(id), Some(deadline));
         }
@@ -345,7 +345,7 @@ impl JetStream {
         self.forget_restore(id, out);
     }
 
-    /// The stream is complete: it is moved to its place and opened there.
+    /// Starts a task that moves a complete stream into place and opens it.
     fn place_restored(
         &mut self,
         id: u64,
@@ -355,7 +355,7 @@ impl JetStream {
         let Some(restoring) = self.restores.get(&id) else {
             return Err(ErrorKind::StreamNotFound.into());
         };
-        // What was true when it began may not be so any more.
+        // The checks made at the start of the restore may no longer hold.
         let config = self.check_restored(
             &self.control.assignments(),
             &restoring.account,
@@ -371,7 +371,7 @@ impl JetStream {
         Ok(())
     }
 
-    /// Whether there may be such a stream now; its configuration.
+    /// Checks that the stream may be created now, and returns its configuration.
     fn check_restored(
         &self,
         assignments: &Assignments,
@@ -388,14 +388,14 @@ impl JetStream {
         Ok(config)
     }
 
-    /// Whether an archive is being made a stream of that name.
+    /// Whether a restored stream of that name is being moved into place.
     pub(super) fn is_being_placed(&self, account: &str, name: &str) -> bool {
         self.restores.values().any(|restoring| {
             restoring.is_placed && restoring.account == account && restoring.config.name == name
         })
     }
 
-    /// Takes in what was opened as a stream with its consumers.
+    /// Adds a placed stream and its consumers to the engine.
     fn take_in(
         &mut self,
         restore: u64,
@@ -410,14 +410,14 @@ impl JetStream {
         restoring.is_placed = false;
         let (account, config) = (restoring.account.clone(), restoring.config.clone());
         let (account, has_other_time) = (account.as_str(), restoring.created.is_some());
-        // Other streams may have come meanwhile.
+        // Other streams may have been created meanwhile.
         let assigned = {
             let mut assignments = self.control.assignments();
             let checked = self.check_restored(&assignments, account, &config);
             checked.map(|_| assignments.assign(account, &config))
         };
         if let Err(error) = assigned {
-            // The first error is the one to tell.
+            // Report only the first error.
             let _ = store.delete();
             return Err(error);
         }
@@ -452,7 +452,7 @@ impl JetStream {
             _ => Ok(()),
         });
         if let Err(error) = updated {
-            // The first error is the one to tell.
+            // Report only the first error.
             let _ = self.delete_stream(id, now, out);
             return Err(error);
         }
@@ -460,7 +460,7 @@ impl JetStream {
         Ok(id)
     }
 
-    /// Ends a restore: who listens is told, and the client, if it can be.
+    /// Ends a restore: publishes the advisory, and answers the client if there is a reply subject.
     fn end_restore(
         &mut self,
         id: u64,
@@ -497,7 +497,7 @@ impl JetStream {
         }
     }
 
-    /// Takes nothing more for a restore, and removes what was unpacked and not moved.
+    /// Unsubscribes a restore, and removes its unpacked files unless they were moved into place.
     fn forget_restore(&mut self, id: u64, out: &mut dyn Outside) -> Option<Restoring> {
         let restoring = self.restores.remove(&id)?;
         self.schedule.forget(Asset::Restore(id));
@@ -506,7 +506,7 @@ impl JetStream {
         Some(restoring)
     }
 
-    /// Removes what interrupted restores of an account left.
+    /// Removes the leftovers of an account's interrupted restores.
     pub(super) fn remove_unpacked(&self, account: &str, out: &mut dyn Outside) {
         self.remove_unpacked_dir(&layout::snapshots(&self.settings.store_dir, account), out);
     }

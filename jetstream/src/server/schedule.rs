@@ -1,13 +1,13 @@
-//! When streams and consumers are to be looked at.
+//! The deadlines of streams and consumers.
 //!
-//! A deadline that moves back leaves its old entry where it is: whoever is woken too early is asked
-//! again. One that moves forward gets a new entry.
+//! A deadline that moves later keeps its old entry: the asset wakes too early, and arms again. A deadline that moves
+//! earlier gets a new entry.
 
 use crate::clock::ClockStep;
 use crate::time::Timestamp;
 use std::collections::{BTreeSet, HashMap};
 
-/// Something that is to be looked at.
+/// The owner of a deadline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) enum Asset {
     Stream(u64),
@@ -29,7 +29,7 @@ impl Schedule {
         self.entries.first().map(|(at, _)| *at)
     }
 
-    /// The asset is to be looked at then, if ever.
+    /// Arms an asset's deadline, if it has one.
     pub fn arm(&mut self, asset: Asset, deadline: Option<Timestamp>) {
         let Some(deadline) = deadline else { return };
         match self.armed.get_mut(&asset) {
@@ -56,13 +56,13 @@ impl Schedule {
         Some(asset)
     }
 
-    /// The wall clock was set: what may be due sooner is looked at sooner.
+    /// Follows a step of the wall clock: deadlines that may now be due sooner move earlier.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         step.hasten(self.armed.values_mut());
         self.entries = self.armed.iter().map(|(asset, at)| (*at, *asset)).collect();
     }
 
-    /// The asset is gone.
+    /// Drops the deadline of a removed asset.
     pub fn forget(&mut self, asset: Asset) {
         if let Some(at) = self.armed.remove(&asset) {
             self.entries.remove(&(at, asset));

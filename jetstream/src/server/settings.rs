@@ -13,7 +13,7 @@ pub enum Commit {
     /// Once it survives a power loss.
     #[default]
     Durable,
-    /// Once the operating system has it. What was stored is made durable after this time.
+    /// Once the operating system has it. Stored data is synced after this interval.
     Lazy(Duration),
 }
 
@@ -58,8 +58,8 @@ pub struct Settings {
     pub server_id: String,
     /// The cluster's name, or empty.
     pub cluster: String,
-    /// The system account, if this server is in a cluster with others that have JetStream. Requests to the API
-    /// come and are answered there, and what accounts have is brought back when the cluster has said so.
+    /// The system account, if this server is in a JetStream cluster. API requests arrive and are answered in that
+    /// account, and stored streams are recovered only when the cluster says so.
     pub clustered: Option<Arc<str>>,
     /// The largest payload a client may publish.
     pub max_payload: u64,
@@ -71,7 +71,7 @@ pub struct Settings {
     pub max_ack_pending: i64,
     /// Messages of one pull request; 0 or less for any.
     pub max_request_batch: i64,
-    /// Consumers of a stream for which neither it nor its account sets a limit; none if not above zero.
+    /// The consumer limit of a stream for which neither it nor its account sets one; no limit if zero or less.
     pub default_max_consumers: i64,
     /// Messages of one stream that may wait to be taken in; 0 for any number.
     pub max_buffered_messages: u64,
@@ -79,7 +79,7 @@ pub struct Settings {
     pub max_buffered_bytes: u64,
     /// Requests that change something and may wait to be served; 0 for any number.
     pub request_queue_limit: u64,
-    /// The same for those that only ask.
+    /// The same for info and list requests.
     pub info_queue_limit: u64,
     /// Bounds on batches.
     pub batches: BatchLimits,
@@ -87,14 +87,14 @@ pub struct Settings {
     pub tar_backups: bool,
     /// The form of acknowledgement subjects.
     pub ack_format: AckFormat,
-    /// `js_snapshot_sources`: snapshots of replicated streams say how far each source has come. Servers before
-    /// 2.15 refuse such a snapshot.
+    /// `js_snapshot_sources`: snapshots of replicated streams include each source's position. Servers before 2.15
+    /// refuse such a snapshot.
     pub snapshot_sources: bool,
 }
 
 impl Settings {
-    /// A server of its own that keeps everything in that directory, may hold so many bytes in memory and in
-    /// files, and has no other limits than the protocol's.
+    /// A standalone server that stores everything in `store_dir`, with these byte limits for memory and files, and no
+    /// other limits than the protocol's.
     pub fn new(store_dir: impl Into<PathBuf>, max_memory: i64, max_store: i64) -> Settings {
         Settings {
             store_dir: store_dir.into(),
@@ -125,7 +125,7 @@ impl Settings {
         }
     }
 
-    /// Where requests of an account are answered.
+    /// The account in which an account's requests are answered.
     pub(super) fn answers_in<'a>(&'a self, account: &'a str) -> &'a str {
         self.clustered.as_deref().unwrap_or(account)
     }

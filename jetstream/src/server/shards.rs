@@ -4,9 +4,9 @@
 //! with its consumers, and the driver hands every request about a stream to that shard ([`shard_of_request`]).
 //! So a client's publishes and requests for one stream keep their order.
 //!
-//! A shard never touches another one. For an answer that needs all of them it sends each a [`ShardMessage`]
-//! and goes on; the answers come back the same way ([`JetStream::gather`]). The driver must deliver the messages
-//! from one shard to another in order.
+//! A shard never touches another one. For an answer that needs all shards, it sends each a [`ShardMessage`] and
+//! continues; their parts come back the same way ([`JetStream::gather`]). The driver must deliver the messages from one
+//! shard to another in order.
 
 use super::{JetStream, Outside};
 use crate::api::subjects::Call;
@@ -22,7 +22,7 @@ const MAX_ACTIVE: usize = 16;
 /// Bytes of requests that may wait for a gathering on one shard; further ones are dropped.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 
-/// The place of an engine among those of its server.
+/// The position of a shard among those of its server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Shard {
     /// Its number, from 0.
@@ -32,7 +32,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// The engine of a server that has no other.
+    /// The only shard of a server.
     pub const ONLY: Shard = Shard { index: 0, count: 1 };
 
     /// Whether the stream of that name belongs to this shard.
@@ -61,8 +61,8 @@ pub fn shard_of_stream(account: &str, stream: &str, count: usize) -> usize {
     usize::try_from(mixed % count as u64).unwrap_or(0)
 }
 
-/// Which of `count` shards answers a request to the API: that of the stream which the subject names, else one
-/// that the account decides.
+/// Which of `count` shards answers an API request: the shard of the stream that the subject names, or else one chosen
+/// by the account.
 pub fn shard_of_request(account: &str, subject: &[u8], count: usize) -> usize {
     shard_of_stream(account, stream_of_request(subject).unwrap_or_default(), count)
 }
@@ -86,7 +86,7 @@ type Part = Box<dyn Any + Send>;
 type Query = Arc<dyn Fn(&mut JetStream, Timestamp, &mut dyn Outside) -> Part + Send + Sync>;
 type Completion = Box<dyn FnOnce(&mut JetStream, Vec<Part>, Timestamp, &mut dyn Outside) + Send>;
 
-/// What one shard tells another. The driver gives it to [`JetStream::shard_message`] of the receiver.
+/// A message from one shard to another. The driver gives it to [`JetStream::shard_message`] of the receiver.
 pub struct ShardMessage(Content);
 
 enum Content {
@@ -114,7 +114,7 @@ struct Gathering {
     bytes: usize,
 }
 
-/// What a shard has under way with the others.
+/// A shard's exchanges in progress with the other shards.
 #[derive(Default)]
 pub(super) struct Exchange {
     /// Messages that the driver has not taken yet, with the numbers of their receivers.
@@ -135,7 +135,7 @@ impl Exchange {
 }
 
 impl JetStream {
-    /// The place of this engine among those of its server.
+    /// The position of this shard among those of its server.
     pub fn shard(&self) -> Shard {
         self.shard
     }

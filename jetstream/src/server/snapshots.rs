@@ -1,12 +1,11 @@
-//! Snapshots on their way to a client (spec 07c §C5, spec 10b §4).
+//! Sending snapshots to clients (spec 07c §C5, spec 10b §4).
 //!
-//! A snapshot has what the stream held when it was asked for. Messages that are removed while it is sent are
-//! kept until it is over: as much of them as their account may store.
+//! A snapshot contains what the stream held when it was requested. Messages that are removed while it is sent are kept
+//! until it ends, up to their account's storage limit.
 //!
-//! The archive is read while it is sent: a chunk a slot, as many slots as chunks fit the window,
-//! and a slot comes back with every acknowledgement. Reading takes its time, for whole blocks are
-//! read and compressed: a [`Job`](super::Job) does it, a bounded part at a time, while others are
-//! served.
+//! The archive is read while it is sent. Each chunk takes a slot, there are as many slots as chunks fit the window, and
+//! each acknowledgement frees a slot. Reading is slow, because whole blocks are read and compressed, so a
+//! [`Job`](super::Job) reads a bounded part at a time while the engine serves other clients.
 
 use super::advisory::TransferEvent;
 use super::api::{Outcome, Request};
@@ -44,16 +43,16 @@ const MAX_CHUNK_BYTES: i64 = 1 << 20;
 const DEFAULT_WINDOW_BYTES: i64 = 8 << 20;
 const MAX_WINDOW_BYTES: i64 = 32 << 20;
 const MIN_BYTES: i64 = 1 << 10;
-/// Snapshots of one account at the same time: each remembers what there was to be read.
+/// The most concurrent snapshots of one account: each keeps a record of the messages it must read.
 const MOST_OF_ACCOUNT: usize = 16;
 /// How long the receiver may take to subscribe.
 const INTEREST_WAIT: Duration = Duration::from_secs(2);
-/// How long it may leave all slots taken.
+/// How long the receiver may leave all slots taken.
 const ACK_WAIT: Duration = Duration::from_secs(5);
 /// Bytes read by one job, and sent after it.
 const TURN_BYTES: usize = 1 << 20;
 
-/// A snapshot's part of what its account may have under way on all shards. Dropped, it counts no more.
+/// A snapshot's share of its account's snapshot limits across all shards. Dropping it releases the share.
 struct Allowance {
     counters: Arc<AccountCounters>,
     kept_bytes: i64,
@@ -67,7 +66,7 @@ impl Allowance {
         Some(Allowance { counters: counters.clone(), kept_bytes: 0 })
     }
 
-    /// The snapshot keeps so many bytes of removed messages.
+    /// Sets the bytes of removed messages that the snapshot keeps.
     fn keep(&mut self, bytes: i64) {
         let more = bytes - std::mem::replace(&mut self.kept_bytes, bytes);
         if more != 0 {
@@ -104,7 +103,7 @@ enum End<'a> {
 }
 
 impl<'a> End<'a> {
-    /// What advisories say of it.
+    /// The error text for advisories.
     fn error(self) -> Option<&'a str> {
         match self {
             End::Complete => None,
@@ -114,7 +113,7 @@ impl<'a> End<'a> {
         }
     }
 
-    /// The header of the message that tells the receiver.
+    /// The header of the final message to the receiver.
     fn header(self) -> String {
         match self {
             End::Complete => "NATS/1.0 204\r\n\r\n".to_owned(),
@@ -132,13 +131,13 @@ pub(super) struct Snapshot {
     stream: u64,
     /// Where removed messages are kept; `None` if they are not.
     dir: Option<PathBuf>,
-    /// What the stream had removed when it began.
+    /// The stream's count of removed bytes when the snapshot began.
     removed_before: u64,
     allowance: Allowance,
     account: String,
     name: String,
     archive: Arc<Archive>,
-    /// A job reads from it.
+    /// A job is reading the archive.
     reading: bool,
     state: StreamState,
     /// Bytes that the stream held.
@@ -159,7 +158,7 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// The wall clock was set.
+    /// Follows a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift([&mut self.started].into_iter().chain(&mut self.deadline));
     }
@@ -175,19 +174,18 @@ fn sizes(request: &SnapshotRequest) -> (usize, usize) {
     (usize::try_from(chunk).unwrap_or(1), usize::try_from(window / chunk).unwrap_or(1))
 }
 
-/// An archive that is read by jobs. The engine looks at it between two of them, so nobody waits for
-/// its lock.
+/// An archive that jobs read. The engine locks it only between two jobs, so the lock is never contended.
 pub(super) struct Archive {
     chunk_bytes: usize,
     parts: Mutex<Parts>,
 }
 
-/// What is still to come of an archive, and what was read.
+/// The unread rest of an archive, and the chunks read from it.
 struct Parts {
     rest: Box<dyn Read + Send>,
     /// Chunks to be read by the next job.
     wanted: usize,
-    /// Those that were read; only the last of the archive is shorter than others.
+    /// The chunks read; only the archive's last chunk is shorter than the others.
     chunks: Vec<Vec<u8>>,
     error: Option<io::Error>,
 }
@@ -223,8 +221,8 @@ impl Archive {
     }
 }
 
-/// What a tar backup holds of a consumer; `None` for one in memory. A replica has its state in its RAFT log, and
-/// no files to take it from.
+/// A consumer's entry in a tar backup; `None` for a consumer in memory. A replica has its state in its RAFT log, and no
+/// files to take it from.
 fn tar_entry(consumer: &Consumer, now: Timestamp) -> Option<store::ConsumerSnapshot> {
     let (name, config) = (consumer.name(), consumer.config());
     match consumer.encoded_agreement(now) {
@@ -280,7 +278,7 @@ impl JetStream {
             (Some(dir), taken)
         };
         out.log(Level::Info, &format!("Starting snapshot for stream {label}"));
-        // The check may have come upon damaged messages, which the stream has to account for.
+        // The check may have found damaged messages, which the stream has to account for.
         self.mark_dirty(stream);
         self.pump_stream(stream, now, out);
         if let (Err(_), Some(dir)) = (&taken, &dir) {
@@ -350,7 +348,7 @@ impl JetStream {
         self.on_store(request, stream, move |store| store.snapshot(wanted))
     }
 
-    /// Takes a backup of a stream as it is now, and tells where messages are kept for it.
+    /// Takes a backup of a stream as it is now. Also returns the directory in which removed messages are kept.
     fn take_backup(
         &mut self,
         request: &Request<'_>,
@@ -388,14 +386,14 @@ impl JetStream {
         Ok((dir, taken))
     }
 
-    /// The consumers of a stream but for those of mirrors and sources, which ask again.
+    /// A stream's consumers, except those of mirrors and sources, which recreate theirs.
     fn stored_consumers(&self, stream: u64) -> impl Iterator<Item = &Consumer> {
         let ids = self.streams.get(&stream).into_iter().flat_map(|entry| entry.consumers.values());
         let consumers = ids.filter_map(|id| Some(&self.consumers.get(id)?.consumer));
         consumers.filter(|consumer| !consumer.config().direct)
     }
 
-    /// A turn of a snapshot.
+    /// Runs one turn of a snapshot.
     pub(super) fn send_snapshot(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         snapshot.queued = false;
@@ -414,8 +412,8 @@ impl JetStream {
         let event = TransferEvent::SnapshotCreate(&state);
         self.advise_transfer(&account, &name, event, &client, now, out);
         let to = Delivery { subject: &subject, queue: None };
-        // A subscription of that very subject is waited for: clients that have one for all answers
-        // of theirs make another one when the answer to their request is there.
+        // Wait for a subscription to exactly this subject: clients with a wildcard subscription for all their replies
+        // add a literal one after the response to their request arrives.
         if out.watch(&account, Some(to), id) {
             self.start_sending(id, now);
         } else if let Some(snapshot) = self.snapshots.get_mut(&id) {
@@ -445,7 +443,7 @@ impl JetStream {
         }
     }
 
-    /// Has chunks read for the free slots.
+    /// Queues a job that reads chunks for the free slots.
     fn read_chunks(&mut self, id: u64) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         snapshot.reading = true;
@@ -491,7 +489,7 @@ impl JetStream {
         self.queue_snapshot(id);
     }
 
-    /// A chunk was acknowledged.
+    /// Frees a slot after a chunk was acknowledged.
     pub(super) fn snapshot_acked(&mut self, id: u64) {
         if let Some(snapshot) = self.snapshots.get_mut(&id) {
             snapshot.free_slots = snapshot.free_slots.saturating_add(1);
@@ -499,7 +497,7 @@ impl JetStream {
         }
     }
 
-    /// The receiver came or went.
+    /// Handles a change of interest in the deliver subject.
     pub(super) fn snapshot_interest(
         &mut self,
         id: u64,
@@ -520,7 +518,7 @@ impl JetStream {
         }
     }
 
-    /// A wait of a snapshot may be over.
+    /// Handles a snapshot's deadline.
     pub(super) fn tick_snapshot(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         if snapshot.deadline.is_none_or(|deadline| deadline > now) {
@@ -532,7 +530,7 @@ impl JetStream {
             Phase::Sending if snapshot.free_slots == 0 => {
                 self.end_snapshot(id, End::NoFlowResponse, now, out);
             }
-            // It is this server that has not come to it.
+            // Slots are free, so the delay is this server's.
             Phase::Sending => {
                 snapshot.deadline = Some(now.saturating_add(ACK_WAIT));
                 self.schedule.arm(Asset::Snapshot(id), snapshot.deadline);
@@ -540,7 +538,7 @@ impl JetStream {
         }
     }
 
-    /// The stream is gone, and the rest of the archive with it.
+    /// Aborts the snapshots of a removed stream.
     pub(super) fn abort_snapshots_of(
         &mut self,
         stream: u64,
@@ -553,9 +551,8 @@ impl JetStream {
         }
     }
 
-    /// Whether snapshots of an account keep no more of what was removed than it may store: a client that
-    /// takes its time must not fill the disk. If they keep more, the one of this shard that keeps the most
-    /// ends.
+    /// Limits the removed messages that an account's snapshots keep to its storage limit: a slow client must not fill
+    /// the disk. Over the limit, ends the snapshot on this shard that keeps the most.
     pub(super) fn bound_kept_messages(
         &mut self,
         stream: u64,
@@ -575,7 +572,7 @@ impl JetStream {
         let kept = of_account.filter_map(|(id, snapshot)| {
             snapshot.dir.as_ref()?;
             let removed = self.streams.get(&snapshot.stream)?.stream.removed_bytes();
-            // It has no more than the stream had.
+            // A snapshot keeps at most what the stream held.
             let kept = removed.saturating_sub(snapshot.removed_before).min(snapshot.bytes);
             snapshot.allowance.keep(i64::try_from(kept).unwrap_or(i64::MAX));
             (kept > 0).then_some((kept, *id))
@@ -588,7 +585,7 @@ impl JetStream {
         }
     }
 
-    /// Removes what was kept for a snapshot.
+    /// Deletes the removed messages that were kept for a snapshot.
     fn stop_keeping(&mut self, account: &str, dir: PathBuf) {
         if self.disk.exists(&dir) {
             let mut removal = DiskJob::default();
@@ -597,7 +594,7 @@ impl JetStream {
         }
     }
 
-    /// Ends a snapshot with an empty message that tells how.
+    /// Ends a snapshot with an empty message that carries the status.
     fn end_snapshot(&mut self, id: u64, end: End<'_>, now: Timestamp, out: &mut dyn Outside) {
         let Some(snapshot) = self.snapshots.remove(&id) else { return };
         self.schedule.forget(Asset::Snapshot(id));

@@ -1,4 +1,4 @@
-//! What is in the store directory, whether it runs or not. A server of a cluster compares it with its assignments.
+//! The assets in the store directory, whether they run or not. A clustered server compares them with its assignments.
 
 use super::{JetStream, Level, Outside, layout};
 use crate::config::{ConsumerMeta, StreamMeta};

@@ -25,7 +25,7 @@ use crate::types::{StreamSequence, StreamState};
 use data_encoding::BASE64;
 use std::collections::BTreeMap;
 
-/// The header that asks for the answer of a creation instead.
+/// The header that asks for a create response instead of an info response.
 const RESPONSE_TYPE: &str = "Nats-Response-Type";
 
 impl JetStream {
@@ -163,7 +163,7 @@ impl JetStream {
         self.admit(request)?;
         let asked: StreamConfigRequest = self.read(request, &shapes::STREAM_CONFIG_REQUEST, out)?;
         if asked.config.name != name {
-            // What is wrong with the configuration by itself is told first.
+            // Errors in the configuration itself are reported first.
             let assignments = self.control.assignments();
             let scope = Scope::Server(&assignments);
             self.validate_in(scope, request.account, &asked.config, asked.pedantic)?;
@@ -211,7 +211,7 @@ impl JetStream {
             if !all.is_empty() {
                 let part;
                 (page, part) = Page::of(&all, asked.offset, SUBJECTS_LIMIT);
-                // Here, and only here, a page behind the end is shown with the offset asked for.
+                // Only here is a page beyond the end shown with the requested offset.
                 page.offset = usize::try_from(asked.offset).unwrap_or(0);
                 info.state.subjects = page_of_subjects(part);
             }
@@ -284,7 +284,7 @@ impl JetStream {
             return Err(ErrorKind::BadRequest.into());
         }
         let asked: GetRequest = self.read(request, &shapes::MSG_GET_REQUEST, out)?;
-        // What contradicts itself is told so, whether the stream is there or not.
+        // A contradictory request fails as such, whether or not the stream exists.
         asked.check_single()?;
         let (_, entry) = self.named_stream(request, name)?;
         let found = entry.stream.get_message(&asked)?;
@@ -367,8 +367,7 @@ impl JetStream {
         answer(call, outcome, List::empty("consumers"))
     }
 
-    /// The consumers of a stream by name, without those of mirrors and sources: their ids, or why
-    /// they do not work.
+    /// A stream's consumers by name, except those of mirrors and sources, each with its id or offline reason.
     fn consumers_of(
         &mut self,
         name: &str,
@@ -378,7 +377,7 @@ impl JetStream {
         self.admit(request)?;
         let asked: PageRequest = self.read_optional(request, &shapes::CONSUMERS_REQUEST, out)?;
         if let Some(all) = self.offline_consumers(request.account, name) {
-            // Those without a reason of their own wait for the stream, and are not shown.
+            // Consumers that are offline only because of their stream are not shown.
             let with_reason = all.iter().filter_map(|(n, reason)| Some((n, reason.clone()?)));
             let all = with_reason.map(|(name, reason)| (name.clone(), Err(reason))).collect();
             return Ok((asked, all));
@@ -394,7 +393,7 @@ impl JetStream {
     }
 }
 
-/// An error before something was tried, or one of the trial; the latter does not count as one.
+/// An error from validation (`Early`) or from the operation itself (`Late`). Only the former counts as an API error.
 enum Failure {
     Early(ApiError),
     Late(ApiError),

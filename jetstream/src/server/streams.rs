@@ -1,4 +1,4 @@
-//! Streams come, change and go (spec 07a §A3.1, §A4, §A5).
+//! Creating, updating and deleting streams (spec 07a §A3.1, §A4, §A5).
 
 use super::api::Request;
 use super::control::{Assignments, check_overlap_with};
@@ -32,7 +32,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use sublist::subject::is_valid_subject;
 
-/// The queue group of those who answer direct gets.
+/// The queue group of the servers that answer direct gets.
 const DIRECT_QUEUE: &str = "_sys_";
 /// The header that asks for traces, and its value where a message is not traced any further.
 const TRACE_DESTINATION: &[u8] = b"Nats-Trace-Dest";
@@ -40,11 +40,11 @@ const TRACE_DISABLED: &[u8] = b"trace disabled";
 
 /// Bytes of an answer to a direct get that are sent in one turn.
 const SENT_AT_ONCE: usize = 256 << 10;
-/// What reading and sending a message takes besides its bytes.
+/// The cost in bytes of reading and sending a message, in addition to its size.
 const COST_OF_SENDING: usize = 1 << 10;
-/// Subjects that are subscribed to, or no longer, in one turn.
+/// The most subjects that are subscribed or unsubscribed in one turn.
 const SUBSCRIBED_AT_ONCE: usize = 100;
-/// A subscription takes as long as so many comparisons of subjects.
+/// The cost of a subscription, in subject comparisons.
 const STEPS_OF_A_SUBSCRIPTION: usize = 20;
 
 /// Where the batches of a stream in files wait: one store each, in a directory of its own.
@@ -85,7 +85,7 @@ pub(super) fn open_stage(
     Ok(Box::new(store))
 }
 
-/// Subjects that a stream is to be subscribed to, and those that it is not to be any more.
+/// The subjects that a stream must still subscribe to or unsubscribe from.
 #[derive(Default)]
 pub(super) struct SubjectChanges {
     dropped: VecDeque<String>,
@@ -100,7 +100,7 @@ impl SubjectChanges {
         let (had, has): (HashSet<&String>, HashSet<&String>) =
             (before.iter().collect(), after.iter().filter(|_| !before.is_empty()).collect());
         SubjectChanges {
-            // Those that came last go first: so they are found at once.
+            // Drop the newest first, so that each is found at once.
             dropped: before.iter().rev().filter(|s| !has.contains(s)).cloned().collect(),
             added: after.iter().filter(|s| !had.contains(s)).cloned().collect(),
         }
@@ -141,7 +141,7 @@ impl JetStream {
         })
     }
 
-    /// What a configuration is checked against.
+    /// Calls `f` with the context that a configuration is validated against.
     fn with_context_in<T>(
         &self,
         scope: Scope<'_>,
@@ -167,11 +167,11 @@ impl JetStream {
         f(&context)
     }
 
-    /// What is to become of a request for a stream: the configuration of a new one, or that of the stream
-    /// that is there and is the same (spec 07a §A3).
+    /// Plans a create request: returns the configuration of a new stream, or that of an identical existing one (spec
+    /// 07a §A3).
     ///
     /// # Errors
-    /// What speaks against it, in the reference's order.
+    /// The first check that fails, in the reference's order.
     pub fn plan_stream(
         &self,
         scope: Scope<'_>,
@@ -186,14 +186,14 @@ impl JetStream {
         if requested.mirror_direct && requested.mirror.is_none() {
             return invalid("stream has no mirror but does have mirror direct");
         }
-        // Before anything is copied: copies of long lists take long.
+        // Check before cloning, because long lists are slow to copy.
         self.with_context_in(scope, account, requested, pedantic, |context| {
             check_lengths(requested, context.subjects)
         })?;
         let mut requested = requested.clone();
         let level = api_level::required_by_stream(&requested);
         api_level::set_required(&mut requested.metadata, level);
-        // Limits are looked at before the configuration is, as far as they can be.
+        // Check the limits before the configuration, as far as possible.
         let existing = match scope {
             Scope::Cluster(catalogue) => catalogue.stream(account, &requested.name),
             Scope::Server(_) => {
@@ -224,14 +224,14 @@ impl JetStream {
             }
             return Err(ErrorKind::StreamNameExist.into());
         }
-        // What was not said may have become a limit, or none.
+        // Check again: the defaults may have added or removed a limit.
         self.check_limits_in(scope, account, &config, config.max_bytes.max(0), true)?;
         check_origin_filters(&config)?;
         check_overlap_in(scope, account, &config)?;
         Ok(Planned::New(config))
     }
 
-    /// Creates a stream, or finds the one that is the same already.
+    /// Creates a stream, or finds an identical existing one.
     pub(super) fn create_stream(
         &mut self,
         account: &str,
@@ -258,7 +258,7 @@ impl JetStream {
         opened.inspect_err(|_| self.control.assignments().unassign(account, &requested.name))
     }
 
-    /// Creates a stream that was decided on, `created` being when.
+    /// Creates a validated stream with the creation time `created`.
     pub(super) fn open_new_stream(
         &mut self,
         account: &str,
@@ -272,8 +272,7 @@ impl JetStream {
         let has_leftovers = config.storage == StorageType::File && self.disk.exists(&dir);
         let mut store = self.files().open_store(account, &config, created.to_date_time(), now);
         if has_leftovers {
-            // What is left of another stream, or of a creation that was cut short, has another
-            // configuration, or none.
+            // The leftovers of another stream, or of an interrupted creation, have a different configuration or none.
             store = store.and_then(|mut store| {
                 store.update_config(config.clone(), now)?;
                 Ok(store)
@@ -298,7 +297,7 @@ impl JetStream {
         Ok(id)
     }
 
-    /// What is checked of a new stream last (spec 07a §A3.1).
+    /// The final checks of a new stream (spec 07a §A3.1).
     pub(super) fn check_new_stream(
         &self,
         assignments: &Assignments,
@@ -312,7 +311,7 @@ impl JetStream {
         assignments.check_overlap(account, config)
     }
 
-    /// Takes a stream over that has its store, and subscribes for it.
+    /// Adds a stream with its open store, and subscribes for it.
     pub(super) fn add_stream(
         &mut self,
         account: &str,
@@ -325,7 +324,7 @@ impl JetStream {
         self.add_copy(account, config, created, store, false, now, out)
     }
 
-    /// The same for a stream that may have copies on other servers. Such a one subscribes when it leads.
+    /// The same for a stream that may be a replica. A replica subscribes once it leads.
     #[expect(clippy::too_many_arguments)] // All of them are what a stream is made of.
     pub(super) fn add_copy(
         &mut self,
@@ -408,8 +407,8 @@ impl JetStream {
         id
     }
 
-    /// Subscribes to what the stream's configuration says, and to nothing else. Where that is much, the
-    /// rest follows in other turns, and whoever wants something of the stream waits for it.
+    /// Makes the stream's subscriptions match its configuration. Many changes take several turns, and messages and
+    /// requests for the stream wait until then.
     pub(super) fn update_subscriptions(&mut self, id: u64, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let config = entry.stream.config();
@@ -417,7 +416,7 @@ impl JetStream {
         if self.settings.clustered.is_none() {
             out.limit_rate(&entry.account, &entry.name, Some(config));
         }
-        // Also of a sealed stream, so that publishers are told.
+        // A sealed stream subscribes too, so that publishers get an error.
         let wanted = if entry.stream.leads() { config.subjects.clone() } else { [].into() };
         let changes = SubjectChanges::between(&entry.subjects, &wanted);
         entry.subjects = wanted;
@@ -434,7 +433,7 @@ impl JetStream {
         }
     }
 
-    /// Subscribes to subjects, or not any more, a bounded part of them. Whether all is done.
+    /// Applies a bounded number of subscription changes. Returns whether all are done.
     pub(super) fn change_subjects(&mut self, id: u64, out: &mut dyn Outside) -> bool {
         let Some(entry) = self.streams.get_mut(&id) else { return true };
         let Some(changes) = &mut entry.subject_changes else { return true };
@@ -452,7 +451,7 @@ impl JetStream {
                 self.control.assignments().mark_indexed(owner, &entry.name, &entry.subjects);
                 entry.subject_changes = None;
                 if !entry.answers.is_empty() {
-                    // They have waited for it.
+                    // These answers waited for the subscriptions.
                     self.mark_dirty(id);
                 }
                 return true;
@@ -490,7 +489,7 @@ impl JetStream {
         entry.direct = direct;
     }
 
-    /// The mirror has caught up: it answers for its origin too.
+    /// Lets a mirror that has caught up answer direct gets for its origin too.
     pub(super) fn answer_for_origin(&mut self, id: u64, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let config = entry.stream.config();
@@ -507,10 +506,10 @@ impl JetStream {
         }
     }
 
-    /// What becomes of the configuration of a stream that is to be changed (spec 07a §A4).
+    /// Plans a stream update, and returns the new configuration (spec 07a §A4).
     ///
     /// # Errors
-    /// What speaks against it, in the reference's order.
+    /// The first check that fails, in the reference's order.
     pub fn plan_stream_update(
         &self,
         scope: Scope<'_>,
@@ -538,7 +537,7 @@ impl JetStream {
             check_update(old, &requested, context)
         })?;
         if config.num_replicas != old.num_replicas && matches!(scope, Scope::Server(_)) {
-            // A stream taken over from a cluster keeps its number until it is told another one.
+            // A stream taken over from a cluster keeps its replica count until an update changes it.
             check_replicas(&config)?;
         }
         // A request that is handled a second time has reserved its bytes the first time.
@@ -599,7 +598,7 @@ impl JetStream {
         Ok(id)
     }
 
-    /// Takes over a configuration that the stream's store has already.
+    /// Applies a configuration that the stream's store already has.
     pub(super) fn adopt_config(
         &mut self,
         id: u64,
@@ -627,8 +626,7 @@ impl JetStream {
         }
     }
 
-    /// Deletes a stream with its consumers. Returns what it takes for that to be durable, if
-    /// anything.
+    /// Deletes a stream with its consumers. Returns what the answer must wait for until that is durable, if anything.
     pub(super) fn delete_stream(
         &mut self,
         id: u64,
@@ -672,7 +670,7 @@ impl JetStream {
         }
     }
 
-    /// Stops a stream and forgets it. What it has in files stays there.
+    /// Stops a stream and removes it from the engine. Its files stay.
     pub fn unload_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         self.abort_snapshots_of(id, now, out);
         let Some(entry) = self.streams.get_mut(&id) else { return };
@@ -698,7 +696,7 @@ impl JetStream {
         assignments.forget_subjects(&entry.account, self.shard.stream_key(id), &entry.subjects);
     }
 
-    /// Forgets the subjects of a stream that is gone, a bounded part of them.
+    /// Removes a bounded number of a deleted stream's subjects from the index.
     pub(super) fn forget_subjects(&mut self, id: u64) {
         let Some((account, subjects, left)) = self.gone_subjects.get_mut(&id) else { return };
         let rest = left.saturating_sub(SUBSCRIBED_AT_ONCE);
@@ -713,7 +711,7 @@ impl JetStream {
         }
     }
 
-    /// A message on one of a stream's subjects.
+    /// Handles a message on one of a stream's subjects.
     pub(super) fn publish(
         &mut self,
         id: u64,
@@ -732,8 +730,8 @@ impl JetStream {
         self.pump_stream(id, now, out);
     }
 
-    /// A message for a stream that is traced, or `only` traced. The name of the stream, and what
-    /// became of the message; nothing if `target` is no stream, or the stream is gone.
+    /// Handles a traced message for a stream; with `only`, the message is traced but not stored. Returns the stream's
+    /// name and the outcome; `None` if `target` is no stream, or the stream is gone.
     pub fn publish_traced(
         &mut self,
         target: Target,
@@ -747,7 +745,7 @@ impl JetStream {
             return None;
         }
         if self.streams.get(&id).is_some_and(|entry| entry.meanwhile.is_some()) {
-            // What becomes of it is not known yet.
+            // The outcome is not known yet.
             if !only {
                 self.keep_waiting(id, target, "", message, &NoRequester);
             }
@@ -755,7 +753,7 @@ impl JetStream {
         }
         let entry = self.streams.get_mut(&id)?;
         if !only {
-            // Who gets the stored message is no part of this trace.
+            // Deliveries of the stored message are not part of this trace.
             let (key, disabled) = (TRACE_DESTINATION, TRACE_DISABLED);
             message.header = parser::headers::set(&message.header, key, disabled).into();
         }
@@ -828,7 +826,7 @@ impl JetStream {
             }
         }
         if self.streams.get(&id).is_some_and(|entry| entry.rests()) {
-            // It goes on when the store is back.
+            // The answer continues when the store returns.
             let rest = self.next_id();
             self.direct_gets.insert(rest, (id, get));
             if let Some(entry) = self.streams.get_mut(&id) {
@@ -855,7 +853,7 @@ fn check_overlap_in(
     }
 }
 
-/// A single server holds one copy.
+/// Refuses more than one replica, which a single server cannot hold.
 fn check_replicas(config: &StreamConfig) -> Result<(), ApiError> {
     if config.num_replicas > 1 {
         return Err(ErrorKind::StreamReplicasNotSupported.into());
@@ -863,7 +861,7 @@ fn check_replicas(config: &StreamConfig) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// What mirrors and sources ask their origin for must be subjects.
+/// Checks that the filters of mirrors and sources are valid subjects.
 fn check_origin_filters(config: &StreamConfig) -> Result<(), ApiError> {
     let mirror = config.mirror.iter().map(|origin| (origin, "the mirror"));
     let sources = config.sources.iter().map(|origin| (origin, "the source:"));

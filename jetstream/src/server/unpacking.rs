@@ -1,9 +1,8 @@
-//! Making a stream of what a client sends: a backup (spec 10b §4), or an archive of files as servers before
-//! 2.15 made it (spec 07c §C6).
+//! Building a stream from a client's upload: a backup (spec 10b §4), or a file archive from a server before 2.15 (spec
+//! 07c §C6).
 //!
-//! The stream is made beside those of its account, in a directory of its own unless it is one in memory, and
-//! with the configuration that was asked for. Nobody knows of it until it is complete: nothing is delivered,
-//! scheduled, or expires.
+//! The stream is built with the requested configuration, in its own directory beside the account's streams unless it is
+//! a memory stream. The engine does not know it until it is complete: nothing is delivered, scheduled or expired.
 
 use super::files::{Files, open_consumer};
 use super::offline::StoredConsumer;
@@ -38,19 +37,19 @@ use std::sync::Arc;
 use sublist::subject::is_valid_publish_subject;
 
 const META: &str = "meta.inf";
-/// Bytes of messages that are stored at a time, but for the last one.
+/// Bytes of messages that one step stores; its last message may exceed this.
 const BYTES_AT_A_TIME: usize = 1 << 20;
-/// Consumers that are made at a time: each has files that are synced.
+/// Consumers that one step creates: each has files that are synced.
 const CONSUMERS_AT_A_TIME: usize = 16;
 /// What a message takes besides its own bytes.
 const OVERHEAD: usize = 64;
 
-/// The error a client is told; those of the API are passed on as they are.
+/// Wraps an error for the client. API errors are passed on as they are.
 pub(super) fn failed(error: impl Display) -> ApiError {
     ErrorKind::StreamRestore.with(error)
 }
 
-/// What the stream is to be, and where it is made.
+/// The stream to build, and where to build it.
 pub(super) struct Plan {
     pub disk: SharedDisk,
     pub settings: Settings,
@@ -65,7 +64,7 @@ pub(super) struct Plan {
     pub room: u64,
     /// Bytes that the files of an archive may have together.
     pub room_for_files: u64,
-    /// What it counts as held.
+    /// The bytes that the restore counts as used.
     pub claim: Claim,
 }
 
@@ -76,14 +75,14 @@ impl Plan {
     }
 }
 
-/// Takes apart what arrives.
+/// Unpacks an archive as it arrives.
 pub(super) struct Unpacker {
     plan: Plan,
     form: Form,
 }
 
 enum Form {
-    /// Too little has arrived to tell which it is.
+    /// Too little has arrived to detect the format.
     Unknown(StreamDecoder, Vec<u8>),
     Files(Box<Restore>),
     Backup(Box<Filling>),
@@ -95,9 +94,9 @@ pub(super) struct Complete {
     plan: Plan,
     /// A stream that has no files.
     memory: Option<MemoryStore>,
-    /// The consumers of a backup; those of files are found there.
+    /// The consumers of a backup; those of a file archive are read from its files.
     consumers: Option<Vec<StoredConsumer>>,
-    /// Those without files.
+    /// The consumers without files.
     consumers_in_memory: Vec<ConsumerStore>,
 }
 
@@ -107,7 +106,7 @@ pub(super) struct Placed {
     pub meta: StreamMeta,
     pub consumers: Vec<Result<StoredConsumer, String>>,
     pub consumers_in_memory: Vec<ConsumerStore>,
-    /// To be dropped when the stream counts itself.
+    /// Drop this once the stream counts its own bytes.
     pub claim: Claim,
 }
 
@@ -116,7 +115,7 @@ impl Unpacker {
         Unpacker { plan, form: Form::Unknown(StreamDecoder::default(), Vec::new()) }
     }
 
-    /// Takes a chunk; [`Unpacker::unpack`] is to be called until there is nothing more.
+    /// Takes a chunk. The caller must then call [`Unpacker::unpack`] until it returns false.
     pub fn feed(&mut self, chunk: &[u8]) {
         match &mut self.form {
             Form::Unknown(decoder, _) => decoder.feed(chunk),
@@ -178,7 +177,7 @@ fn form_of(plan: &Plan, decoder: StreamDecoder, content: &[u8]) -> Form {
     Form::Files(Box::new(files))
 }
 
-/// What a client is told of an archive that cannot be unpacked.
+/// The client's error for an archive that cannot be unpacked.
 fn refusal(plan: &Plan, error: &RestoreError) -> ApiError {
     match error {
         RestoreError::TooLarge => usage::exceeded(plan.config.storage),
@@ -203,7 +202,7 @@ impl Filled {
         }
     }
 
-    /// Forgets how it came to what it holds.
+    /// Discards the effects that filling the store has produced.
     fn drop_effects(&mut self) {
         match self {
             Filled::Files(store) => while store.poll_effect().is_some() {},
@@ -212,14 +211,14 @@ impl Filled {
     }
 }
 
-/// A backup being made a stream.
+/// A stream being built from a backup.
 struct Filling {
     reader: BackupReader,
     store: Option<Filled>,
     created: DateTime,
     /// The next sequence to be stored or skipped.
     next: StreamSequence,
-    /// The last one of the backup.
+    /// The backup's last sequence.
     last: StreamSequence,
     directory: Arc<ConsumerDirectory>,
     consumers: Vec<StoredConsumer>,
@@ -281,7 +280,7 @@ impl Filling {
         Ok(more)
     }
 
-    /// Makes the stream.
+    /// Creates the stream's store.
     fn start(
         &mut self,
         plan: &mut Plan,
@@ -294,7 +293,7 @@ impl Filling {
         plan.claim.raise(state.bytes)?;
         self.created = state.created.unwrap_or_else(|| now.to_date_time());
         self.last = state.last_seq.into();
-        // The first sequence may have been configured after there were messages: it is for new streams.
+        // `first_seq` may have been configured after messages were stored; it applies only to new streams.
         let is_older = (1..plan.config.first_seq).contains(&state.first_seq);
         let first_seq = if is_older { 0 } else { plan.config.first_seq };
         let config = &StreamConfig { first_seq, ..plan.config.clone() };
@@ -345,7 +344,7 @@ impl Filling {
         Ok(())
     }
 
-    /// Checks a consumer as if somebody created it.
+    /// Validates a consumer as a create request would.
     fn check_consumer(
         &self,
         plan: &Plan,
@@ -403,7 +402,7 @@ impl Filling {
         Ok(())
     }
 
-    /// Uses up the sequences below one.
+    /// Skips the sequences below `sequence`.
     fn skip_to(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
         let gap = sequence.get().saturating_sub(self.next.get());
         if let Some(filled) = self.store.as_mut().filter(|_| gap > 0) {
@@ -430,7 +429,7 @@ impl Filling {
     }
 }
 
-/// What could not be done with a consumer, and why.
+/// The action that failed for a consumer, and why.
 struct Refused(&'static str, String);
 
 impl Complete {
@@ -439,7 +438,7 @@ impl Complete {
         self.meta.created = created;
     }
 
-    /// Moves the stream to its place, and opens it there with the configuration that is right by now.
+    /// Moves the stream into place, and opens it with the current configuration.
     pub fn place(self, config: &StreamConfig, now: Timestamp) -> Result<Placed, ApiError> {
         let Complete { meta, plan, memory, consumers, consumers_in_memory } = self;
         let (files, account) = (plan.files(), plan.account.as_str());
@@ -454,7 +453,7 @@ impl Complete {
             .map_err(failed)
             .and_then(|()| files.restored_store(account, config, &meta, now).map_err(failed));
         let store = opened.inspect_err(|_| {
-            // The first error is the one to tell.
+            // Report only the first error.
             let _ = remove_dir_if_exists(plan.disk.as_ref(), &place);
         })?;
         let consumers = match consumers {
@@ -471,8 +470,8 @@ impl Files<'_> {
         remove_dir_if_exists(self.disk.as_ref(), place)?;
         let Some(streams) = place.parent() else { return Ok(()) };
         self.disk.create_dir_all(streams)?;
-        // The directories above may be as new: the account's, and those in it. The outermost comes
-        // first: it may still have to forget one of the same name.
+        // The parent directories, the account's and those in it, may be new too. Sync the outermost first: it may still
+        // have to record the removal of a directory of the same name.
         let sync_above = |path: &Path| {
             let above: Vec<&Path> = path.ancestors().skip(1).take(3).collect();
             above.into_iter().rev().try_for_each(|above| self.disk.sync_dir(above))
@@ -485,7 +484,7 @@ impl Files<'_> {
         sync_above(place)
     }
 
-    /// The store of a restored stream. For one in memory the messages are brought over.
+    /// Opens the store of a restored stream. For a memory stream, copies the messages from the files.
     fn restored_store(
         &self,
         account: &str,

@@ -1,5 +1,4 @@
-//! What accounts and the server hold, what they may hold, and what they promised (spec 07a §A1.2
-//! to §A1.5).
+//! Usage, limits and reservations of accounts and the server (spec 07a §A1.2 to §A1.5).
 //!
 //! Every stored message changes these numbers and is checked against them, on all shards at once. So each shard
 //! counts in a cache line of its own, and takes a *lease* on somewhat more than it holds. While the sum of the
@@ -21,7 +20,7 @@ pub const UNTIERED: &str = "";
 /// The limits of an account: under one name without tiers, or one set a tier.
 pub type Tiers = BTreeMap<String, AccountLimits>;
 
-/// How much more than it holds a shard leases, and how much its count changes before it leases anew.
+/// How many bytes a shard leases beyond its usage, and how far its usage changes before it renews the lease.
 pub const LEASE_BYTES: i64 = 256 << 10;
 
 /// One number for memory and one for files.
@@ -66,7 +65,7 @@ struct Share {
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct Bytes {
-    /// What no shard counts: reservations, and archives that are being restored.
+    /// Bytes that belong to no shard: reservations, and archives that are being restored.
     common: ByStorage,
     /// By shard; one that has stored nothing here has none.
     shares: Box<[OnceLock<Box<Share>>]>,
@@ -99,12 +98,12 @@ pub struct LocalUsage {
 }
 
 impl Bytes {
-    /// None yet, on any of so many shards.
+    /// Zero bytes on each of `count` shards.
     pub fn for_shards(count: usize) -> Bytes {
         Bytes { shares: (0..count).map(|_| OnceLock::new()).collect(), ..Bytes::default() }
     }
 
-    /// How many there are on this server.
+    /// The bytes on this server.
     pub fn get(&self, storage: StorageType) -> i64 {
         let shares = self.shares.iter().filter_map(OnceLock::get);
         shares
@@ -112,7 +111,7 @@ impl Bytes {
             .fold(self.common.get(storage), i64::saturating_add)
     }
 
-    /// How many there are on all servers.
+    /// The bytes on all servers.
     pub fn everywhere(&self, storage: StorageType) -> i64 {
         self.get(storage).saturating_add(self.remote.get(storage))
     }
@@ -124,17 +123,17 @@ impl Bytes {
         at_most > limit && self.everywhere(storage) > limit
     }
 
-    /// Sets how many there are on the other servers.
+    /// Sets the bytes on the other servers.
     pub fn set_remote(&self, memory: i64, files: i64) {
         self.remote.set(memory, files);
     }
 
-    /// Adds some that belong to no shard, or takes some away.
+    /// Adds or subtracts bytes that belong to no shard.
     pub fn add(&self, storage: StorageType, delta: i64) {
         self.common.add(storage, delta);
     }
 
-    /// Adds some on the calling shard, or takes some away.
+    /// Adds or subtracts bytes on the calling shard.
     pub(super) fn add_on(&self, shard: Shard, storage: StorageType, delta: i64) {
         let Some(share) = self.shares.get(shard.index) else { return self.add(storage, delta) };
         let share = share.get_or_init(Box::default);
@@ -148,7 +147,7 @@ impl Bytes {
         share.held.of(storage).store(held, Ordering::Relaxed);
     }
 
-    /// The calling shard holds none any more.
+    /// Resets the calling shard's bytes to zero.
     pub(super) fn clear_on(&self, shard: Shard) {
         let Some(share) = self.shares.get(shard.index).and_then(OnceLock::get) else { return };
         for storage in [StorageType::Memory, StorageType::File] {
@@ -157,50 +156,50 @@ impl Bytes {
     }
 }
 
-/// What the whole server holds and may hold.
+/// The server's usage and limits.
 #[derive(Debug, Default)]
 pub struct ServerUsage {
-    /// What it holds.
+    /// Bytes in use.
     pub used: Bytes,
-    /// What it promised to streams.
+    /// Bytes reserved by streams.
     pub reserved: Bytes,
-    /// The most it may hold.
+    /// The byte limits.
     max: ByStorage,
-    /// Consumers of a stream for which nobody else sets a limit.
+    /// The consumer limit of streams that have no other.
     max_consumers: AtomicI64,
 }
 
 impl ServerUsage {
-    /// Nothing yet, of so many bytes, on so many shards.
+    /// An empty server with these byte limits and this shard count.
     pub fn new(max_memory: i64, max_store: i64, shards: usize) -> ServerUsage {
         let usage = ServerUsage { used: Bytes::for_shards(shards), ..ServerUsage::default() };
         usage.set_max(max_memory, max_store);
         usage
     }
 
-    /// The most it may hold.
+    /// The server's byte limit.
     pub fn max(&self, storage: StorageType) -> i64 {
         self.max.get(storage)
     }
 
-    /// The most consumers of a stream for which nobody else sets a limit; none if not above zero.
+    /// The consumer limit of streams that have no other; no limit if zero or less.
     pub fn max_consumers(&self) -> i64 {
         self.max_consumers.load(Ordering::Relaxed)
     }
 
-    /// Changes how many consumers a stream may have for which nobody else sets a limit.
+    /// Sets the consumer limit of streams that have no other.
     pub fn set_max_consumers(&self, count: i64) {
         self.max_consumers.store(count, Ordering::Relaxed);
     }
 
-    /// Changes the most it may hold.
+    /// Sets the server's byte limits.
     pub fn set_max(&self, memory: i64, store: i64) {
         self.max.set(memory, store);
     }
 }
 
-/// What an account holds and may hold, tier by tier. The limits may change while its streams look at
-/// them. Each shard has its own, because a look writes to the lock; the shards share the tiers' [`Bytes`].
+/// An account's usage and limits, by tier. The limits may change while its streams read them. Each shard has its own
+/// instance, because even a read writes to the lock; the shards share the tiers' [`Bytes`].
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct AccountUsage {
@@ -212,9 +211,9 @@ pub struct AccountUsage {
 pub struct Tier {
     /// Its name, [`UNTIERED`] for that of accounts without tiers.
     pub name: String,
-    /// What it may hold.
+    /// Its limits.
     pub limits: AccountLimits,
-    /// What it holds.
+    /// Its usage.
     pub used: Arc<Bytes>,
 }
 
@@ -224,14 +223,14 @@ impl AccountUsage {
         self.tiers.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the limits. `used` gives what all shards hold in the tier of a name.
+    /// Replaces the limits. `used` returns the named tier's byte counter, which all shards share.
     pub fn set_limits(&self, limits: &Tiers, used: impl Fn(&str) -> Arc<Bytes>) {
         let tiers = limits.iter().map(|(name, limits)| (name.clone(), (*limits, used(name))));
         let tiers = tiers.collect();
         *self.tiers.write().unwrap_or_else(PoisonError::into_inner) = tiers;
     }
 
-    /// The tier for streams of so many replicas.
+    /// The tier for streams with this replica count.
     pub fn tier(&self, replicas: i64) -> Option<Tier> {
         self.with_tier(replicas, |name, limits, used| Tier {
             name: name.to_owned(),
@@ -240,7 +239,7 @@ impl AccountUsage {
         })
     }
 
-    /// Looks at that tier on the path of a message, where a clone would write to a count that shards share.
+    /// Borrows that tier on the message path, where a clone would write to a reference count that shards share.
     pub(super) fn with_tier<T>(
         &self,
         replicas: i64,
@@ -268,7 +267,7 @@ impl AccountUsage {
     }
 }
 
-/// The name of the tier for so many replicas.
+/// The name of the tier for this replica count.
 pub fn tier_name(replicas: i64) -> String {
     format!("R{}", replicas.max(1))
 }
@@ -289,18 +288,18 @@ pub fn exceeded(storage: StorageType) -> ApiError {
     }
 }
 
-/// Bytes that count as held before there is the stream that will hold them. Dropped, they count no more.
+/// Bytes that count as used before their stream exists. Dropping the claim releases them.
 #[derive(Debug)]
 pub struct Claim {
     server: Arc<ServerUsage>,
-    /// The account's limit, and what it holds.
+    /// The account's limit and usage.
     account: Option<(i64, Arc<Bytes>)>,
     storage: StorageType,
     bytes: i64,
 }
 
 impl Claim {
-    /// None yet, for a stream of this configuration.
+    /// An empty claim for a stream of this configuration.
     pub fn new(server: Arc<ServerUsage>, account: &AccountUsage, config: &StreamConfig) -> Claim {
         let storage = config.storage;
         let tier = account.tier(config.num_replicas);
@@ -308,10 +307,10 @@ impl Claim {
         Claim { server, account, storage, bytes: 0 }
     }
 
-    /// Claims so many bytes in all, if it had less.
+    /// Raises the claim to `bytes`, if it is lower.
     ///
     /// # Errors
-    /// That server or account have not so much room.
+    /// When the server or the account lacks the room.
     pub fn raise(&mut self, bytes: u64) -> Result<(), ApiError> {
         let bytes = i64::try_from(bytes).map_err(|_| exceeded(self.storage))?;
         self.add(bytes.saturating_sub(self.bytes).max(0));
@@ -339,7 +338,7 @@ impl Drop for Claim {
     }
 }
 
-/// What a stream asks whether there is room.
+/// The usage and limits that a stream checks for room.
 #[derive(Debug)]
 pub struct StreamResources {
     /// The server's part.
@@ -378,7 +377,7 @@ impl Resources for StreamResources {
     }
 }
 
-/// What a stream reserves of an account: bytes with all copies, or of one.
+/// The bytes that a stream reserves in its account: for one replica with tiers, otherwise for all replicas.
 pub fn account_reservation(config: &StreamConfig, tiered: bool) -> i64 {
     // A stream without a limit still needs something.
     let bytes = if config.max_bytes < 0 { 1 } else { config.max_bytes };
