@@ -1,17 +1,13 @@
 //! The pull parser for client connections.
 //!
-//! The owner of the socket hands over the bytes it has and takes commands out
-//! one by one until none is complete. Commands are slices of those bytes;
-//! nothing is copied and nothing is allocated, except to describe an error.
+//! The socket's owner passes in the bytes it has read, and takes out commands until none is complete. Commands are
+//! slices of those bytes; nothing is copied or allocated, except to describe an error.
 //!
-//! Between reads the owner carries the bytes of the unfinished command, which
-//! are bounded: the blanks behind a verb and whatever follows PING, PONG and
-//! +OK up to the LF have no limit of their own, so they are consumed into the
-//! parser's state. What is left to carry is at most a verb, or an argument up
-//! to the control line limit with its line end, and a payload with its own.
+//! Between reads the owner keeps the bytes of the unfinished command, which are bounded. The blanks after a verb, and
+//! anything between PING, PONG or +OK and the LF, have no limit of their own, so the parser consumes them. The owner
+//! keeps at most a verb, or an argument up to the control line limit and a payload, each with its line end.
 //!
-//! Errors surface with the very byte that causes them, wherever reads are cut,
-//! and the outcome never depends on the cuts.
+//! An error is reported at the byte that causes it, and the outcome never depends on where reads are cut.
 //!
 //! Two fast paths, for whole publications and whole PINGs, accept only what is
 //! entirely regular; everything else takes the general path, which alone
@@ -40,7 +36,7 @@ pub struct Limits {
     pub headers: bool,
     /// Whether authentication is required and CONNECT was not seen yet.
     pub auth_pending: bool,
-    /// Whether lines of publications are wanted before their payloads; see [`Op::PubLine`].
+    /// Whether to report a publication's control line before its payload; see [`Op::PubLine`].
     pub announce: bool,
 }
 
@@ -84,11 +80,9 @@ pub enum Op<'a> {
     Info(&'a [u8]),
     /// HMSG: counts as an empty message to the empty subject (spec 01 §2.8).
     EmptyHmsg,
-    /// The control line of a publication whose payload is not complete or not
-    /// terminated, given once and only with [`Limits::announce`]: for traces, and for
-    /// pedantic clients. The subject is to be checked at this point, twice if [`PubLine::repeated`], and not again
-    /// when the payload is there, where [`Pub::announced`] tells that this
-    /// happened.
+    /// The control line of a publication whose payload is incomplete or unterminated. Returned once, and only with
+    /// [`Limits::announce`], for traces and pedantic clients. The caller must check the subject now, twice if
+    /// [`PubLine::repeated`], and not again when the payload arrives with [`Pub::announced`] set.
     PubLine(PubLine<'a>),
 }
 
@@ -111,7 +105,7 @@ pub struct Pub<'a> {
     pub size_digits: &'a [u8],
     /// Headers and body.
     pub payload: &'a [u8],
-    /// Headers and body with the CR LF behind them.
+    /// Headers and body with the trailing CR LF.
     pub payload_crlf: &'a [u8],
     /// Offset of the payload in the buffer.
     pub payload_start: usize,
@@ -140,8 +134,7 @@ pub struct PubLine<'a> {
     pub reply: &'a [u8],
     /// Whether the verb was HPUB.
     pub is_hpub: bool,
-    /// Whether the payload is merely not complete: the reference then judges
-    /// the line twice (spec 01 §2.4).
+    /// Whether the payload is only incomplete; the reference then checks the line twice (spec 01 §2.4).
     pub repeated: bool,
     /// The raw argument, for traces.
     pub arg: &'a [u8],
@@ -168,14 +161,14 @@ pub struct Parser {
 
 const _: () = assert!(size_of::<Parser>() <= 32, "one per idle connection");
 
-/// Where between two commands' ends the parser is. Offsets count from `*pos`.
+/// The parser's position within a command. Offsets count from `*pos`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     /// At the first byte of a command; a cut verb is walked again.
     Start,
-    /// Behind a verb that discards everything up to the LF.
+    /// After a verb that discards everything up to the LF.
     Discard(ClientVerb),
-    /// Behind a verb, before its argument.
+    /// After a verb, before its argument.
     Blanks(ClientVerb),
     /// At the first byte of an argument, `scanned` bytes of which were searched.
     Arg { verb: ClientVerb, scanned: u32 },
@@ -183,7 +176,7 @@ enum Phase {
     Payload { verb: ClientVerb, arg_len: u32, line_len: u32, size: u32 },
 }
 
-/// What one step of the general path came to.
+/// The result of one step of the general path.
 enum Step<'a> {
     /// The phase changed; go on.
     Again,
@@ -206,9 +199,8 @@ impl Parser {
         Self { phase: Phase::Start, carried: 0, read_start: 0, rebased: true, announced: false }
     }
 
-    /// Takes the next command from `buf`, which holds the bytes carried over
-    /// (those from `*pos` on when the last call gave `None`) followed by new
-    /// ones, and moves `*pos` behind what was consumed.
+    /// Takes the next command from `buf`, which holds the bytes carried over (those from `*pos` on when the last call
+    /// gave `None`) followed by new ones, and moves `*pos` past the consumed bytes.
     ///
     /// `None` asks for more bytes: carry `buf[*pos..]`, and see
     /// [`Parser::wanted`].
@@ -242,7 +234,7 @@ impl Parser {
     pub fn wanted(&self) -> usize {
         match self.phase {
             Phase::Payload { line_len, size, .. } => {
-                // The first terminator is judged as soon as it is there.
+                // The first terminator byte is checked as soon as it arrives.
                 let to_cr = line_len as usize + size as usize + 1;
                 to_cr.max(self.carried as usize + 1)
             }
@@ -373,7 +365,7 @@ impl Parser {
         Ok(Step::Done(op))
     }
 
-    /// Judges the complete line of a publication and enters its payload.
+    /// Validates a publication's complete line, and moves on to its payload.
     fn publication<'a>(
         &mut self,
         verb: ClientVerb,
@@ -426,8 +418,8 @@ impl Parser {
         Ok(Step::Done(Op::PubLine(PubLine { subject, reply, is_hpub, repeated, arg })))
     }
 
-    /// Completes a publication whose line was judged before. Its arguments are
-    /// split again, because only offsets outlast a read.
+    /// Completes a publication whose line was validated earlier. Its arguments are split again, because only offsets
+    /// outlast a read.
     fn payload<'a>(
         &mut self,
         verb: ClientVerb,
@@ -476,7 +468,7 @@ struct PubArgs<'a> {
     size: u32,
 }
 
-/// A payload where it stands in the buffer.
+/// A payload and its position in the buffer.
 struct Framed<'a> {
     payload: &'a [u8],
     payload_crlf: &'a [u8],
@@ -484,7 +476,7 @@ struct Framed<'a> {
 }
 
 impl<'a> PubArgs<'a> {
-    /// What stands in for the arguments of a client's HMSG, which are ignored.
+    /// The placeholder for the arguments of a client's HMSG, which are ignored.
     const NONE: Self = Self {
         subject: &[],
         reply: &[],
@@ -572,9 +564,8 @@ fn unsubscribe(arg: &[u8]) -> Result<Op<'_>, ParseError> {
     }
 }
 
-/// Takes a publication that is all there and entirely regular: upper or lower
-/// case verb, single blanks, `CR LF`, within all limits. Anything else is `None`
-/// and left to the general path. Gives the offset behind the publication too.
+/// Parses a publication that is complete and entirely regular: upper or lower case verb, single blanks, `CR LF`, within
+/// all limits. Also returns the offset after it. Anything else is `None` and left to the general path.
 #[inline(always)]
 fn whole_publication<'a>(buf: &'a [u8], pos: usize, limits: &Limits) -> Option<(Pub<'a>, usize)> {
     const PUB: u32 = u32::from_le_bytes(*b"pub ");
@@ -637,7 +628,7 @@ fn whole_hpub<'a>(buf: &'a [u8], arg_start: usize, limits: &Limits) -> Option<(P
     line.with_payload(buf, header_len, true, limits)
 }
 
-/// The end of the argument behind the single space at `blank`.
+/// The end of the argument after the single space at `blank`.
 #[inline(always)]
 fn argument_end(buf: &[u8], blank: usize) -> Option<usize> {
     match buf.get(blank)? {
@@ -700,8 +691,8 @@ fn over_payload_limit(size: u32, limit: i64) -> bool {
     limit != UNLIMITED_PAYLOAD && i64::from(size) > limit
 }
 
-/// Offsets kept in the parser are bounded by the control line limit and the
-/// largest size; saturating is out of reach and harmless in diagnostics.
+/// Offsets kept in the parser are bounded by the control line limit and the largest size, so they never saturate; in
+/// diagnostics, saturation is harmless.
 #[inline]
 fn saturate(value: usize) -> u32 {
     u32::try_from(value).unwrap_or(u32::MAX)

@@ -158,7 +158,7 @@ pub fn info_line(out: &mut impl BufMut, json: &[u8]) {
     out.put_slice(b" \r\n");
 }
 
-/// Appends the whole message that tells a requester nobody got its request.
+/// Appends the complete no-responders status message for a requester.
 ///
 /// `sid` is the requester's subscription that matches `reply`; `subject` is the
 /// request's, after account mapping.

@@ -1,4 +1,4 @@
-//! What can be wrong with a client's bytes.
+//! Errors in a client's input.
 //!
 //! Every variant ends the connection. Some are answered with an `-ERR` line,
 //! the others close silently; all are logged. The texts are the protocol's
@@ -41,9 +41,8 @@ pub enum ParseError {
         limit: i64,
         /// Announced size of the header block in bytes, 0 for PUB.
         header_len: u32,
-        /// Offset in the buffer where the message begins, as far as it is
-        /// there: a message trace reports this error to the destination named
-        /// in the headers.
+        /// Offset in the buffer where the possibly incomplete message begins: a message trace reports this error to the
+        /// destination named in the headers.
         payload_start: usize,
     },
     /// HPUB, but headers were not negotiated.
@@ -123,9 +122,8 @@ impl ParseError {
         }
     }
 
-    /// Verb and raw argument of the command that failed, for protocol tracing:
-    /// a command whose line was complete is traced before it is judged. `None`
-    /// for errors found before that point.
+    /// Verb and raw argument of the command that failed, for protocol tracing: a command with a complete line is traced
+    /// before it is validated. `None` for errors found before that point.
     #[must_use]
     pub fn traced_op(&self) -> Option<(&'static str, &[u8])> {
         match self {

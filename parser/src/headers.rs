@@ -11,8 +11,7 @@
 //! what it can and leaves the rest alone. Keys are compared with their case
 //! unless a function says otherwise.
 //!
-//! Edits give a new block; where the rules say that nothing worth sending is
-//! left they give `None`, and the message is then one without headers.
+//! Edits return a new block, or `None` if the rules leave nothing worth sending; the message then has no headers.
 //!
 //! Implements spec 01 §5.1 and spec 05 §4.3.
 
@@ -67,7 +66,7 @@ fn find_key(
     })
 }
 
-/// Offsets behind every `CR LF`.
+/// The offset after every `CR LF`.
 fn line_ends(header: &[u8]) -> impl Iterator<Item = usize> {
     memchr::memchr_iter(b'\n', header)
         .filter(|at| at.checked_sub(1).and_then(|before| header.get(before)) == Some(&b'\r'))
@@ -144,8 +143,8 @@ pub fn status(header: &[u8]) -> Option<Status<'_>> {
 /// Replaces the value of the first field with this key, or else appends the
 /// field.
 ///
-/// A single space behind the colon stays. A field whose line does not end is
-/// left as it is. An empty block becomes the bare field, without version line.
+/// A single space after the colon stays. A field whose line does not end is left as it is. An empty block becomes the
+/// bare field, without version line.
 #[must_use]
 pub fn set(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
     if let Some(key_at) = key_index(header, key) {

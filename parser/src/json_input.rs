@@ -1,10 +1,9 @@
-//! JSON from peers, judged and decoded as the reference does: CONNECT and INFO (spec 01 §2.2, §4.1).
+//! JSON from peers, validated and decoded as the reference does: CONNECT and INFO (spec 01 §2.2, §4.1).
 //!
-//! The text is checked as a whole first, then its fields are taken: names match in any case,
-//! unknown ones are ignored, `null` changes nothing, the last of several duplicates wins, and a
-//! value of the wrong type is an error that the fields behind it do not notice. Bytes that are no
-//! UTF-8 and halves of surrogate pairs become U+FFFD. Errors are worded as operators know them
-//! from logs. Nothing here recurses: depth is bounded, and costs no stack.
+//! The whole text is validated first, then its fields are read: names match in any case, unknown ones are ignored,
+//! `null` changes nothing, the last of several duplicates wins, and a value of the wrong type is an error that does not
+//! affect later fields. Invalid UTF-8 and unpaired surrogates become U+FFFD. Errors have the wording that operators
+//! know from the reference's logs. Nothing here recurses: depth is bounded, and costs no stack.
 
 use crate::quote::quote;
 use std::fmt;
@@ -12,14 +11,14 @@ use std::fmt;
 /// Levels of nesting; more is an error.
 const MAX_DEPTH: usize = 10_000;
 
-/// What a field takes.
+/// The type of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A boolean.
     Bool,
     /// A string.
     Text,
-    /// A whole number within bounds, which the name of the type tells.
+    /// An integer: its type name for errors, its minimum and its maximum.
     Integer(&'static str, i64, i64),
     /// An array of strings.
     Texts,
@@ -39,10 +38,10 @@ impl Kind {
     }
 }
 
-/// A kind of whole number with the bounds of 64 bits.
+/// A 64-bit signed integer.
 pub const INT: Kind = Kind::Integer("int", i64::MIN, i64::MAX);
 
-/// A value that was taken.
+/// A decoded value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
     /// A boolean.
@@ -79,8 +78,7 @@ impl JsonError {
         JsonError { text, at: None, cut: false }
     }
 
-    /// How many bytes of the text were read, with the one that is wrong; `None` when the text is
-    /// JSON, but not what was asked for.
+    /// The number of bytes read, including the wrong one; `None` if the text is valid JSON of the wrong type.
     pub fn read(&self) -> Option<usize> {
         self.at
     }
@@ -99,13 +97,12 @@ impl fmt::Display for JsonError {
 
 impl std::error::Error for JsonError {}
 
-/// Decodes an object called `name` with these fields. A field that stands in a structure embedded
-/// there has that one's name and a dot in front, which errors show. `set` gets the position of each
-/// field whose value was taken.
+/// Decodes an object called `name` with these fields. A field of an embedded struct is prefixed with that struct's name
+/// and a dot, which errors show. `set` gets the index and value of each decoded field.
 ///
 /// # Errors
-/// The text is no JSON: then nothing was set. Or a value has another type than its field: then the
-/// first such value is named, and all others were set.
+/// When the text is not JSON, in which case nothing was set. Or when a value has the wrong type, in which case the
+/// error names the first such value, and all other fields were set.
 pub fn decode(
     json: &[u8],
     name: &str,
@@ -138,7 +135,7 @@ pub fn decode(
     wrong.0.map_or(Ok(()), Err)
 }
 
-/// The name of a field without those of the structures around it.
+/// A field's name without the prefixes of its enclosing structs.
 fn own_name(field: &str) -> &str {
     field.rsplit('.').next().unwrap_or(field)
 }
@@ -156,7 +153,7 @@ impl Wrong {
     }
 }
 
-/// Walks a text that was checked: see [`check_next`]. Each method takes what comes next.
+/// Reads a text that [`check_next`] has validated. Each method consumes the next value.
 pub struct Reader<'a> {
     json: &'a [u8],
     at: usize,
@@ -168,7 +165,7 @@ impl<'a> Reader<'a> {
         Reader { json, at }
     }
 
-    /// The text of the value that comes next, which is passed over.
+    /// Skips the next value, and returns its text.
     pub fn raw(&mut self) -> &'a [u8] {
         self.blanks();
         let start = self.at;
@@ -176,7 +173,7 @@ impl<'a> Reader<'a> {
         self.json.get(start..self.at).unwrap_or_default()
     }
 
-    /// Calls `each` for every element of the array that comes next; it takes the element.
+    /// Calls `each` for every element of the next array; `each` must consume the element.
     pub fn elements(&mut self, each: &mut dyn FnMut(&mut Self)) {
         self.at += 1;
         loop {
@@ -214,7 +211,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Gives every member of the object that comes next to `each`, which takes the value.
+    /// Calls `each` for every member of the next object; `each` must consume the value.
     pub fn members(&mut self, each: &mut dyn FnMut(&mut Self, &str)) {
         self.at += 1;
         loop {
@@ -311,7 +308,7 @@ impl<'a> Reader<'a> {
         texts
     }
 
-    /// Passes over the value that comes next.
+    /// Skips the next value.
     pub fn skip(&mut self) {
         self.blanks();
         let mut depth = 0usize;
@@ -418,8 +415,7 @@ fn unexpected(json: &[u8], at: usize, context: &str) -> JsonError {
     JsonError { text, at: Some(at + 1), cut: at >= json.len() }
 }
 
-/// In the middle of a literal, a number or an escape. A text that ends there is judged as if a blank
-/// followed.
+/// An error inside a literal, a number or an escape. A text that ends there is treated as if a blank followed.
 fn unexpected_inside(json: &[u8], at: usize, context: &str) -> JsonError {
     match json.get(at) {
         None => {
@@ -444,10 +440,10 @@ fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
 }
 
-/// Checks the JSON value that comes next from `at` on; gives the position behind it.
+/// Validates the next JSON value from `at` on, and returns the position after it.
 ///
 /// # Errors
-/// Where the text is no JSON, with the words of the reference.
+/// When the text is not JSON, in the reference's wording.
 pub fn check_next(json: &[u8], mut at: usize) -> Result<usize, JsonError> {
     // Whether each open level is an object.
     let mut open: Vec<bool> = Vec::new();
@@ -519,7 +515,7 @@ pub fn check_next(json: &[u8], mut at: usize) -> Result<usize, JsonError> {
     }
 }
 
-/// Passes over a string, number or literal; gives the position behind it.
+/// Skips a string, number or literal, and returns the position after it.
 fn scalar(json: &[u8], at: usize) -> Result<usize, JsonError> {
     match json.get(at) {
         Some(b'"') => string(json, at),

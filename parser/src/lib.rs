@@ -1,7 +1,7 @@
 //! Zero-copy parsing and encoding of the wire protocols: bytes in, events out.
 //!
-//! Nothing here opens, waits or allocates on the way of a message. A parser is
-//! a small resumable struct; the owner of the socket owns the bytes.
+//! Nothing here does I/O, blocks or allocates on the message path. A parser is a small resumable struct; the owner of
+//! the socket owns the bytes.
 //!
 //! - [`client`]: the commands of a client connection.
 //! - [`line`](mod@line): control lines and payload frames, shared by all kinds
@@ -11,8 +11,8 @@
 //! - [`link`]: the commands of routes, gateways and leafnodes, both ways.
 //! - [`mqtt`]: packets of MQTT 3.1.1 and 5.
 //! - [`proxy`]: the PROXY protocol header before a client's bytes.
-//! - [`trace`]: texts of protocol trace lines.
-//! - [`json_input`]: JSON from peers, judged as the reference does.
+//! - [`redact`]: removing secrets from a CONNECT for protocol traces.
+//! - [`json_input`]: JSON from peers, validated as the reference does.
 //! - [`quote`]: quoting of bytes for logs and error texts.
 //! - [`websocket`]: the frames of connections over WebSocket.
 

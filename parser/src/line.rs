@@ -122,17 +122,17 @@ impl<'a, const N: usize> Args<'a, N> {
     }
 }
 
-/// What is known of a control line whose argument has begun.
+/// The result of scanning a control line's argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Line<'a> {
     /// The line is complete.
     Complete {
         /// The argument without its line end.
         arg: &'a [u8],
-        /// Offset in the buffer just behind the LF.
+        /// Offset in the buffer just after the LF.
         end: usize,
     },
-    /// No LF yet. `scanned` bytes of the argument need no second look.
+    /// No LF yet. `scanned` bytes of the argument need not be searched again.
     Incomplete {
         /// Bytes of the argument present, all searched.
         scanned: usize,
@@ -179,7 +179,7 @@ pub fn scan_line(
     Ok(Line::Complete { arg, end: start + at + 1 })
 }
 
-/// Whether a CR behind the first of the `length` bytes makes the last one drop.
+/// Whether the last of the `length` bytes is dropped, because a CR follows the first one.
 #[inline]
 fn drops_a_byte(present: &[u8], length: usize) -> bool {
     let tail = present.get(1..length).unwrap_or_default();
@@ -193,7 +193,7 @@ const fn exceeds(length: usize, limit: u64) -> bool {
     length as u64 > limit
 }
 
-/// What is known of a payload.
+/// The result of framing a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Frame<'a> {
     /// The payload and its CR LF are complete.
@@ -202,10 +202,10 @@ pub enum Frame<'a> {
         payload: &'a [u8],
         /// The payload with its CR LF.
         payload_crlf: &'a [u8],
-        /// Offset in the buffer just behind the CR LF.
+        /// Offset in the buffer just after the CR LF.
         end: usize,
     },
-    /// More bytes are needed; what is there is right so far.
+    /// More bytes are needed; those present are valid.
     Incomplete {
         /// Offset the buffer has to reach before anything can be decided.
         wanted: usize,
@@ -219,8 +219,8 @@ pub enum Frame<'a> {
     },
 }
 
-/// Frames the payload of `size` bytes that begins at `start`, judging each of
-/// its two terminators as soon as it is there.
+/// Frames the payload of `size` bytes that begins at `start`, checking each of its two terminator bytes as soon as it
+/// arrives.
 #[inline]
 #[must_use]
 pub fn frame_payload(buf: &[u8], start: usize, size: u32) -> Frame<'_> {
@@ -242,9 +242,9 @@ pub fn frame_payload(buf: &[u8], start: usize, size: u32) -> Frame<'_> {
     }
 }
 
-/// What follows the id of a subscription in `MSG`, if the input has it in one piece exactly as it is sent:
-/// reply, sizes, line end, payload, line end, each separated by one blank. `header_digits` is empty for a
-/// message without headers; `payload` is where payload and line end stand.
+/// The part of a `MSG` after the subscription id, if the input already contains it exactly as it is sent: reply and
+/// sizes separated by single blanks, line end, payload, line end. `header_digits` is empty for a message without
+/// headers; `payload` is the range of the payload with its line end.
 #[must_use]
 #[inline]
 pub fn tail<'a>(
@@ -254,7 +254,7 @@ pub fn tail<'a>(
     size_digits: &[u8],
     payload: std::ops::Range<usize>,
 ) -> Option<&'a [u8]> {
-    // Where `field` begins, if it stands in the input right before `separator`, and that ends at `end`.
+    // The start of `field`, if it lies in the input directly before a `separator` that ends at `end`.
     let before = |end: usize, field: &[u8], separator: &[u8]| {
         let start = end.checked_sub(field.len() + separator.len())?;
         let (found, rest) = input.get(start..end)?.split_at_checked(field.len())?;

@@ -9,13 +9,12 @@
 //!      | signature | ver/cmd | family/transport | length | addresses, extensions
 //! ```
 //!
-//! A connection that begins with neither is a direct one, and its bytes belong
-//! to the next layer. So do the bytes behind a header.
+//! A connection that begins with neither is a direct one, and its bytes belong to the next layer. So do the bytes after
+//! a header.
 //!
-//! The decoder has the buffer contract of the parsers: the caller carries what
-//! is not consumed. At most 107 bytes are ever carried; the extensions of
-//! version 2, up to 64 KiB, are skipped as they come. Timeouts are the caller's;
-//! it asks the decoder for the text that tells what was being read.
+//! The decoder has the parsers' buffer contract: the caller keeps the unconsumed bytes, at most 107. Version 2
+//! extensions, up to 64 KiB, are skipped as they arrive. The caller handles timeouts, and asks the decoder for an error
+//! text that names the part being read.
 //!
 //! Implements spec 01 §11.
 
@@ -41,7 +40,7 @@ pub struct Addresses {
     pub destination: SocketAddr,
 }
 
-/// What the bytes so far amount to.
+/// The result of decoding the bytes so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// More bytes are needed.
@@ -56,7 +55,7 @@ pub enum Outcome {
 /// Why a PROXY header is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProxyError {
-    /// Version 2 signature wrong behind its first six bytes.
+    /// Version 2 signature wrong after its first six bytes.
     Signature,
     /// Version 2 header of another version; the version bits.
     Version(u8),
@@ -74,7 +73,7 @@ pub enum ProxyError {
     LineTooLong,
     /// Version 1 line with a wrong number of fields.
     Format,
-    /// Version 1 address that is none.
+    /// Version 1 address invalid.
     Address,
     /// Version 1 source port; the reason.
     SourcePort(String),
@@ -138,8 +137,7 @@ enum Stage {
         family: Family,
         len: u16,
     },
-    /// Extensions or addresses that are not used, `left` bytes of them; `outcome`
-    /// is known already.
+    /// Unused extensions or addresses, of which `left` bytes remain; `addresses` is the result.
     Skip {
         what: Skipped,
         left: u16,
@@ -167,9 +165,8 @@ impl Decoder {
         Self::default()
     }
 
-    /// Decodes `buf`, which holds the bytes carried over (those from `*pos` on
-    /// when the last call gave `NeedMore`) followed by new ones, and moves
-    /// `*pos` behind what was consumed.
+    /// Decodes `buf`, which holds the bytes carried over (those from `*pos` on when the last call gave `NeedMore`)
+    /// followed by new ones, and moves `*pos` past the consumed bytes.
     ///
     /// # Errors
     /// See [`ProxyError`]; the connection is to be closed.
@@ -286,8 +283,7 @@ fn v1_addresses(body: &[u8]) -> Result<Option<Addresses>, ProxyError> {
     let destination_ip = ip(destination)?;
     let source_port = port(source_port).map_err(ProxyError::SourcePort)?;
     let destination_port = port(destination_port).map_err(ProxyError::DestinationPort)?;
-    // What was written decides the family: an IPv4 address mapped into IPv6 is
-    // what a dual-stack proxy sends as TCP6.
+    // The address text decides the family: a dual-stack proxy sends an IPv4-mapped IPv6 address as TCP6.
     let is_v6 = |text: &[u8]| text.contains(&b':');
     match *protocol {
         b"TCP4" if is_v6(source) || is_v6(destination) => Err(ProxyError::Tcp4WithIpv6),
@@ -300,7 +296,7 @@ fn v1_addresses(body: &[u8]) -> Result<Option<Addresses>, ProxyError> {
     }
 }
 
-/// Splits around white space, of which Unicode knows more than ASCII.
+/// Splits on Unicode white space, not only ASCII.
 fn fields(body: &[u8]) -> Vec<&[u8]> {
     let mut fields = Vec::new();
     let mut at = 0;
@@ -334,7 +330,7 @@ fn ip(text: &[u8]) -> Result<IpAddr, ProxyError> {
     Ok(address.to_canonical())
 }
 
-/// A port, or the reason why it is none.
+/// A port, or why it is invalid.
 fn port(text: &[u8]) -> Result<u16, String> {
     let refuse =
         |reason: &str| Err(format!("strconv.ParseUint: parsing {}: {reason}", quote(text)));

@@ -8,14 +8,12 @@ const REDACTED: &[u8] = b"[REDACTED]";
 
 /// The argument of a CONNECT with its secrets replaced by `[REDACTED]`.
 ///
-/// Values of keys that begin with `auth_token` or `pass`, and of the keys `sig`,
-/// `proxy_sig`, `nkey` and `jwt`, in any case, as CONNECT is read. The argument
-/// need not be valid JSON, so this looks for `key : value` and `key = value`
-/// wherever they stand; better one secret too many than one too few.
+/// Secrets are the values of keys that begin with `auth_token` or `pass`, and of the keys `sig`, `proxy_sig`, `nkey`
+/// and `jwt`; keys match in any case, as when CONNECT is decoded. The argument need not be valid JSON, so this looks
+/// for `key : value` and `key = value` anywhere; it is better to redact too much than too little.
 ///
-/// The reference misses keys in another case or with escapes, tokens that are
-/// good for whoever bears them, and what stands behind a quote or comma inside a
-/// password.
+/// The reference misses keys in another case or with escapes, bearer tokens, and the rest of a password after a quote
+/// or comma.
 #[must_use]
 pub fn redact_connect(arg: &[u8]) -> Cow<'_, [u8]> {
     let arg = redacted(plain_letters(arg), next_prefixed_secret);
@@ -26,8 +24,7 @@ fn redacted(text: Cow<'_, [u8]>, next: impl Fn(&[u8], usize) -> Option<Span>) ->
     if let Cow::Owned(redacted) = redact(&text, next) { Cow::Owned(redacted) } else { text }
 }
 
-/// The text with letters, digits and underscores for their escapes, which nobody
-/// needs but who hides a key.
+/// The text with escaped letters, digits and underscores unescaped. Such escapes serve only to hide a key.
 fn plain_letters(text: &[u8]) -> Cow<'_, [u8]> {
     let mut plain: Option<Vec<u8>> = None;
     let mut at = 0;
@@ -38,7 +35,7 @@ fn plain_letters(text: &[u8]) -> Cow<'_, [u8]> {
             at += 6;
             continue;
         }
-        // Whatever a backslash stands before is no escape of its own.
+        // The byte after a backslash cannot start another escape.
         let len = if *byte == b'\\' { 2 } else { 1 };
         if let Some(plain) = &mut plain {
             plain.extend(text.iter().skip(at).take(len));
@@ -57,7 +54,7 @@ fn escaped_letter(escape: &[u8]) -> Option<u8> {
 /// Where a secret begins and ends.
 type Span = (usize, usize);
 
-/// Replaces every span that `next`, given the text and where to go on, finds.
+/// Replaces every span that `next` finds; `next` gets the text and the offset to continue at.
 fn redact(text: &[u8], next: impl Fn(&[u8], usize) -> Option<Span>) -> Cow<'_, [u8]> {
     let mut redacted: Option<Vec<u8>> = None;
     let mut copied = 0;
@@ -127,10 +124,9 @@ fn begins_with(text: &[u8], key: &[u8]) -> bool {
     text.get(..key.len()).is_some_and(|start| start.eq_ignore_ascii_case(key))
 }
 
-/// The value behind a key that ends at `at`: an optional quote, a colon or an
-/// equals sign, all with space around, then a text in quotes, or everything up
-/// to a quote, comma, line end or closing brace. A list or an object is no value
-/// of these keys; all that follows it is taken for secret.
+/// The value after a key that ends at `at`: an optional quote, a colon or an equals sign, all with optional space
+/// around, then a quoted text, or everything up to a quote, comma, line end or closing brace. These keys never have a
+/// list or an object as value; if one follows, the whole rest is treated as secret.
 fn value_after_key(text: &[u8], at: usize) -> Option<Span> {
     let at = skip_space(text, skip_quote(text, at));
     if !matches!(text.get(at)?, b':' | b'=') {

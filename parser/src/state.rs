@@ -15,9 +15,9 @@ impl State {
     pub const START: Self = Self(0);
     /// In a payload.
     pub const PAYLOAD: Self = Self(40);
-    /// Behind a payload, where a CR belongs.
+    /// After a payload, where a CR belongs.
     pub const PAYLOAD_CR: Self = Self(41);
-    /// Behind a payload's CR, where a LF belongs.
+    /// After a payload's CR, where a LF belongs.
     pub const PAYLOAD_LF: Self = Self(42);
 
     pub(crate) const fn numbered(number: u8) -> Self {
@@ -52,15 +52,13 @@ pub(crate) enum ClientVerb {
 pub(crate) enum Walk {
     /// All bytes fit, but the verb is not complete.
     Partial,
-    /// A verb, with the number of bytes it took, including the blank behind it
-    /// where the verb requires one.
+    /// A verb and its length in bytes, including the blank after it if the verb requires one.
     Verb(ClientVerb, usize),
     /// The byte at `index` fits nowhere from `state`.
     Unexpected { state: State, index: usize },
 }
 
-/// Recognises a verb by its first four bytes at once, where a walk could only
-/// come to the same; `None` leaves it to the walk.
+/// Recognises a common verb from its first four bytes, with the same result as a walk; `None` leaves it to the walk.
 #[inline]
 pub(crate) fn common_client_verb(bytes: &[u8]) -> Option<(ClientVerb, usize)> {
     // Setting this bit lowers letters and maps no other byte to one; blanks are

@@ -1,15 +1,14 @@
-//! WebSocket frames (RFC 6455 §5): an incremental decoder that unmasks where the bytes are, and the
-//! headers of frames to send.
+//! WebSocket frames (RFC 6455 §5): an incremental decoder that unmasks in place, and the headers of frames to send.
 //!
 //! ```text
 //!  0               1               2
 //! | FIN RSV opcode | MASK length   | length, 0, 2 or 8 bytes | key, 0 or 4 bytes | payload
 //! ```
 //!
-//! The caller owns the bytes and hands them in as they come, cut anywhere; the decoder keeps a cut
-//! header or control frame and nothing else. Frame boundaries mean nothing to the protocols above,
-//! so payload is given on as it arrives, and moved to where the caller wants it in the pass that
-//! unmasks it. Checks, their order and their texts are those of spec 09 §7.
+//! The caller owns the bytes and passes them in as they arrive, cut anywhere; the decoder keeps only a partial header
+//! or control frame. Frame boundaries mean nothing to the protocols above, so payload is returned as it arrives, and
+//! the pass that unmasks it also moves it to the caller's target offset. Checks, their order and their texts are those
+//! of spec 09 §7.
 
 mod mask;
 
@@ -17,7 +16,7 @@ pub use mask::{mask, mask_into};
 
 use std::fmt;
 
-/// Opcode of a frame that goes on with a message.
+/// Opcode of a frame that continues a message.
 pub const CONTINUATION: u8 = 0;
 /// Opcode of a text message.
 pub const TEXT: u8 = 1;
@@ -42,7 +41,7 @@ pub const MAX_CONTROL_BYTES: usize = 125;
 /// Longest header of a frame.
 pub const MAX_HEADER_BYTES: usize = 14;
 
-/// Reason text of a close frame that is too long keeps this much, and gets three dots.
+/// A close reason that is too long is cut to this length, and gets three dots.
 const CUT_REASON_BYTES: usize = 120;
 
 /// Close codes (RFC 6455 §7.4.1).
@@ -53,7 +52,7 @@ pub mod close_code {
     pub const GOING_AWAY: u16 = 1001;
     /// The peer broke the protocol.
     pub const PROTOCOL_ERROR: u16 = 1002;
-    /// A text is not what it should be.
+    /// A text is not valid UTF-8.
     pub const INVALID_DATA: u16 = 1007;
     /// The peer broke a rule of this server.
     pub const POLICY_VIOLATION: u16 = 1008;
@@ -74,13 +73,13 @@ pub enum Violation {
     NotMasked,
     /// A control frame with a payload that is too long.
     ControlTooLong,
-    /// A control frame in pieces.
+    /// A fragmented control frame.
     ControlFragmented,
     /// A compressed control frame.
     ControlCompressed,
-    /// A message within a message.
+    /// A new message before the previous one has ended.
     MessageNotFinished,
-    /// A continuation of nothing, or one that claims to begin a compressed message.
+    /// A continuation without a message, or with the compression bit set.
     Continuation,
     /// An unknown opcode.
     Opcode(u8),
@@ -119,10 +118,10 @@ impl fmt::Display for Violation {
 
 impl std::error::Error for Violation {}
 
-/// What was in the bytes.
+/// What the decoder has found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Payload of a message, which is now where the caller wanted it.
+    /// Payload of a message, now at the caller's target offset.
     Data {
         /// How many bytes.
         len: usize,
@@ -137,10 +136,10 @@ pub enum Event {
     Close(Vec<u8>),
 }
 
-/// What the decoder is in the middle of.
+/// The part of a frame that the decoder is reading.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Phase {
-    /// A header, of which this much has come.
+    /// A header, of which `len` bytes have arrived.
     Header { bytes: [u8; MAX_HEADER_BYTES], len: usize },
     /// The payload of a text, binary or continuation frame.
     Data,
@@ -150,7 +149,7 @@ enum Phase {
 
 const NEW_HEADER: Phase = Phase::Header { bytes: [0; MAX_HEADER_BYTES], len: 0 };
 
-/// Takes frames apart; see the module.
+/// Decodes frames; see the module documentation.
 #[derive(Clone, Debug)]
 pub struct Decoder {
     masked: bool,
@@ -158,7 +157,7 @@ pub struct Decoder {
     phase: Phase,
     /// Payload of the frame that is still to come.
     left: u64,
-    /// The key, turned so that its first byte is for the next one.
+    /// The masking key, rotated so that its first byte applies to the next payload byte.
     key: [u8; 4],
     /// The frame being read is the last of its message.
     last: bool,
@@ -184,8 +183,8 @@ impl Decoder {
         }
     }
 
-    /// Goes on at `bytes[*pos..]` up to the next event. Payload of messages is moved to
-    /// `bytes[to..]`; `to` is not behind `pos`. `None` when all is read.
+    /// Decodes `bytes[*pos..]` up to the next event. Message payload is moved to `bytes[to..]`; `to` must not exceed
+    /// `pos`. `None` when all bytes are read.
     ///
     /// # Errors
     /// When the peer broke the protocol. Nothing that follows can be understood then.
@@ -239,7 +238,7 @@ impl Decoder {
         }
     }
 
-    /// Reads the header. `false` if its end has not come yet.
+    /// Reads the header. `false` if it is still incomplete.
     fn header(&mut self, input: &[u8], pos: &mut usize) -> Result<bool, Violation> {
         let Phase::Header { bytes, len } = &self.phase else { return Ok(true) };
         let (mut bytes, mut len) = (*bytes, *len);
@@ -288,7 +287,7 @@ impl Decoder {
         Ok(true)
     }
 
-    /// Judges a frame by the first two bytes of its header.
+    /// Validates a frame by the first two bytes of its header.
     fn judge(&mut self, first: u8, second: u8) -> Result<(), Violation> {
         let (last, compressed) = (first & FINAL != 0, first & COMPRESSED != 0);
         if first & RESERVED != 0 {
@@ -302,7 +301,7 @@ impl Decoder {
         }
         match first & OPCODE {
             CLOSE | PING | PONG => {
-                // Longer payloads are announced by a number above that.
+                // Longer payloads have a length code above this limit too.
                 if usize::from(second & !MASKED) > MAX_CONTROL_BYTES {
                     return Err(Violation::ControlTooLong);
                 }

@@ -1,5 +1,4 @@
-//! Splitting the lines of messages, whose forms differ in what stands in front of the subject and in
-//! how many sizes stand behind everything:
+//! Splitting message lines, whose forms differ in the fields before the subject and in the number of sizes at the end:
 //!
 //! ```text
 //! [origin] [account] subject                        [header size] size
@@ -11,7 +10,7 @@
 use super::{LinkKind, Message, ParseError, Queues, Rules};
 use crate::line::{Args, is_separator, parse_size, word_end};
 
-/// What the verb tells of the sizes, and of what stands in front.
+/// The form of a line, which its verb decides: the number of sizes and the leading fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     /// `RMSG`, or `LMSG` of a leafnode: one size.
@@ -85,7 +84,7 @@ impl<'a> Words<'a> {
     }
 }
 
-/// Reads the line of a message; gives the size of its payload too.
+/// Parses a message line; also returns the size of its payload.
 #[inline]
 pub(super) fn message<'a>(
     arg: &'a [u8],
@@ -149,7 +148,7 @@ pub(super) fn message<'a>(
     Ok((message, size))
 }
 
-/// What the log calls the line of that form.
+/// The name of that form in log messages.
 fn name(form: Form, rules: &Rules) -> &'static str {
     match (form, rules.kind) {
         (Form::Plain, LinkKind::Leaf) => "processLeafMsgArgs",

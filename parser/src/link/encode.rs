@@ -1,5 +1,5 @@
-//! Building the lines that go to other servers. Everything is appended to a buffer of the caller;
-//! fields that are empty are left out, and what is passed in is fit for a control line.
+//! Building the lines sent to other servers. Everything is appended to the caller's buffer; empty fields are left out,
+//! and all arguments must be valid in a control line.
 
 use crate::encode::decimal;
 use bytes::BufMut;
@@ -18,7 +18,7 @@ pub struct InterestLine<'a> {
 }
 
 impl InterestLine<'_> {
-    /// Appends the beginning of interest; `weight` counts for queue groups only.
+    /// Appends `RS+` or `LS+`; `weight` counts for queue groups only.
     pub fn subscribe(&self, out: &mut impl BufMut, leaf: bool, weight: u32) {
         out.put_slice(if leaf { b"LS+" } else { b"RS+" });
         self.fields(out);
@@ -29,7 +29,7 @@ impl InterestLine<'_> {
         out.put_slice(b"\r\n");
     }
 
-    /// Appends the end of interest.
+    /// Appends `RS-` or `LS-`.
     pub fn unsubscribe(&self, out: &mut impl BufMut, leaf: bool) {
         out.put_slice(if leaf { b"LS-" } else { b"RS-" });
         self.fields(out);
@@ -46,8 +46,7 @@ impl InterestLine<'_> {
     }
 }
 
-/// Appends `verb` (with the blank behind it) and the fields of a message up to the sizes, with a blank
-/// behind each.
+/// Appends `verb`, which includes its blank, and a message's origin, account and subject, each followed by a blank.
 #[inline]
 pub fn message_head(
     out: &mut Vec<u8>,
@@ -65,7 +64,7 @@ pub fn message_head(
     }
 }
 
-/// Appends reply and queue groups of a message, with a blank behind each.
+/// Appends a message's reply and queue groups, each followed by a blank.
 #[inline]
 pub fn reply_and_queues(out: &mut Vec<u8>, reply: &[u8], queues: &[&[u8]]) {
     let marker: &[u8] = match (queues.is_empty(), reply.is_empty()) {
@@ -89,8 +88,8 @@ pub fn connect_line(out: &mut Vec<u8>, json: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends an INFO without a space between JSON and line end, as gateways send it, and routes when they
-/// tell of other servers.
+/// Appends an INFO without a space between JSON and line end, as gateways send it, and routes when they announce other
+/// servers.
 pub fn info_line(out: &mut Vec<u8>, json: &[u8]) {
     out.extend_from_slice(b"INFO ");
     out.extend_from_slice(json);

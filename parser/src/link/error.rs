@@ -1,4 +1,4 @@
-//! What can be wrong with the bytes of another server. Every variant ends the connection.
+//! Errors in another server's input. Every variant ends the connection.
 
 use super::LinkKind;
 use crate::state::State;
@@ -17,7 +17,7 @@ pub enum ParseError {
         /// The input from that byte on, quoted.
         snippet: Box<str>,
     },
-    /// Something else than CONNECT came first.
+    /// A command other than CONNECT came first.
     ConnectRequired,
     /// The argument of a line is longer than the limit.
     MaxControlLine,

@@ -3,11 +3,11 @@
 
 use crate::json_input::{self, INT, JsonError, Kind, SubjectLists, Value};
 
-/// What a field can be.
+/// The type of a field.
 trait Field: Sized {
     const KIND: Kind;
     fn set(&mut self, value: Value);
-    /// Whether a field that may be left out is.
+    /// Whether an optional field is left out.
     fn is_empty(&self) -> bool;
     fn write(&self, out: &mut Vec<u8>);
 }
@@ -216,21 +216,21 @@ macro_rules! json_message {
 }
 
 json_message! {
-    /// What a server tells another one of itself, and of others.
+    /// A server's INFO to another server, about itself or a third server.
     Info, "Info" {
-        /// The server's public nkey. It is that of another server where routes tell of that.
+        /// The server's public nkey, or that of the third server which a route announces.
         server_id: String = "server_id",
         /// Its name.
         server_name: String = "server_name",
         /// Its version.
         version: String = "version",
-        /// What it understands: 2 accounts, 3 message traces.
+        /// Its protocol level: 2 for accounts, 3 for message traces.
         proto: i64 = "proto",
         /// The revision it was built from.
         git_commit: String = "git_commit" if set,
         /// What it was built with.
         go: String = "go",
-        /// Where it listens for such connections.
+        /// The host on which it listens for this kind of connection.
         host: String = "host",
         /// See `host`.
         port: i64 = "port",
@@ -248,7 +248,7 @@ json_message! {
         max_payload: i32 = "max_payload",
         /// Whether it has JetStream.
         jetstream: bool = "jetstream" if set,
-        /// Where others reach it.
+        /// The address at which other servers reach it.
         ip: String = "ip" if set,
         /// The id that the acceptor gave the connection.
         client_id: u64 = "client_id" if set,
@@ -258,7 +258,7 @@ json_message! {
         nonce: String = "nonce" if set,
         /// The name of its cluster.
         cluster: String = "cluster" if set,
-        /// That name was made up.
+        /// The cluster name was generated.
         cluster_dynamic: bool = "cluster_dynamic" if set,
         /// The domain of its JetStream.
         domain: String = "domain" if set,
@@ -266,21 +266,21 @@ json_message! {
         connect_urls: Vec<String> = "connect_urls" if set,
         /// The same over WebSocket.
         ws_connect_urls: Vec<String> = "ws_connect_urls" if set,
-        /// It is going away.
+        /// It is in lame duck mode.
         ldm: bool = "ldm" if set,
         /// The mode of compression that it is configured for, or has chosen.
         compression: String = "compression" if set,
-        /// This answers a CONNECT.
+        /// This INFO answers a CONNECT.
         connect_info: bool = "connect_info" if set,
         /// The account that a leafnode is bound to.
         remote_account: String = "remote_account" if set,
-        /// That is the system account.
+        /// `remote_account` is the system account.
         acc_is_sys: bool = "acc_is_sys" if set,
         /// The level of JetStream's API.
         api_lvl: i64 = "api_lvl" if set,
-        /// What it asks its peers for; for a leafnode, what that one may subscribe to.
+        /// The subjects that it imports from its peers; for a leafnode, those that the leafnode may subscribe to.
         import: Option<SubjectLists> = "import" if set,
-        /// What its peers may ask for; for a leafnode, what that one may publish to.
+        /// The subjects that it exports to its peers; for a leafnode, those that the leafnode may publish to.
         export: Option<SubjectLists> = "export" if set,
         /// It understands `LS+` and `LMSG` with the name of a leaf cluster.
         lnoc: bool = "lnoc" if set,
@@ -290,29 +290,29 @@ json_message! {
 ln: bool = "ln" if set,
         /// It answers a CONNECT with an INFO.
         info_on_connect: bool = "info_on_connect" if set,
-        /// Connections that it wants to each server of the cluster.
+        /// The number of connections that it wants to each server of the cluster.
         route_pool_size: i64 = "route_pool_size" if set,
-        /// Which of them this is.
+        /// This connection's index in that pool.
         route_pool_idx: i64 = "route_pool_idx" if set,
         /// The account that this connection is for.
         route_account: String = "route_account" if set,
         /// Names a request to move an account to a connection of its own.
         route_acc_add_reqid: String = "route_acc_add_reqid" if set,
-        /// Whether others are to be told of the server: see spec 05 §5.8.
+        /// Whether the receiver announces this server to others: see spec 05 §5.8.
         gossip_mode: u8 = "gossip_mode" if set,
         /// The name of a gateway.
         gateway: String = "gateway" if set,
         /// Where servers of that cluster listen for gateways.
         gateway_urls: Vec<String> = "gateway_urls" if set,
-        /// Where this server does.
+        /// Where this server listens for gateways.
         gateway_url: String = "gateway_url" if set,
-        /// What the receiver is to do: see spec 05 §7.4.
+        /// A command for the receiver: see spec 05 §7.4.
         gateway_cmd: u8 = "gateway_cmd" if set,
-        /// The account that it is to do that for, in Base64.
+        /// The account that the command is for, in Base64.
         gateway_cmd_payload: String = "gateway_cmd_payload" if set,
         /// It understands replies that begin with `_GR_.`.
         gateway_nrp: bool = "gateway_nrp" if set,
-        /// It tells all interest of every account.
+        /// It sends all interest of every account (interest-only mode).
         gateway_iom: bool = "gateway_iom" if set,
         /// Where servers of its cluster listen for leafnodes.
         leafnode_urls: Vec<String> = "leafnode_urls" if set,
@@ -322,7 +322,7 @@ ln: bool = "ln" if set,
 }
 
 json_message! {
-    /// What a server says when it has connected as a route or gateway.
+    /// The CONNECT of a route or gateway.
     PeerConnect, "connectInfo" {
         /// Whether it wants its own messages back.
         echo: bool = "echo",
@@ -342,7 +342,7 @@ json_message! {
         name: String = "name",
         /// The name of its cluster.
         cluster: String = "cluster",
-        /// That name was made up.
+        /// The cluster name was generated.
         cluster_dynamic: bool = "cluster_dynamic" if set,
         /// See [`Info::lnoc`].
         lnoc: bool = "lnoc" if set,
@@ -350,7 +350,7 @@ json_message! {
         lnocu: bool = "lnocu" if set,
         /// The name of its gateway, if this is one.
         gateway: String = "gateway" if set,
-        /// Only clients have a language: tells that one has the wrong port.
+        /// Only clients send a language, so it reveals a client on the wrong port.
         lang: String = "lang" if set,
         /// Not allowed.
         account: String = "account" if set,
@@ -360,7 +360,7 @@ json_message! {
 }
 
 json_message! {
-    /// What a server says when it has connected as a leafnode.
+    /// The CONNECT of a leafnode.
     LeafConnect, "leafConnectInfo" {
         /// Its version.
         version: String = "version" if set,
@@ -390,19 +390,19 @@ json_message! {
         headers: bool = "headers" if set,
         /// Whether its account has JetStream.
         jetstream: bool = "jetstream" if set,
-        /// Subjects that it does not want messages of.
+        /// Subjects whose messages it does not want.
         deny_pub: Vec<String> = "deny_pub" if set,
-        /// It wants no interest of other leafnodes.
+        /// It does not want the interest of other leafnodes.
         isolate: bool = "isolate" if set,
         /// The mode of compression that it has chosen.
         compress_mode: String = "compress_mode" if set,
         /// Never sent, unless a gateway has the wrong port.
         gateway: String = "gateway" if set,
-        /// Its own account of the connection.
+        /// The account that the connection is bound to on its side.
         remote_account: String = "remote_account" if set,
         /// See [`Info::proto`].
         protocol: i64 = "protocol" if set,
-        /// Only clients have a language: tells that one has the wrong port.
+        /// Only clients send a language, so it reveals a client on the wrong port.
         lang: String = "lang" if set,
         /// Not allowed.
         account: String = "account" if set,

@@ -1,13 +1,12 @@
-//! What servers say to each other: the commands of routes, gateways and leafnodes.
+//! The protocol between servers: the commands of routes, gateways and leafnodes.
 //!
 //! [`Parser`] takes commands out of the bytes of a connection, [`encode`] builds them, [`Info`],
 //! [`PeerConnect`] and [`LeafConnect`] are the JSON in them. As with clients, commands are slices of
 //! the bytes that were read.
 //!
-//! A command is looked at when its line is complete, a message when its payload is. Until then the
-//! owner carries the bytes, which are bounded by the control line limit and the largest payload, and
-//! [`Parser::wanted`] says how many it takes to go on. Unlike a client's, a line that has no argument
-//! counts towards the limit too.
+//! A command is parsed when its line is complete, a message when its payload is. Until then the owner keeps the bytes,
+//! which are bounded by the control line limit and the largest payload, and [`Parser::wanted`] says how many are needed
+//! to continue. Unlike for clients, a line without an argument counts towards the limit too.
 //!
 //! Peers are servers, so what only clients send (`PUB`, `SUB`, `UNSUB`) is refused, where the
 //! reference reads it as if it were meant for links.
@@ -53,7 +52,7 @@ impl LinkKind {
     }
 }
 
-/// How the peer's lines are to be read right now.
+/// The current rules for parsing the peer's lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
     /// The kind of the connection.
@@ -66,14 +65,14 @@ pub struct Rules {
     pub max_control_line: u64,
     /// Largest payload in bytes, headers included; -1 is unlimited.
     pub max_payload: i64,
-    /// The peer has to say CONNECT before anything else.
+    /// The peer must send CONNECT before anything else.
     pub connect_pending: bool,
-    /// It may say INFO before that.
+    /// It may send INFO before CONNECT.
     pub info_before_connect: bool,
 }
 
 impl Rules {
-    /// For a peer of which nothing special is known.
+    /// The default rules for a peer.
     #[must_use]
     pub const fn new(kind: LinkKind, max_control_line: u64) -> Self {
         Self {
@@ -99,7 +98,7 @@ pub enum Op<'a> {
     Unsubscribe(Interest<'a>),
     /// `A+`: the account has interest after all.
     AccountInterest(&'a [u8]),
-    /// `A-`: nobody in the account is interested in anything.
+    /// `A-`: the account has no interest at all.
     NoAccountInterest(&'a [u8]),
     /// `PING`.
     Ping,
@@ -128,7 +127,7 @@ pub struct Interest<'a> {
     pub subject: &'a [u8],
     /// The queue group, if any.
     pub queue: Option<&'a [u8]>,
-    /// Members of the queue group; 1 without one, and in the end of interest.
+    /// Members of the queue group; 1 without a group, and for an unsubscribe.
     pub weight: u32,
     /// The raw argument, for traces.
     pub arg: &'a [u8],
@@ -157,7 +156,7 @@ pub struct Message<'a> {
     pub size_digits: &'a [u8],
     /// Headers and body.
     pub payload: &'a [u8],
-    /// Headers and body with the CR LF behind them.
+    /// Headers and body with the trailing CR LF.
     pub payload_crlf: &'a [u8],
     /// Offset of the payload in the buffer.
     pub payload_start: usize,
@@ -182,13 +181,13 @@ impl<'a> Queues<'a> {
     }
 }
 
-/// A resumable parser; one a connection, without a buffer of its own.
+/// A resumable parser; one per connection, without a buffer of its own.
 ///
 /// Call [`Parser::next`] until it gives `None`, then read more and pass the bytes from `*pos` on
 /// again, followed by the new ones. After an error the connection is to be closed.
 #[derive(Clone, Debug, Default)]
 pub struct Parser {
-    /// Bytes from `*pos` on that it takes to go on.
+    /// Bytes needed from `*pos` on to continue.
     wanted: u32,
     /// Bytes from `*pos` on in which there is no LF.
     scanned: u32,
@@ -214,8 +213,8 @@ impl Parser {
         if self.wanted == 0 { 1 } else { self.wanted as usize }
     }
 
-    /// Takes the next command from `buf`, which holds the bytes carried over (those from `*pos` on
-    /// when the last call gave `None`) followed by new ones, and moves `*pos` behind it.
+    /// Takes the next command from `buf`, which holds the bytes carried over (those from `*pos` on when the last call
+    /// gave `None`) followed by new ones, and moves `*pos` past it.
     ///
     /// # Errors
     /// See [`ParseError`].
@@ -394,7 +393,7 @@ fn interest<'a>(
     Ok(Interest { verb, origin, account, subject, queue, weight, arg })
 }
 
-/// Offsets are bounded by the limits; saturating is out of reach.
+/// Offsets are bounded by the limits, so they never saturate.
 #[inline]
 fn saturate(value: usize) -> u32 {
     u32::try_from(value).unwrap_or(u32::MAX)

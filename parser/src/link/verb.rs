@@ -21,7 +21,7 @@ pub(super) enum Verb {
     Ok,
 }
 
-/// Where walking the bytes of a verb ended; see the one of clients.
+/// Where walking the bytes of a verb ended; like the clients' `Walk`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Walk {
     Partial,
@@ -29,7 +29,7 @@ pub(super) enum Walk {
     Unexpected { state: State, index: usize },
 }
 
-/// Recognises the verbs that come often; `None` leaves it to the walk.
+/// Recognises the frequent verbs; `None` leaves it to the walk.
 #[inline]
 pub(super) fn common_verb(bytes: &[u8]) -> Option<(Verb, usize)> {
     let verb = match bytes.get(..5)? {

@@ -69,7 +69,7 @@ impl<'a> Disconnect<'a> {
         Ok(Disconnect { reason, properties })
     }
 
-    /// Whether the client wants its will to be sent although it takes its leave.
+    /// Whether the client wants its will to be sent although it disconnects.
     pub fn sends_will(&self) -> bool {
         self.reason != Reason::Success as u8
     }
@@ -80,7 +80,7 @@ impl<'a> Disconnect<'a> {
 pub struct Auth<'a> {
     /// Reason code.
     pub reason: u8,
-    /// Method and data among them.
+    /// Properties, including the authentication method and data.
     pub properties: Properties<'a>,
 }
 

@@ -25,7 +25,7 @@ mod flags {
     pub const USER_NAME: u8 = 0x80;
 }
 
-/// What a client says first.
+/// A client's CONNECT packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connect<'a> {
     /// Which version it speaks from now on.
@@ -53,9 +53,9 @@ pub struct Will<'a> {
     pub topic: &'a str,
     /// The payload.
     pub message: &'a [u8],
-    /// How surely it is to arrive.
+    /// The quality of service.
     pub qos: QoS,
-    /// Whether it is to be kept.
+    /// Whether the message is to be retained.
     pub retain: bool,
     /// None in 3.1.1.
     pub properties: Properties<'a>,
@@ -149,8 +149,7 @@ fn will_qos(flags: u8, reject_qos2: bool) -> Result<Option<QoS>, PacketError> {
     Ok(Some(qos))
 }
 
-/// Judges a client id. Blanks, dots and wildcards are fine, unlike in the reference: users have such
-/// devices.
+/// Validates a client id. Blanks, dots and wildcards are allowed, unlike in the reference: users have such devices.
 fn client_id(id: &[u8], clean: bool, version: Version) -> Result<&str, PacketError> {
     let rejected = |error: PacketError| PacketError {
         reason: Reason::ClientIdentifierNotValid,

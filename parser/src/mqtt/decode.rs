@@ -1,4 +1,4 @@
-//! From a whole packet to what it says.
+//! Decoding of complete packets.
 
 use super::ack::{Ack, Auth, Disconnect};
 use super::connect::Connect;
@@ -20,21 +20,21 @@ pub enum Packet<'a> {
     PubRec(Ack<'a>),
     /// The client will not send its message with QoS 2 again.
     PubRel(Ack<'a>),
-    /// The client has forgotten the id of a message with QoS 2.
+    /// The client has released the id of a message with QoS 2.
     PubComp(Ack<'a>),
     /// New subscriptions.
     Subscribe(Subscribe<'a>),
     /// Subscriptions that end.
     Unsubscribe(Unsubscribe<'a>),
-    /// Is the server there?
+    /// A keep-alive request.
     PingReq,
-    /// The client goes.
+    /// The client disconnects.
     Disconnect(Disconnect<'a>),
     /// A step of an extended authentication.
     Auth(Auth<'a>),
 }
 
-/// Judges the first bytes of a connection, before the whole packet is there: it must be a CONNECT.
+/// Checks that a connection's first bytes start a CONNECT, before the whole packet has arrived.
 ///
 /// # Errors
 /// See [`PacketError`].

@@ -60,7 +60,7 @@ pub fn subscription_ack(
     });
 }
 
-/// Appends the DISCONNECT with which a server of MQTT 5 takes its leave.
+/// Appends the DISCONNECT that the server sends to an MQTT 5 client.
 pub fn disconnect(out: &mut Vec<u8>, reason: u8, properties: &[Property<'_>]) {
     out.push(packet_type::DISCONNECT);
     with_length(out, |out| {
@@ -83,21 +83,21 @@ pub fn auth(out: &mut Vec<u8>, reason: u8, properties: &[Property<'_>]) {
 pub struct PublishHead<'a> {
     /// At most 65,535 bytes.
     pub topic: &'a [u8],
-    /// How surely it is sent.
+    /// The quality of service.
     pub qos: QoS,
-    /// Whether it was kept.
+    /// Whether it is a retained message.
     pub retain: bool,
     /// Whether it was sent before.
     pub dup: bool,
-    /// Needed unless it is sent at most once.
+    /// Required unless the QoS is 0.
     pub packet_id: Option<PacketId>,
     /// `None` in 3.1.1; in MQTT 5 what [`put_properties`] has written.
     pub properties: Option<&'a [u8]>,
 }
 
 impl PublishHead<'_> {
-    /// Appends the head of a packet whose payload has `payload_len` bytes and follows. `false` if the
-    /// packet would be longer than the protocol can say; then nothing is appended.
+    /// Appends the head of a packet whose payload of `payload_len` bytes follows. Returns `false` and appends nothing
+    /// if the packet would be too long for the protocol.
     #[inline]
     #[must_use]
     pub fn put(&self, out: &mut Vec<u8>, payload_len: usize) -> bool {

@@ -1,4 +1,4 @@
-//! What is wrong with a packet.
+//! Packet errors and reason codes.
 
 use std::fmt;
 
@@ -55,21 +55,21 @@ pub enum Reason {
 /// A packet that breaks the rules. The connection is to be closed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PacketError {
-    /// What the log says.
+    /// The text for the log.
     pub text: String,
-    /// What a client that speaks MQTT 5 is told.
+    /// The reason code for an MQTT 5 client.
     pub reason: Reason,
     /// The return code of the CONNACK that a client of 3.1.1 gets before the close, if it gets one.
     pub connack: Option<u8>,
 }
 
 impl PacketError {
-    /// Bytes that make no packet.
+    /// Bytes that do not form a packet.
     pub(super) fn malformed(text: impl Into<String>) -> PacketError {
         PacketError::new(Reason::MalformedPacket, text)
     }
 
-    /// A packet that can be read and is not allowed.
+    /// A well-formed packet that is not allowed.
     pub(super) fn protocol(text: impl Into<String>) -> PacketError {
         PacketError::new(Reason::ProtocolError, text)
     }

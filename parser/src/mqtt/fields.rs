@@ -63,7 +63,7 @@ impl<'a> Fields<'a> {
         self.take(len).ok_or_else(|| missing(field, "unexpected EOF"))
     }
 
-    /// The next `len` bytes, if there are so many.
+    /// The next `len` bytes, if that many remain.
     pub fn take(&mut self, len: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.rest.split_at_checked(len)?;
         self.rest = rest;
@@ -85,7 +85,7 @@ fn missing(field: &str, what: &str) -> PacketError {
     PacketError::malformed(format!("error reading {field}: {what}"))
 }
 
-/// Judges a text: UTF-8 without NUL.
+/// Validates a text: UTF-8 without NUL.
 pub(super) fn text<'a>(bytes: &'a [u8], field: &str) -> Result<&'a str, PacketError> {
     let text = std::str::from_utf8(bytes).map_err(|_| {
         PacketError::malformed(format!("invalid utf8 for {field} {}", quote(bytes)))

@@ -1,6 +1,6 @@
 //! Where a packet ends.
 
-/// The largest remaining length that four bytes can say.
+/// The largest remaining length that four bytes can encode.
 pub const MAX_REMAINING_LENGTH: usize = 268_435_455;
 
 /// A whole packet in the read buffer.
@@ -19,8 +19,7 @@ pub struct Frame<'a> {
 pub enum Framing<'a> {
     /// A whole packet.
     Complete(Frame<'a>),
-    /// The beginning of one. The buffer must hold at least `wanted` bytes before another look can
-    /// find more.
+    /// An incomplete packet. The buffer must hold at least `wanted` bytes before another call can find more.
     Incomplete {
         /// Bytes from the packet's beginning; a lower bound.
         wanted: usize,

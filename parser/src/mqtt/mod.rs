@@ -1,9 +1,8 @@
-//! MQTT 3.1.1 and 5: packets of clients to values, and what the server sends to bytes
-//! (spec 09 §14 to §18 and §32).
+//! MQTT 3.1.1 and 5: decoding clients' packets and encoding the server's (spec 09 §14 to §18 and §32).
 //!
-//! The owner of the socket asks [`frame`] whether a whole packet is there, and [`decode`] what it
-//! says. Decoded packets borrow from the read buffer. Nothing here knows sessions: whether a packet
-//! may come at this point is decided by whoever owns the connection.
+//! The socket's owner calls [`frame`] to find a complete packet, and [`decode`] to decode it. Decoded packets borrow
+//! from the read buffer. Nothing here knows sessions: the connection's owner decides whether a packet is allowed at
+//! this point.
 //!
 //! Error texts are the reference's where it has any; each error also carries the reason code that
 //! the standards ask for.
@@ -43,7 +42,7 @@ pub enum Version {
     V5,
 }
 
-/// How surely a message arrives.
+/// The quality of service of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum QoS {
@@ -51,7 +50,7 @@ pub enum QoS {
     AtMostOnce = 0,
     /// Sent again until it is confirmed.
     AtLeastOnce = 1,
-    /// Taken exactly once.
+    /// Delivered exactly once.
     ExactlyOnce = 2,
 }
 
@@ -95,6 +94,6 @@ pub mod packet_type {
 pub mod publish_flags {
     /// The packet was sent before.
     pub const DUP: u8 = 0b1000;
-    /// The message is to be kept for those who subscribe later.
+    /// The message is to be retained for later subscribers.
     pub const RETAIN: u8 = 0b0001;
 }

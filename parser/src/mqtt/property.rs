@@ -47,7 +47,7 @@ pub enum Property<'a> {
 /// Identifier of user properties, the only ones that a client may repeat.
 const USER_PROPERTY: u8 = 0x26;
 
-/// Packets, by the properties that they may have; bits of a set.
+/// A bit set of the packet types in which a property is allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Place(u8);
 
@@ -131,7 +131,7 @@ impl<'a> Property<'a> {
         })
     }
 
-    /// Packets of clients that may have the property.
+    /// The client packets that may have the property.
     fn places(&self) -> Place {
         use Property::*;
         match self {
@@ -224,7 +224,7 @@ impl<'a> Properties<'a> {
     pub fn iter(&self) -> impl Iterator<Item = Property<'a>> + use<'a> {
         let mut rest = Fields::new(self.checked);
         std::iter::from_fn(move || {
-            // An error has a text, which costs more than all the rest of a message.
+            // Stop before a read fails: building the error text costs more than the rest of the message.
             if rest.is_empty() {
                 return None;
             }
@@ -233,7 +233,7 @@ impl<'a> Properties<'a> {
         })
     }
 
-    /// Those that users have defined.
+    /// The user properties.
     pub fn user(&self) -> UserProperties<'a> {
         UserProperties(*self)
     }
@@ -264,7 +264,7 @@ impl<'a> UserProperties<'a> {
     }
 }
 
-/// Judges a response topic, which must name one topic.
+/// Validates a response topic, which must name one topic.
 pub(super) fn check_response_topic(topic: &str) -> Result<(), PacketError> {
     text(topic.as_bytes(), "response topic")?;
     if topic.is_empty() || topic.contains(['+', '#']) {

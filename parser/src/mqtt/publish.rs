@@ -10,13 +10,13 @@ use super::{PacketId, QoS, Version, publish_flags};
 pub struct Publish<'a> {
     /// UTF-8 without NUL; otherwise unchecked. Empty only if a topic alias stands for it.
     pub topic: &'a str,
-    /// How surely it is to arrive.
+    /// The quality of service.
     pub qos: QoS,
-    /// Whether it is to be kept.
+    /// Whether the message is to be retained.
     pub retain: bool,
     /// Whether the client has sent it before.
     pub dup: bool,
-    /// There unless it is sent at most once.
+    /// Present unless the QoS is 0.
     pub packet_id: Option<PacketId>,
     /// None in 3.1.1.
     pub properties: Properties<'a>,
@@ -29,7 +29,7 @@ pub struct Publish<'a> {
 pub struct PublishProperties<'a> {
     /// Whether the payload is text.
     pub payload_is_text: bool,
-    /// Seconds until nobody wants it any more.
+    /// Seconds until the message expires.
     pub expiry_seconds: Option<u32>,
     /// Stands for the topic.
     pub topic_alias: Option<u16>,
@@ -37,9 +37,9 @@ pub struct PublishProperties<'a> {
     pub response_topic: Option<&'a str>,
     /// To be sent back with the answer.
     pub correlation_data: Option<&'a [u8]>,
-    /// What the payload is.
+    /// The payload's content type.
     pub content_type: Option<&'a str>,
-    /// Those of the application.
+    /// The user properties.
     pub user: UserProperties<'a>,
 }
 

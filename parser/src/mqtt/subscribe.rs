@@ -5,7 +5,7 @@ use super::fields::{Fields, check_end, check_flags, text};
 use super::property::{Place, Properties, Property};
 use super::{PacketId, QoS, Version};
 
-/// When a new subscription gets the messages that are kept.
+/// When a subscription gets the retained messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RetainHandling {
     /// With every SUBSCRIBE.
@@ -21,13 +21,13 @@ pub enum RetainHandling {
 pub struct Filter<'a> {
     /// Not empty, UTF-8 without NUL; otherwise unchecked.
     pub topic: &'a str,
-    /// The most that the client wants; always [`QoS::AtMostOnce`] in UNSUBSCRIBE.
+    /// The highest QoS that the client wants; always [`QoS::AtMostOnce`] in UNSUBSCRIBE.
     pub qos: QoS,
-    /// Whether its own messages are not to come back.
+    /// Whether the client's own messages are withheld from it.
     pub no_local: bool,
-    /// Whether messages keep the flag with which they were published.
+    /// Whether messages keep the retain flag with which they were published.
     pub retain_as_published: bool,
-    /// Whether it wants what is kept.
+    /// When the client wants retained messages.
     pub retain_handling: RetainHandling,
 }
 
@@ -55,7 +55,7 @@ pub struct Subscribe<'a> {
 pub struct Unsubscribe<'a> {
     /// To be echoed in the UNSUBACK.
     pub packet_id: PacketId,
-    /// What to end.
+    /// What to unsubscribe from.
     pub filters: Filters<'a>,
 }
 

@@ -1,7 +1,6 @@
 //! Topics of MQTT and subjects of NATS (spec 09 §17).
 //!
-//! Levels are tokens. What NATS cannot have in a token stands behind a `/`: an empty level is `/`, a dot
-//! is `//`.
+//! Topic levels become tokens. A `/` escapes what NATS cannot have in a token: an empty level is `/`, a dot is `//`.
 
 use super::error::{PacketError, Reason};
 use crate::quote::quote;
@@ -10,7 +9,7 @@ use std::borrow::Cow;
 /// The subject on which messages of a topic are published.
 ///
 /// # Errors
-/// Wildcards, blanks and DEL: the first are not allowed, the others cannot be in a subject.
+/// When the topic has wildcards, which are not allowed, or blanks or DEL, which a subject cannot contain.
 pub fn to_subject(topic: &str) -> Result<Cow<'_, str>, PacketError> {
     if topic.contains(['+', '#']) {
         let text = format!("wildcards not allowed in publish's topic: {}", quote(topic.as_bytes()));
@@ -34,8 +33,7 @@ pub fn level_above(filter_subject: &str) -> Option<&str> {
     filter_subject.strip_suffix(".>").filter(|above| !above.is_empty())
 }
 
-/// The topic under which clients see messages of a subject. A `/` within a token that stands for nothing
-/// is left out.
+/// The topic under which clients see messages of a subject. A `/` within a token that is not an escape is left out.
 #[must_use]
 pub fn from_subject(subject: &str) -> Cow<'_, str> {
     if !subject.bytes().any(|byte| matches!(byte, b'.' | b'/')) {

@@ -1,10 +1,10 @@
 //! Masking: every payload byte from a client is combined with a key of four bytes (RFC 6455 §5.3).
 
-/// Masks or unmasks `len` bytes at `from` and puts them at `to`, which is not behind `from`; the
-/// two places may overlap. Returns the key for the bytes that follow.
+/// Masks or unmasks `len` bytes at `from` and writes them at `to`, which must not exceed `from`; the two ranges may
+/// overlap. Returns the key for the bytes that follow.
 ///
 /// # Panics
-/// When a place is outside `bytes`.
+/// When a range is outside `bytes`.
 pub fn mask_into(bytes: &mut [u8], from: usize, to: usize, len: usize, key: [u8; 4]) -> [u8; 4] {
     debug_assert!(to <= from);
     if key == [0; 4] {
@@ -26,7 +26,7 @@ pub fn mask_into(bytes: &mut [u8], from: usize, to: usize, len: usize, key: [u8;
 }
 
 /// Masks `bytes[done + shift..]` into `bytes[done..]` in whole blocks of `N` bytes, which the compiler turns into
-/// vector instructions. Returns the offset behind the last block.
+/// vector instructions. Returns the offset after the last block.
 #[inline]
 fn mask_blocks<const N: usize>(
     bytes: &mut [u8],
@@ -46,7 +46,7 @@ fn mask_blocks<const N: usize>(
     done
 }
 
-/// Masks or unmasks all of `bytes` where they are.
+/// Masks or unmasks all of `bytes` in place.
 pub fn mask(bytes: &mut [u8], key: [u8; 4]) {
     mask_into(bytes, 0, 0, bytes.len(), key);
 }
