@@ -78,6 +78,7 @@ fn consumer(store: &mut MemoryStore, config: ConsumerConfig, seed: u64) -> Consu
     let name = config.name.clone();
     let new = NewConsumer {
         asleep: false,
+        stream_is_replicated: false,
         created: NOW.to_date_time(),
         store: ConsumerStore::in_memory(&name, config).expect("a name"),
         name,

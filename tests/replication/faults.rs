@@ -4,6 +4,7 @@
 
 use crate::harness::{Cluster, Disk, Layout, Workload, eventually};
 use serde_json::{Value, json};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 #[test]
@@ -102,6 +103,57 @@ fn five_servers_lose_nothing_when_all_lose_power() {
         disks.iter().for_each(Disk::restore_power);
         cluster.start_all();
     }
+    workload.wait_until_current(&cluster);
+    workload.check(&cluster);
+}
+
+/// A program that runs this server with its wall clock ahead by the seconds in `<dir>/offset`.
+fn with_settable_clock(dir: &Path) -> PathBuf {
+    let architecture = std::env::consts::ARCH;
+    let library = format!("/usr/lib/{architecture}-linux-gnu/faketime/libfaketimeMT.so.1");
+    assert!(Path::new(&library).exists(), "{library} is missing");
+    let script = format!(
+        "#!/bin/sh\nexec env LD_PRELOAD={library} FAKETIME_TIMESTAMP_FILE={} FAKETIME_CACHE_DURATION=1 \
+         FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1 {} \"$@\"\n",
+        dir.join("offset").display(),
+        crate::support::binary().display(),
+    );
+    let program = dir.join("server");
+    std::fs::write(&program, script).expect("written");
+    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).expect("executable");
+    set_clock(dir, 0);
+    program
+}
+
+fn set_clock(dir: &Path, offset_seconds: i64) {
+    std::fs::write(dir.join("next"), format!("{offset_seconds:+}\n")).expect("written");
+    std::fs::rename(dir.join("next"), dir.join("offset")).expect("renamed");
+}
+
+/// The clocks stay within the duplicate window of each other. Those of Go servers cannot be set this way.
+#[test]
+#[ignore = "needs libfaketime: see docs/replacing.md"]
+fn clock_steps_lose_nothing() {
+    let mut cluster = Cluster::plan(Layout::of(3));
+    let clocks = [(); 3].map(|()| tempfile::tempdir().expect("a directory"));
+    for (node, clock) in cluster.nodes.iter_mut().zip(&clocks) {
+        node.program.get_or_insert_with(|| with_settable_clock(clock.path()));
+    }
+    cluster.start_all();
+    let workload = Workload::with_all_retentions(&cluster, 3);
+    for (stream, offset) in workload.streams().zip([1_200, -1_200, 600, -5]) {
+        workload.wait_until_current(&cluster);
+        let leader = cluster.stream_leader(stream);
+        set_clock(clocks[leader].path(), offset);
+        workload.wait_for_progress();
+        // Its successor has another time, and it replays its log with the new one.
+        cluster.restart(leader);
+        workload.wait_until_current(&cluster);
+        set_clock(clocks[cluster.consumer_leader("JOBS", "worker")].path(), -offset);
+    }
+    let now =
+        |n: usize| cluster[n].monitor("/varz")["now"].as_str().map(|now| now[..16].to_owned());
+    assert!((1..3).any(|n| now(n) != now(0)), "the clocks have not been set");
     workload.wait_until_current(&cluster);
     workload.check(&cluster);
 }

@@ -3,22 +3,29 @@
 //! Six servers take turns in running this server and the programs of `NATS_PEER_BIN`. The first three have the tag
 //! `old`, the others `new`. Each case has a stream of its own on the first three, a consumer, and a publisher that
 //! goes on during the operation. `NATS_CASES` keeps the cases whose names contain one of its texts (`move,_01`).
+//!
+//! Go servers of 2.14 and 2.15 cannot finish each other's changes of peers. With both in the cluster, this server
+//! becomes the meta leader when cases have waited for [`STALL`], and must then finish them without a loss.
 
 use crate::harness::{Client, Cluster, Layout, eventually, payloads, peer_programs};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Between two messages of the publisher.
 const PACE: Duration = Duration::from_millis(500);
+/// After this time a case is taken to wait for another meta leader.
+const STALL: Duration = Duration::from_secs(40);
 
 /// Changes a stream. Returns the API's error if the change is refused.
 type Operation = fn(&mut Case<'_>) -> Result<(), String>;
 
-const OPERATIONS: [(&str, usize, Operation); 11] = [
+const OPERATIONS: [(&str, usize, Operation); 13] = [
     ("update", 3, update),
     ("consumers", 3, consumers_of_all_kinds),
+    ("interest", 3, remove_what_is_not_needed),
+    ("mirror", 3, mirror_a_work_queue),
     ("restore", 3, back_up_and_restore),
     ("consumer3to1to3", 3, scale_consumer),
     ("scale1to3", 1, |case| case.scale(3)),
@@ -40,7 +47,25 @@ struct Case<'a> {
     leaders: [usize; 2],
 }
 
-impl Case<'_> {
+impl<'a> Case<'a> {
+    /// Creates another stream on the same servers, with these further fields.
+    fn beside(&self, suffix: &str, fields: Value) -> Case<'a> {
+        let (name, mut config) = (format!("{}{suffix}", self.name), self.config.clone());
+        config["name"] = name.clone().into();
+        config
+            .as_object_mut()
+            .expect("an object")
+            .extend(fields.as_object().cloned().expect("an object"));
+        let mut client = self.cluster.client(self.leaders[1]);
+        client.create_stream(config.clone());
+        Case { cluster: self.cluster, client, name, config, leaders: self.leaders }
+    }
+
+    fn wait_until_empty(&mut self) {
+        let call = format!("STREAM.INFO.{}", self.name);
+        self.client.api_until(&call, |info| info["state"]["messages"] == 0);
+    }
+
     fn replicas(&self) -> usize {
         self.config["num_replicas"].as_u64().expect("a number") as usize
     }
@@ -148,6 +173,54 @@ fn consumers_of_all_kinds(case: &mut Case<'_>) -> Result<(), String> {
         "deliver_policy": "by_start_sequence", "opt_start_seq": 4 });
     case.client.create_consumer(&case.name, ephemeral);
     case.take("from4", 4);
+    Ok(())
+}
+
+/// The leader of a consumer asks the stream's leader to remove a message, and the meta leader to delete the consumer,
+/// with forwarded proposals.
+fn remove_what_is_not_needed(case: &mut Case<'_>) -> Result<(), String> {
+    let mut interest = case.beside("i", json!({ "retention": "interest" }));
+    let name = interest.name.clone();
+    let mut config = durable("c");
+    interest.client.create_consumer(&name, config.clone());
+    interest.settle(|_| true);
+    interest.lead("", case.leaders[0]);
+    interest.lead(".c", case.leaders[1]);
+    for n in 1..=3 {
+        interest.client.publish(&name, &n.to_string());
+        interest.take("c", n);
+    }
+    interest.wait_until_empty();
+    config["inactive_threshold"] = 2_000_000_000.into();
+    interest.client.create_consumer(&name, config);
+    interest.client.api_until(&format!("CONSUMER.NAMES.{name}"), |names| names["total"] == 0);
+    interest.api("STREAM.DELETE", "", Value::Null).ok();
+    Ok(())
+}
+
+/// The mirror has a replicated consumer on its origin, and one of its own. Each server leads all four groups once.
+fn mirror_a_work_queue(case: &mut Case<'_>) -> Result<(), String> {
+    let mut origin = case.beside("q", json!({ "retention": "workqueue" }));
+    let mut mirror = case.beside("m", json!({ "mirror": { "name": origin.name } }));
+    mirror.client.create_consumer(&mirror.name, durable("c"));
+    mirror.settle(|_| true);
+    for n in 1..=3 {
+        let [first, second] = case.leaders.map(|leader| (leader + n - 1) % 3);
+        origin.lead("", first);
+        mirror.lead("", second);
+        mirror.lead(".c", first);
+        let names = origin.api("CONSUMER.NAMES", "", Value::Null)?;
+        for name in names["consumers"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+            origin.lead(&format!(".{name}"), (second + 1) % 3);
+        }
+        origin.client.publish(&origin.name, &n.to_string());
+        mirror.take("c", n as u64);
+    }
+    origin.wait_until_empty();
+    assert_eq!(payloads(&mut mirror.client, &mirror.name).len(), 3);
+    for mut stream in [mirror, origin] {
+        stream.api("STREAM.DELETE", "", Value::Null).ok();
+    }
     Ok(())
 }
 
@@ -279,37 +352,67 @@ fn every_operation_works_whoever_leads() {
     cluster.start_all();
     let (cluster, wanted) = (&cluster, std::env::var("NATS_CASES").unwrap_or_default());
     let (kinds, mut failed) = (programs.len().min(3), Vec::new());
-    for meta in 0..kinds {
-        eventually("the wanted meta leader", || {
-            if cluster.meta_leader() == meta {
-                return Ok(());
+    for [meta, stream, consumer] in
+        (0..kinds.pow(3)).map(|n| [n / kinds / kinds, n / kinds % kinds, n % kinds])
+    {
+        let names = OPERATIONS.map(|operation| format!("{}_{meta}{stream}{consumer}", operation.0));
+        let mut cases: Vec<_> = names.iter().zip(OPERATIONS).collect();
+        cases.retain(|(name, _)| wanted.split(',').any(|part| name.contains(part)));
+        if cases.is_empty() {
+            continue;
+        }
+        make_meta_leader(cluster, meta);
+        std::thread::scope(|scope| {
+            let start = |(name, operation): (&String, _)| {
+                let (thread, case) = (std::thread::Builder::new().name(name.clone()), name.clone());
+                let run = move || run(cluster, &case, operation, [stream, consumer]);
+                (thread.spawn_scoped(scope, run).expect("a thread"), name.clone())
+            };
+            let cases: Vec<_> = cases.into_iter().map(start).collect();
+            let mut stalled = Vec::new();
+            if kinds == 3 && meta != 0 {
+                let until = Instant::now() + STALL;
+                while Instant::now() < until && !cases.iter().all(|case| case.0.is_finished()) {
+                    std::thread::sleep(PACE);
+                }
+                stalled.extend(cases.iter().filter(|c| !c.0.is_finished()).map(|c| c.1.clone()));
+                if !stalled.is_empty() {
+                    make_meta_leader(cluster, 0);
+                }
             }
-            let body = json!({ "placement": { "preferred": cluster.nodes[meta].name } });
-            Err(cluster.system(meta).try_api("META.LEADER.STEPDOWN", &body)?.to_string())
-        });
-        for leaders in (0..kinds * kinds).map(|n| [n / kinds, n % kinds]) {
-            std::thread::scope(|scope| {
-                let cases = OPERATIONS.map(|operation| {
-                    let name = format!("{}_{meta}{}{}", operation.0, leaders[0], leaders[1]);
-                    wanted.split(',').any(|part| name.contains(part)).then(|| {
-                        let thread = std::thread::Builder::new().name(name.clone());
-                        let case = name.clone();
-                        let run = move || run(cluster, &case, operation, leaders);
-                        (thread.spawn_scoped(scope, run).expect("a thread"), name)
-                    })
-                });
-                for (case, name) in cases.into_iter().flatten() {
-                    match case.join() {
-                        Ok(Ok(())) => eprintln!("case {name}: ok"),
-                        Ok(Err(error)) => eprintln!("case {name}: refused: {error}"),
-                        Err(_) => {
-                            eprintln!("case {name}: FAILED");
-                            failed.push(name);
-                        }
+            for (case, name) in cases {
+                let late =
+                    if stalled.contains(&name) { " (after S0 became the meta leader)" } else { "" };
+                match case.join() {
+                    Ok(Ok(())) => eprintln!("case {name}: ok{late}"),
+                    Ok(Err(error)) => eprintln!("case {name}: refused: {error}"),
+                    Err(_) => {
+                        eprintln!("case {name}: FAILED{late}");
+                        print_lines_with(cluster, &name);
+                        failed.push(name);
                     }
                 }
-            });
-        }
+            }
+        });
     }
+    assert_eq!(print_lines_with(cluster, "bad forwarded proposal"), 0);
     assert!(failed.is_empty(), "{failed:?}");
+}
+
+fn make_meta_leader(cluster: &Cluster, server: usize) {
+    eventually("the wanted meta leader", || {
+        if cluster.meta_leader() == server {
+            return Ok(());
+        }
+        let body = json!({ "placement": { "preferred": cluster.nodes[server].name } });
+        Err(cluster.system(server).try_api("META.LEADER.STEPDOWN", &body)?.to_string())
+    });
+}
+
+/// Prints the lines of all logs that contain `text`; returns their number.
+fn print_lines_with(cluster: &Cluster, text: &str) -> usize {
+    let of =
+        |n: usize| cluster[n].log_lines().into_iter().map(move |line| format!("  S{n} {line}"));
+    let lines = cluster.running().into_iter().flat_map(of).filter(|line| line.contains(text));
+    lines.inspect(|line| eprintln!("{line}")).count()
 }

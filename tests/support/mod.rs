@@ -20,7 +20,7 @@ pub const DEADLINE: Duration = Duration::from_secs(20);
 
 /// The server under test; another one, to see whether it passes the same tests, if `NATS_SERVER_BIN`
 /// names its binary.
-fn binary() -> std::ffi::OsString {
+pub fn binary() -> std::ffi::OsString {
     std::env::var_os("NATS_SERVER_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_nats-server").into())
 }
 

@@ -6,7 +6,9 @@ use super::json::{Fields, Object, Unknown, json_of};
 use jetstream::api::decode::{Object as Shape, decode};
 use jetstream::api::shapes;
 use jetstream::api_level::{self, API_LEVEL, REQUIRED_LEVEL};
+use jetstream::backup::read_consumer_state;
 use jetstream::config::{ConsumerConfig, StreamConfig};
+use jetstream::consumer::state::ConsumerState;
 use jetstream::metadata::Metadata;
 use jetstream::time::DateTime;
 use std::sync::Arc;
@@ -201,7 +203,7 @@ pub struct ConsumerAssignment {
     pub subject: String,
     /// Where the answer goes. Empty when it was answered.
     pub reply: String,
-    /// The state that it begins with.
+    /// The JSON of the state that it begins with; see [`ConsumerAssignment::initial_state`].
     pub state: Option<Arc<[u8]>>,
     pub(crate) unknown: Unknown,
 }
@@ -366,5 +368,24 @@ impl ConsumerAssignment {
     /// Encodes the assignment for a proposal.
     pub fn encode(&self) -> Vec<u8> {
         self.write(Detail::Proposal)
+    }
+
+    /// The state that the consumer begins with. Go servers send one when they restore a backup, and when version
+    /// 2.14 hands a consumer to other peers because its stream scales down (spec 08b §12, §15).
+    ///
+    /// # Errors
+    /// The state is malformed.
+    pub fn initial_state(&self) -> Result<Option<ConsumerState>, Malformed> {
+        let Some(json) = &self.state else { return Ok(None) };
+        let mut state = read_consumer_state(json).map_err(|error| Malformed(error.to_string()))?;
+        // Version 2.14 leaves out the pending messages, which would never be delivered again. Replicas must start
+        // with the same state as their Go peers.
+        let lacks_pending = state.pending.is_empty()
+            && state.redelivered.is_empty()
+            && state.delivered.consumer > state.ack_floor.consumer;
+        if lacks_pending && !self.group.is_replicated() {
+            state.delivered.stream = state.ack_floor.stream;
+        }
+        Ok(Some(state))
     }
 }

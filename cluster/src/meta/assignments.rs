@@ -339,9 +339,9 @@ fn settle_stream(stream: &mut StreamAssignment) {
     stream.group.scale_up &= stream.group.desired.is_some();
 }
 
+/// The initial state stays: only a server that has no state of the consumer uses it.
 fn settle_consumer(consumer: &mut ConsumerAssignment) {
     consumer.reply.clear();
-    consumer.state = None;
     consumer.group.preferred = None;
     consumer.group.scale_up &= consumer.group.desired.is_some();
 }

@@ -160,6 +160,20 @@ impl Group {
         }
     }
 
+    /// This group with the roles for its first election on the server `own`, if it adds peers to the data of
+    /// `before` without a desired state: new peers wait for that data, and a single replica leads. A meta leader of
+    /// version 2.14 marks neither moves nor consumers that way, so that an empty peer could be elected.
+    pub fn with_roles_of_scale_up(&self, before: &Group, own: PeerId) -> Option<Group> {
+        let grows = self.desired.is_none()
+            && self.peers.iter().any(|peer| before.has(*peer))
+            && self.peers.iter().any(|peer| !before.has(*peer));
+        if !grows || (before.is_replicated() && before.has(own)) {
+            return None;
+        }
+        let preferred = if let [only] = before.peers[..] { Some(only) } else { None };
+        Some(Group { scale_up: true, preferred, ..self.clone() })
+    }
+
     /// The cluster when the current change is complete.
     pub fn target_cluster(&self) -> &str {
         self.desired.as_ref().map_or(&self.cluster, |desired| &desired.cluster)

@@ -211,6 +211,7 @@ impl Raft {
         let vote = self.hard_state.vote;
         let free = vote.is_none_or(|vote| vote == request.candidate);
         let good = request.last >= self.log.last() || !self.guards(Safeguard::BetterLogsWin);
+        let good = good && !(self.has_only_state && request.last == Position::START);
         if request.term == self.hard_state.term && free && good {
             self.election_due = now + self.random.between(self.parameters.election_timeout);
             if vote.is_none() {

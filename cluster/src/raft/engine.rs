@@ -58,6 +58,8 @@ pub struct Raft {
     pub(super) campaigns_unapplied: bool,
     /// The member is an observer only until its log has an entry.
     joining: bool,
+    /// See [`Config::has_only_state`].
+    pub(super) has_only_state: bool,
     /// The member is new, so its empty log is not a sign of loss and its votes count fully.
     pub(super) initializing: bool,
     /// A leader has named this member as its successor.
@@ -128,6 +130,7 @@ impl Raft {
             observer: config.joining,
             campaigns_unapplied: false,
             joining: config.joining,
+            has_only_state: config.has_only_state,
             initializing: (config.initializing || config.joining)
                 && recovered.log.last() == Position::START,
             transfer: false,

@@ -22,6 +22,8 @@ pub struct Config {
     /// The group exists already and this member is to join it: it does not campaign before it has
     /// something in its log.
     pub joining: bool,
+    /// This member alone has the state from before the log began: it votes for no candidate with an empty log.
+    pub has_only_state: bool,
     /// Seed of the engine's random numbers. Must differ between members and between starts.
     pub seed: u64,
     /// Timers and thresholds.
@@ -41,6 +43,7 @@ impl Config {
             assigned: Vec::new(),
             initializing: false,
             joining: false,
+            has_only_state: false,
             seed,
             parameters: Parameters::default(),
             #[cfg(any(test, feature = "simulation"))]

@@ -146,7 +146,7 @@ impl Cluster {
 
     fn restore_consumer(&mut self, number: u64, state: &[u8], turn: &mut Turn<'_>) {
         let Some(copy) = self.consumers.get(&number) else { return };
-        if let Err(error) = turn.engine.restore_consumer_state(copy.consumer, state) {
+        if let Err(error) = turn.engine.restore_consumer_state(copy.consumer, state, turn.now) {
             self.fail_consumer(number, error.to_string(), turn);
         }
     }
@@ -185,7 +185,7 @@ impl Cluster {
                 // A leader sends its state to new replicas.
                 EntryKind::Snapshot if !copy.delivers => {
                     ops.clear();
-                    let restored = turn.engine.restore_consumer_state(id, &entry.data);
+                    let restored = turn.engine.restore_consumer_state(id, &entry.data, turn.now);
                     failure = restored.err().map(|error| error.to_string());
                 }
                 _ => {}

@@ -74,6 +74,7 @@ impl Cluster {
         config.initializing = !self.meta.is_starting;
         config.joining =
             group.scale_up && !self.meta.is_starting && group.preferred != Some(self.own);
+        config.has_only_state = group.scale_up && group.preferred == Some(self.own);
         self.groups.open(id, config, Opening::new(id, options, turn.now));
         id
     }

@@ -95,6 +95,35 @@ struct PendingForm {
     timestamp: i64,
 }
 
+impl From<StateForm> for ConsumerState {
+    fn from(form: StateForm) -> ConsumerState {
+        let pending = form.pending.unwrap_or_default().into_iter();
+        let pending = pending.map(|(stream, PendingForm { sequence, timestamp })| {
+            let timestamp = Timestamp::from_nanos(timestamp);
+            (stream.into(), PendingDelivery { sequence: sequence.into(), timestamp })
+        });
+        let redelivered = form.redelivered.unwrap_or_default().into_iter();
+        ConsumerState {
+            delivered: form.delivered,
+            ack_floor: form.ack_floor,
+            pending: pending.collect(),
+            redelivered: redelivered.map(|(stream, count)| (stream.into(), count)).collect(),
+        }
+    }
+}
+
+/// Reads a consumer's state in the JSON of backups, which consumer assignments use too.
+///
+/// # Errors
+/// The JSON is malformed, or the state contradicts itself.
+pub fn read_consumer_state(json: &[u8]) -> Result<ConsumerState, BackupError> {
+    let form: StateForm =
+        serde_json::from_slice(json).map_err(|error| BackupError(error.to_string()))?;
+    let state = ConsumerState::from(form);
+    state.check().map_err(|error| BackupError(error.to_string()))?;
+    Ok(state)
+}
+
 impl ConsumerBackup {
     /// The JSON, cut to a stream that ends with `last`.
     pub(super) fn write(&self, last: StreamSequence) -> Vec<u8> {
@@ -128,19 +157,7 @@ impl ConsumerBackup {
         })?;
         let missing = |what: &str| BackupError(format!("consumer {shown} is missing {what}"));
         let config = form.config.ok_or_else(|| missing("config"))?;
-        let form_of_state = form.state.ok_or_else(|| missing("state"))?;
-        let pending = form_of_state.pending.unwrap_or_default().into_iter();
-        let pending = pending.map(|(stream, PendingForm { sequence, timestamp })| {
-            let timestamp = Timestamp::from_nanos(timestamp);
-            (stream.into(), PendingDelivery { sequence: sequence.into(), timestamp })
-        });
-        let redelivered = form_of_state.redelivered.unwrap_or_default().into_iter();
-        let state = ConsumerState {
-            delivered: form_of_state.delivered,
-            ack_floor: form_of_state.ack_floor,
-            pending: pending.collect(),
-            redelivered: redelivered.map(|(stream, count)| (stream.into(), count)).collect(),
-        };
+        let state = form.state.ok_or_else(|| missing("state"))?.into();
         let name = name.to_owned();
         Ok(ConsumerBackup { name, created: form.created, config, state })
     }

@@ -16,7 +16,7 @@ mod writing;
 mod tests;
 
 pub use entry::{BackupError, EntryHeader, MAGIC};
-pub use forms::{BackupState, ConsumerBackup};
+pub use forms::{BackupState, ConsumerBackup, read_consumer_state};
 pub use reading::{BackupItem, BackupMessage, BackupReader, MessageLimits};
 pub use writing::BackupWriter;
 

@@ -62,6 +62,19 @@ pub fn decode(bytes: &[u8]) -> StoreResult<ConsumerState> {
     decode_fields(input, *version).ok_or(StoreError::CorruptState)
 }
 
+/// The earliest time at which a state can have been encoded, by the clock of its writer. Only a state with pending
+/// messages has one.
+pub fn encoded_at(bytes: &[u8]) -> Option<Timestamp> {
+    let [MAGIC, VERSION, input @ ..] = bytes else { return None };
+    let input = &mut &*input;
+    for _ in 0..4 {
+        take_uvarint(input)?;
+    }
+    take_uvarint(input).filter(|pending| *pending > 0)?;
+    // The base is rounded to whole seconds.
+    Some(Timestamp::from_seconds(take_varint(input)?.saturating_sub(1)))
+}
+
 fn decode_fields(mut input: &[u8], version: u8) -> Option<ConsumerState> {
     let input = &mut input;
     let [floor_consumer, floor_stream, mut consumer, mut stream] =

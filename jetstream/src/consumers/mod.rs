@@ -141,6 +141,8 @@ pub struct NewConsumer {
     pub recovering: bool,
     /// Whether it starts as a follower.
     pub asleep: bool,
+    /// Whether its stream has replicas on other servers. A stream with `num_replicas` 1 has them while it moves.
+    pub stream_is_replicated: bool,
 }
 
 /// A consumer of a stream.
@@ -287,11 +289,12 @@ impl Consumer {
             consumer.replicate(None, true)?;
             return Ok(consumer);
         }
-        consumer.find_place(turn, new.recovering)?;
+        // A stream replica fetches missing messages from its peers, so it needs no correction.
+        consumer.find_place(turn, new.recovering && !new.stream_is_replicated)?;
         consumer.set_inactive_threshold();
         // The next leader of a replicated one goes on counting its deliveries: its source is still connected, and
         // a reference server would pass over messages until the new count has reached the old one.
-        let takes_over = new.recovering && turn.store.config().num_replicas > 1;
+        let takes_over = new.recovering && new.stream_is_replicated;
         if consumer.config().sourcing && !consumer.config().direct && !takes_over {
             consumer.reset_to(turn, None).map_err(|error| StoreError::Other(error.to_string()))?;
         }
@@ -304,16 +307,16 @@ impl Consumer {
         Ok(consumer)
     }
 
-    /// Restores the state, or finds where to start.
-    fn find_place(&mut self, turn: &mut Turn<'_>, recovering: bool) -> StoreResult<()> {
+    /// Restores the state, or finds where to start. If the stream `may_have_lost` its last messages, their
+    /// sequences are used again, and the state goes back to the last one that is stored.
+    fn find_place(&mut self, turn: &mut Turn<'_>, may_have_lost: bool) -> StoreResult<()> {
         if !self.store.has_state() {
             return self.select_start(turn);
         }
         self.progress = Progress::restored(self.store.state()?);
         let last = turn.store.fast_state().last_seq;
         let delivered = self.progress.delivered().stream;
-        // A stream replica fetches missing messages from its peers, so it needs no correction.
-        if recovering && turn.store.config().num_replicas <= 1 && last < delivered {
+        if may_have_lost && last < delivered {
             self.warn(format!(
                 "JetStream consumer '{} > {} > {}' delivered sequence {delivered} past last stream sequence of {last}",
                 self.context.account, self.stream(), self.name()

@@ -4,6 +4,7 @@
 //! follows from a change until the RAFT group has committed it. Every replica keeps the committed state
 //! ([`Consumer::apply_agreed`]), and the next leader starts from it. Followers are asleep: they do nothing else.
 
+use super::clock::moved;
 use super::{Consumer, ConsumerEffect, Mode};
 use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy};
 use crate::consumer::ConsumerStore;
@@ -47,9 +48,13 @@ pub enum ConsumerOp {
 /// The committed state of a replicated consumer.
 #[derive(Debug)]
 pub(super) struct Agreement {
-    store: ConsumerStore,
+    /// Its times are those of this server's clock.
+    pub(super) store: ConsumerStore,
     /// This replica is a follower.
-    asleep: bool,
+    pub(super) asleep: bool,
+    /// Nanoseconds to add to a time of the leader's clock. Never positive: a leader whose clock is behind cannot be
+    /// told from an entry that is applied late.
+    pub(super) clock_offset: i64,
 }
 
 impl Consumer {
@@ -63,7 +68,7 @@ impl Consumer {
         if let Some(state) = state {
             store.force_update(state, Timestamp::ZERO)?;
         }
-        self.agreement = Some(Box::new(Agreement { store, asleep }));
+        self.agreement = Some(Box::new(Agreement { store, asleep, clock_offset: 0 }));
         if asleep {
             return Ok(());
         }
@@ -168,15 +173,19 @@ impl Consumer {
     }
 
     /// Applies a committed operation. For interest and work-queue streams, returns the messages that it acknowledges.
-    pub fn apply_agreed(&mut self, op: &ConsumerOp) -> Vec<StreamSequence> {
+    pub fn apply_agreed(&mut self, op: &ConsumerOp, now: Timestamp) -> Vec<StreamSequence> {
         let (retention, policy) = (self.retention, self.config().ack_policy);
         let Some(agreement) = &mut self.agreement else { return Vec::new() };
-        let store = &mut agreement.store;
+        if let ConsumerOp::Delivered { consumer, timestamp, .. } = op {
+            agreement.compare_clocks(*consumer, *timestamp, now);
+        }
+        let (store, offset) = (&mut agreement.store, agreement.clock_offset);
         let mut gone = Vec::new();
         // Store errors are ignored: a replayed log repeats operations.
         match op {
             ConsumerOp::Delivered { consumer, stream, count, timestamp } => {
-                let _ = store.update_delivered(*consumer, *stream, *count, *timestamp);
+                let _ =
+                    store.update_delivered(*consumer, *stream, *count, moved(*timestamp, offset));
                 if policy == AckPolicy::None {
                     gone.push(*stream);
                 }

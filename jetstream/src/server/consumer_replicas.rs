@@ -262,7 +262,7 @@ impl JetStream {
         let Some(entry) = self.consumers.get_mut(&id) else { return };
         let (mut acknowledged, mut moved) = (Vec::new(), false);
         for op in ops {
-            acknowledged.extend(entry.consumer.apply_agreed(op));
+            acknowledged.extend(entry.consumer.apply_agreed(op, now));
             entry.consumer.note_activity(op, now);
             moved |= matches!(op, ConsumerOp::Skip(_) | ConsumerOp::Reset(..));
             // A follower that runs the reference may forward the end of a pull request.
@@ -318,9 +318,14 @@ impl JetStream {
     ///
     /// # Errors
     /// When it cannot be read, or contradicts itself.
-    pub fn restore_consumer_state(&mut self, id: u64, state: &[u8]) -> StoreResult<()> {
+    pub fn restore_consumer_state(
+        &mut self,
+        id: u64,
+        state: &[u8],
+        now: Timestamp,
+    ) -> StoreResult<()> {
         let entry = self.consumers.get_mut(&id).ok_or(StoreError::Closed)?;
-        entry.consumer.restore_agreement(codec::decode(state)?)?;
+        entry.consumer.restore_snapshot(codec::decode(state)?, codec::encoded_at(state), now)?;
         self.review_for_consumer(id);
         Ok(())
     }

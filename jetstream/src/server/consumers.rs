@@ -72,6 +72,7 @@ pub(super) struct Found {
     pub recovering: bool,
     /// Whether another server delivers.
     pub asleep: bool,
+    stream_is_replicated: bool,
     now: Timestamp,
 }
 
@@ -83,11 +84,21 @@ impl Found {
         store: ConsumerStore,
         interest: &dyn ReplyInterest,
     ) -> StoreResult<Consumer> {
-        let Found { name, created, context, seed, visible, recovering, asleep, now } = self;
+        let Found { name, created, context, seed, visible, recovering, asleep, now, .. } = self;
         let mut turn = Turn { store: messages, interest, visible, now };
         // Who listens is told by the watch.
         let active = false;
-        let new = NewConsumer { name, created, store, context, seed, active, recovering, asleep };
+        let new = NewConsumer {
+            name,
+            created,
+            store,
+            context,
+            seed,
+            active,
+            recovering,
+            asleep,
+            stream_is_replicated: self.stream_is_replicated,
+        };
         Consumer::new(&mut turn, new)
     }
 }
@@ -296,7 +307,19 @@ impl JetStream {
         let visible = stream.stream.committed_sequence();
         let name = name.to_owned();
         let (recovering, asleep) = (false, false);
-        Some(Found { name, created, context, seed, visible, recovering, asleep, now })
+        let stream_is_replicated =
+            stream.stream.is_replicated() || stream.stream.config().num_replicas > 1;
+        Some(Found {
+            name,
+            created,
+            context,
+            seed,
+            visible,
+            recovering,
+            asleep,
+            stream_is_replicated,
+            now,
+        })
     }
 
     /// Brings a consumer back that is stored.

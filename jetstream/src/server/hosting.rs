@@ -11,6 +11,7 @@ use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::{ConsumerConfig, StreamConfig};
 use crate::consumer::ConsumerStore;
+use crate::consumer::state::ConsumerState;
 use crate::consumers::{AlwaysInterested, Consumer, ConsumerInfo};
 use crate::disk::remove_dir_if_exists;
 use crate::error::{StoreError, StoreResult};
@@ -162,6 +163,7 @@ impl JetStream {
 
     /// Makes a consumer, opens the one that is there from an earlier start, or changes the one that runs. One
     /// whose state other servers have too does nothing before it is told to. Returns its id.
+    /// A consumer that has no state on this server yet starts with `initial`.
     ///
     /// # Errors
     /// When its files cannot be made or read, or it cannot be changed so.
@@ -173,6 +175,7 @@ impl JetStream {
         config: ConsumerConfig,
         created: DateTime,
         is_copy: bool,
+        initial: Option<ConsumerState>,
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<u64, ApiError> {
@@ -206,17 +209,28 @@ impl JetStream {
             earlier.filter(ConsumerStore::has_state).and_then(|store| store.state().ok().cloned());
         let opened = if is_copy { ConsumerStore::in_memory(name, config.clone()) } else { open() };
         let store = &mut self.streams.get_mut(&stream).ok_or_else(not_found)?.stream;
-        let made = opened.and_then(|own| {
+        // No log has the initial state of a replica, so its files must.
+        let saves = is_copy && earlier.is_none() && initial.is_some();
+        let made = opened.and_then(|mut own| {
+            let mut agreed = None;
+            if is_copy {
+                agreed = earlier.or(initial);
+            } else if let Some(state) = initial.filter(|_| !own.has_state()) {
+                own.force_update(state, now)?;
+            }
             let mut made = found.start(store.store(), own, &AlwaysInterested)?;
-            earlier.map_or(Ok(()), |state| made.restore_agreement(state))?;
+            agreed.map_or(Ok(()), |state| made.restore_agreement(state))?;
             Ok(made)
         });
-        let added = made.and_then(|made| self.add_consumer(stream, made, now, out));
+        let added = made.and_then(|made| {
+            let id = self.add_consumer(stream, made, now, out)?;
+            if saves { self.save_consumer(id, now).map(|()| id) } else { Ok(id) }
+        });
         let id = added.map_err(|error: StoreError| {
             out.log(Level::Error, &format!("Error creating consumer '{name}': {error}"));
             ErrorKind::ConsumerCreate.with("error creating store for consumer")
         })?;
-        if is_copy && stored.is_none_or(|stored| !is_there || stored.config != config) {
+        if is_copy && !saves && stored.is_none_or(|stored| !is_there || stored.config != config) {
             self.store_replica_config(id, now, out);
         }
         Ok(id)

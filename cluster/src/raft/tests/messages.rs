@@ -327,6 +327,20 @@ fn who_joins_a_group_campaigns_only_with_something_in_its_log() {
     group.wait_for("a candidate", |group| group.raft(0).state() == State::Candidate);
 }
 
+/// A Go server that a single replica moves to campaigns like any other member.
+#[test]
+fn the_member_with_the_only_state_wins_against_an_empty_one_that_campaigns_first() {
+    let mut group = Group::of(true);
+    for at in 0..2 {
+        group.add(at, &Recovered::nothing(peers(2), false), |config| {
+            (config.initializing, config.has_only_state) = (true, at == 0);
+        });
+    }
+    group.with(0, |raft, now, _| raft.postpone_campaign(now));
+    group.with(1, |raft, now, _| raft.campaign_now(now));
+    assert_eq!(group.wait_for_leader(), 0);
+}
+
 #[test]
 fn nobody_campaigns_before_all_that_is_committed_is_applied() {
     let mut group = member();

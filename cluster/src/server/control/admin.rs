@@ -153,6 +153,8 @@ impl Cluster {
         let peer = self.read_server(request, turn)?;
         for old in self.supported_streams(|stream| stream.group.involves(peer)) {
             let group = self.plan(|p, _| p.replace_peers(&old, &[peer], Departure::Evacuate, &[]));
+            let group =
+                group.filter(|group| self.check_single_move(group, old.replicas(), turn).is_ok());
             let is_short = |group: &crate::meta::group::Group| {
                 group.target(old.replicas()).len() < old.replicas()
             };

@@ -241,7 +241,9 @@ impl Cluster {
             return;
         }
         let reply = Reply::of_stream(new, old);
-        match self.host_stream(new, turn) {
+        let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, self.own));
+        let grown = grown.map(|group| new.with_group(group));
+        match self.host_stream(grown.as_ref().unwrap_or(new), turn) {
             Ok(id) => {
                 self.control.changes.accounts.insert(account.to_owned());
                 self.assignment_hosted(stream, id, reply, turn);
@@ -505,7 +507,9 @@ impl Cluster {
             self.remove_local_consumer(&consumer, None, turn);
         }
         let reply = Reply::of_consumer(new, old);
-        match self.host_consumer(stream, new, turn) {
+        let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, self.own));
+        let grown = grown.map(|group| ConsumerAssignment { group, ..new.clone() });
+        match self.host_consumer(stream, grown.as_ref().unwrap_or(new), turn) {
             Ok(id) => self.assignment_hosted(consumer, id, reply, turn),
             Err(error) => self.report_failure(&consumer, error, reply, turn),
         }
@@ -521,12 +525,20 @@ impl Cluster {
         let (group, now) = (&new.group, turn.now);
         let (config, is_replica) = (new.consumer.config.clone(), group.is_replicated());
         let was_running = turn.engine.hosted_consumer(stream, &new.name).is_some();
+        let initial = new.initial_state().unwrap_or_else(|error| {
+            let consumer = asset(new.account(), &new.stream, Some(&new.name));
+            let text =
+                format!("JetStream cluster ignores the assigned state of {consumer}: {error}");
+            turn.out.log(Level::Warn, &text);
+            None
+        });
         let id = turn.engine.host_consumer(
             stream,
             &new.name,
             config,
             new.created,
             is_replica,
+            initial,
             now,
             turn.out,
         )?;

@@ -109,9 +109,19 @@ impl Cluster {
         let Some(name) = &asset.consumer else { return Some((&parent.group, parent.replicas())) };
         let consumer = stream.consumers.get(name)?;
         // The meta leader tells a consumer where to go when its stream changes.
-        let waits = parent.group.desired.is_some() && consumer.group.desired.is_none();
+        let waits = parent.group.desired.is_some()
+            && consumer.group.desired.is_none()
+            && !self.follows_in_the_old_way(consumer, parent);
         let replicas = consumer_replicas(&consumer.consumer.config, &parent.stream.config);
         Some((&consumer.group, if waits { consumer.group.peers.len() } else { replicas }))
+    }
+
+    /// Whether a server is a Go server of version 2.15 or later.
+    pub(super) fn is_new_go_server(&self, peer: PeerId, turn: &mut Turn<'_>) -> bool {
+        let subject = format!("{CHECK_PREFIX}{peer}");
+        peer != self.own
+            && !self.is_old(peer)
+            && !turn.out.has_interest(&self.settings.system_account, subject.as_bytes())
     }
 
     pub(super) fn tick_migrations(&mut self, turn: &mut Turn<'_>) {

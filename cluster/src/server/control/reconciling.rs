@@ -10,6 +10,7 @@ use crate::meta::placement::{Choice, Loads};
 use crate::meta::planner::{Departure, Planner, consumer_replicas, group_name};
 use crate::raft::types::PeerId;
 use crate::server::{Cluster, Turn};
+use jetstream::api_error::{ApiError, ErrorKind};
 use std::sync::Arc;
 
 impl Cluster {
@@ -51,6 +52,43 @@ impl Cluster {
     /// Whether such a server has or will get a replica of the group.
     pub(super) fn has_old_peer(&self, group: &Group) -> bool {
         group.peers.iter().chain(group.target(0)).any(|peer| self.is_old(*peer))
+    }
+
+    /// Whether a consumer is moving to the target peers of its stream without a desired state, because the stream
+    /// has a peer of version 2.14. The stream can have one nevertheless: a Go leader of version 2.15 asks for it.
+    pub(super) fn follows_in_the_old_way(
+        &self,
+        consumer: &ConsumerAssignment,
+        stream: &StreamAssignment,
+    ) -> bool {
+        let group = &consumer.group;
+        let replicas = consumer_replicas(&consumer.consumer.config, &stream.stream.config);
+        group.desired.is_none()
+            && group.peers.len() > replicas
+            && self.has_old_peer(&stream.group)
+            && !stream.group.desired.as_ref().is_some_and(|desired| desired.scale_down)
+            && group.peers.iter().all(|peer| stream.group.has(*peer))
+            && group.target(replicas).iter().all(|peer| stream.target_peers().contains(peer))
+    }
+
+    /// Refuses to move a single replica between Go servers of 2.14 and of 2.15. The newer one needs further
+    /// assignments for that, and the first of them makes the older one stop replicating (spec 10a §12).
+    pub(super) fn check_single_move(
+        &self,
+        group: &Group,
+        replicas: usize,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), ApiError> {
+        let mut peers = group.peers.iter().chain(group.target(0));
+        if replicas == 1
+            && group.peers.len() == 1
+            && self.has_old_peer(group)
+            && peers.any(|peer| self.is_new_go_server(*peer, turn))
+        {
+            let text = "a single replica cannot move between Go servers of versions 2.14 and 2.15";
+            return Err(ErrorKind::StreamUpdate.with(text));
+        }
+        Ok(())
     }
 
     /// The streams that this server may change, of those that `filter` accepts.
@@ -122,11 +160,16 @@ impl Cluster {
         request: &Reconcile,
         turn: &mut Turn<'_>,
     ) {
-        let consumers =
+        let mut consumers =
             if old.group.desired.is_some() { self.remap_consumers(old) } else { Vec::new() };
         let stream = self.meta.planned().stream(old.account(), old.name());
         let mut all = stream.into_iter().flat_map(|stream| stream.consumers.values());
         let settled = consumers.is_empty() && all.all(|consumer| consumer.group.desired.is_none());
+        consumers.retain(|op| {
+            let Op::AssignConsumer(new) = op else { return true };
+            let current = stream.and_then(|stream| stream.consumers.get(&new.name));
+            !current.is_some_and(|current| self.follows_in_the_old_way(current, old))
+        });
         let next = self.next_group('S', &old.group, old.replicas(), request, settled);
         let update = next.map(|group| Op::UpdateStream(old.with_group(group)));
         self.propose_ops(update.into_iter().chain(consumers).collect(), turn);
@@ -172,6 +215,11 @@ impl Cluster {
                 group.name = group_name(kind, 1, group.storage, &mut self.random);
             }
             _ => {}
+        }
+        if let Some(desired) = group.desired.as_ref().filter(|_| self.has_old_peer(&group)) {
+            // A leader of version 2.14 would take the last peers for those that stay.
+            let stays = desired.peers.clone();
+            group.peers.sort_by_key(|peer| stays.contains(peer));
         }
         Some(group)
     }

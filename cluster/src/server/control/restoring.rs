@@ -79,6 +79,8 @@ impl Cluster {
             candidates.filter(|peer| self.nodes.is_online(*peer) && !self.is_old(*peer));
         let reader = readers.next();
         group.preferred = reader.or(group.preferred);
+        // Go peers would elect one of themselves while a large archive is unpacked.
+        group.scale_up = group.peers.len() > 1;
         self.propose(Op::AssignStream(assignment), turn);
         Ok(())
     }

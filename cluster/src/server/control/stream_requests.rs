@@ -109,6 +109,7 @@ impl Cluster {
         let mut group =
             self.plan(|planner, _| planner.update_stream(old, &config, &nearest, destination))?;
         self.check_single_replica_is_at_rest(old)?;
+        self.check_single_move(&group, usize::try_from(config.num_replicas).unwrap_or(1), turn)?;
         if config.num_replicas == 1 && old.group.is_replicated() && self.has_old_peer(&group) {
             self.plan(|planner, planned| {
                 let stream = planned.stream(old.account(), old.name());
@@ -175,6 +176,7 @@ impl Cluster {
         };
         let group = self.plan(|planner, _| planner.replace_peers(&old, &[peer], departure, &[]));
         let mut group = group.ok_or(ErrorKind::PeerRemap)?;
+        self.check_single_move(&group, old.replicas(), turn)?;
         if group.target(old.replicas()).len() < old.replicas() {
             if departure == Departure::Evacuate {
                 return Err(ErrorKind::PeerRemap.into());

@@ -3,7 +3,12 @@
 
 use super::features::{back_up, restore};
 use super::net::Net;
-use super::script::{error_code, numbers};
+use super::script::{SECOND, error_code, numbers};
+use crate::meta::assignment::ConsumerAssignment;
+use crate::meta::convergence::{Asset, Reconcile};
+use crate::meta::group::Group;
+use crate::meta::nodes::peer_id;
+use crate::meta::op::Op;
 use serde_json::{Value, json};
 use std::io::Read;
 
@@ -88,6 +93,134 @@ fn a_single_replica_moves_between_old_servers() {
     assert_ne!(hosts(&net), before);
 }
 
+/// The consumer arrived first, took the empty replica for a stream that had lost its messages, and started again.
+#[test]
+fn a_consumer_that_moves_ahead_of_its_single_replica_keeps_its_position() {
+    let mut net = filled(1);
+    let before = hosts(&net);
+    claim_old_version(&mut net, &[0, 1, 2]);
+    net.drop_messages(".S-R1F-", None);
+    let config = json!({ "name": "S", "subjects": ["s.>"], "placement": { "cluster": "C" } });
+    net.ask(0, "$JS.API.STREAM.UPDATE.S", &config.to_string());
+    net.seconds(10);
+    assert_ne!(net.hosts("S.c"), before, "the consumer has moved");
+    assert_eq!(net.hosts("S.c").len(), 1);
+    net.drop_nothing();
+    assert_nothing_is_lost(&mut net);
+}
+
+/// A meta leader of version 2.14 does not mark the new peer of a move as one that joins. When the first request for
+/// votes was lost, that peer was elected, and the stream and its consumer went on without their data.
+#[test]
+fn the_empty_peer_of_a_move_by_an_old_meta_leader_is_not_elected() {
+    let mut net = filled(1);
+    let from = hosts(&net)[0];
+    let to = (from + 1) % 3;
+    claim_old_version(&mut net, &[0, 1, 2]);
+    let peers: Vec<_> = [from, to].iter().map(|n| peer_id(&format!("s{n}"))).collect();
+    let moving = |group: &Group| Group { peers: peers.clone(), preferred: None, ..group.clone() };
+    let stream = net.assignment("S");
+    let consumer = (**net.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
+    for group in [&stream.group.name, &consumer.group.name] {
+        net.drop_messages(&format!("$NRG.V.{group}"), Some(to));
+    }
+    net.propose_to_meta(&Op::UpdateStream(stream.with_group(moving(&stream.group))));
+    let group = moving(&consumer.group);
+    net.propose_to_meta(&Op::AssignConsumer(ConsumerAssignment { group, ..consumer }));
+    net.seconds(60);
+    net.drop_nothing();
+    assert_nothing_is_lost(&mut net);
+    assert_eq!(hosts(&net), [to]);
+}
+
+/// A Go leader of version 2.15 has the change of its stream turned into a desired state. The consumer's leader then
+/// waited for a desired state of its own, which it never gets beside an old peer.
+#[test]
+fn a_consumer_follows_a_stream_whose_leader_has_asked_for_a_desired_state() {
+    let mut net = filled(3);
+    let old = (net.leader_of("S") + 1) % 3;
+    claim_old_version(&mut net, &[old]);
+    let config = json!({ "name": "S", "subjects": ["s.>"], "num_replicas": 2 });
+    let meta_leader = net.meta_leader().expect("a meta leader");
+    net.publish(meta_leader, "$JS.API.STREAM.UPDATE.S", "reply", "", &config.to_string());
+    net.run_for(std::time::Duration::ZERO);
+    let stream = Asset { account: "A".to_owned(), stream: "S".to_owned(), consumer: None };
+    let request = Reconcile { term: 1, ..Reconcile::default() }.encode(&stream);
+    net.publish_as_system(old, "$SYS.JSC.STREAM.ASSIGNMENT.RECONCILE", "", &request);
+    net.run_for(std::time::Duration::from_millis(1));
+    assert!(net.assignment("S").group.desired.is_some());
+    assert_nothing_is_lost(&mut net);
+    assert_eq!(net.hosts("S.c"), hosts(&net));
+    assert!(!hosts(&net).contains(&old));
+}
+
+/// Such a move needs further assignments, and each makes version 2.14 stop replicating.
+#[test]
+fn a_single_replica_does_not_move_between_go_servers_of_both_versions() {
+    let mut net = filled(1);
+    let host = hosts(&net)[0];
+    net.make_meta_leader((host + 1) % 3);
+    claim_old_version(&mut net, &[(host + 1) % 3, (host + 2) % 3]);
+    // Only servers of this kind listen there.
+    net.end_server_subscriptions("$JSC.STORED.");
+    let refusal = net.try_update("S", json!({ "placement": { "cluster": "C" } }));
+    assert_eq!(error_code(&refusal), 10069, "{refusal}");
+    let request = json!({ "peer": format!("s{host}") });
+    assert_eq!(error_code(&net.call("STREAM.PEER.EVACUATE.S", request.clone())), 10069);
+    net.call_as_system("SERVER.EVACUATE", request);
+    assert_nothing_is_lost(&mut net);
+    assert_eq!(hosts(&net), [host]);
+}
+
+/// Assigns the consumer `c` of a stream with ten messages as a Go server does: with its state in the assignment.
+fn assigned_with_state(replicas: usize, state: impl Fn(&Net) -> Value) -> Net {
+    let mut net = Net::with_stream(json!({ "num_replicas": replicas }));
+    net.add_consumer(json!({ "ack_wait": 5 * SECOND }));
+    net.fill(0..10);
+    let assignment = (**net.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
+    net.api(0, "CONSUMER.DELETE.S.c", "");
+    net.seconds(1);
+    let state = Some(state(&net).to_string().as_bytes().into());
+    net.propose_to_meta(&Op::AssignConsumer(ConsumerAssignment { state, ..assignment }));
+    net
+}
+
+/// The state was ignored, so a consumer that a Go server had restored started again when this server came to lead it.
+#[test]
+fn a_consumer_that_a_go_server_has_restored_starts_with_the_state_in_its_assignment() {
+    for (replicas, restarts) in [(1, false), (1, true), (3, false), (3, true)] {
+        let mut net = assigned_with_state(replicas, |net| {
+            json!({
+                "delivered": { "consumer_seq": 5, "stream_seq": 5 },
+                "ack_floor": { "consumer_seq": 3, "stream_seq": 3 },
+                "pending": { "4": { "Sequence": 4, "Timestamp": net.now.nanos() } },
+            })
+        });
+        if restarts {
+            // The consumer has no leader yet, and the meta snapshot has no states.
+            net.drop_messages(".C-R3F-", None);
+            net.seconds(1);
+            net.compact_logs();
+            net.restart_all(true);
+            net.drop_nothing();
+        }
+        net.seconds(15);
+        assert_eq!(net.consume("c", 10), ["3", "5", "6", "7", "8", "9"], "{replicas} {restarts}");
+    }
+}
+
+/// Version 2.14 hands a consumer to another server without its pending messages when a stream scales down.
+#[test]
+fn messages_above_the_ack_floor_come_again_if_the_assigned_state_lacks_the_pending_ones() {
+    let mut net = assigned_with_state(1, |_| {
+        json!({
+            "delivered": { "consumer_seq": 6, "stream_seq": 6 },
+            "ack_floor": { "consumer_seq": 4, "stream_seq": 4 },
+        })
+    });
+    assert_nothing_is_lost(&mut net);
+}
+
 /// A restore on a server of version 2.14 failed for the newer format, and tar backups lacked replicated consumers.
 #[test]
 fn a_backup_beside_old_servers_is_a_tar_file_with_its_consumers_and_is_restored_on_a_new_one() {
@@ -99,6 +232,7 @@ fn a_backup_beside_old_servers_is_a_tar_file_with_its_consumers_and_is_restored_
     assert_eq!(&archive[257..262], b"ustar");
     net.api(0, "STREAM.DELETE.S", "");
     assert_eq!(restore(&mut net, &backup["config"], &chunks)["state"]["messages"], 10);
+    assert!(net.assignment("S").group.scale_up, "Go peers would elect one of themselves meanwhile");
     net.seconds(3);
     assert_eq!(net.leader_of("S"), 2);
     assert_nothing_is_lost(&mut net);

@@ -1,6 +1,7 @@
 //! Clusters in one thread.
 
 mod acknowledging;
+mod clocks;
 mod consuming;
 mod copying;
 mod deliveries;

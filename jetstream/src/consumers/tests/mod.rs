@@ -154,6 +154,7 @@ pub(super) fn new_consumer(config: ConsumerConfig) -> NewConsumer {
         active: true,
         recovering: false,
         asleep: false,
+        stream_is_replicated: false,
     }
 }
 

@@ -97,6 +97,11 @@ impl Net {
         self.router.dropped.push((part.to_owned(), to));
     }
 
+    /// Ends the subscriptions whose subjects begin with `prefix`.
+    pub fn end_server_subscriptions(&mut self, prefix: &str) {
+        self.router.subscriptions.retain(|found| !found.subject.starts_with(prefix));
+    }
+
     /// Ends all losses of [`Net::drop_messages`].
     pub fn drop_nothing(&mut self) {
         self.router.dropped.clear();
