@@ -181,11 +181,15 @@ impl Cluster {
         } else if copy.leader.is_none_or(|leader| leader == self.own) {
             return;
         }
-        catch_up.due = turn.time + STALLED_AFTER;
+        // A Go leader subscribes a moment after its election. One of version 2.14 that moves a single replica leads
+        // for only half a second at a time, so the next check must ask again.
+        let system = &self.settings.system_account;
+        let is_heard =
+            catch_up.repair.is_some() || turn.out.has_interest(system, subject.as_bytes());
+        catch_up.due = if is_heard { turn.time + STALLED_AFTER } else { turn.time };
         catch_up.inbox.push_str("$JSC.R.");
         self.random.append_name(8, &mut catch_up.inbox);
         self.replication.inboxes.insert(catch_up.inbox.clone(), id);
-        let system = &self.settings.system_account;
         turn.out.subscribe(system, ClientId(id), &catch_up.inbox, None, Target::Cluster);
         // A plain structure is always written.
         let json = serde_json::to_vec(&request).unwrap_or_default();

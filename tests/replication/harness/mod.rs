@@ -43,12 +43,14 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 /// Polls `check` until it succeeds. Its last error is the message of the failure.
 #[track_caller]
 pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
-    let until = Instant::now() + PATIENCE;
+    let began = Instant::now();
     loop {
         match check() {
             Ok(value) => return value,
-            Err(last) => assert!(Instant::now() < until, "timed out: {what}: {last}"),
+            Err(last) => assert!(began.elapsed() < PATIENCE, "timed out: {what}: {last}"),
         }
-        std::thread::sleep(Duration::from_millis(25));
+        // Many clients that poll during an election would take the processor from it.
+        let pause = began.elapsed() / 8;
+        std::thread::sleep(pause.clamp(Duration::from_millis(25), Duration::from_millis(400)));
     }
 }

@@ -162,14 +162,35 @@ fn a_single_replica_does_not_move_between_go_servers_of_both_versions() {
     net.make_meta_leader((host + 1) % 3);
     claim_old_version(&mut net, &[(host + 1) % 3, (host + 2) % 3]);
     // Only servers of this kind listen there.
-    net.end_server_subscriptions("$JSC.STORED.");
-    let refusal = net.try_update("S", json!({ "placement": { "cluster": "C" } }));
-    assert_eq!(error_code(&refusal), 10069, "{refusal}");
-    let request = json!({ "peer": format!("s{host}") });
-    assert_eq!(error_code(&net.call("STREAM.PEER.EVACUATE.S", request.clone())), 10069);
-    net.call_as_system("SERVER.EVACUATE", request);
+    net.without_subscriptions("$JSC.STORED.", |net| {
+        let refusal = net.try_update("S", json!({ "placement": { "cluster": "C" } }));
+        assert_eq!(error_code(&refusal), 10069, "{refusal}");
+        let request = json!({ "peer": format!("s{host}") });
+        assert_eq!(error_code(&net.call("STREAM.PEER.EVACUATE.S", request.clone())), 10069);
+        net.call_as_system("SERVER.EVACUATE", request);
+    });
     assert_nothing_is_lost(&mut net);
     assert_eq!(hosts(&net), [host]);
+}
+
+/// The request reached a new Go leader before its subscription, and the next one came after it had handed over.
+#[test]
+fn a_catch_up_starts_as_soon_as_the_leader_listens() {
+    for seconds in [4, 5] {
+        let mut net = filled(3);
+        let behind = (net.leader_of("S") + 1) % 3;
+        net.take_down(behind);
+        net.fill(10..20);
+        net.discard_log(Some("S"));
+        let is_complete = |net: &Net| net.log().contains("Catchup for stream 'A > S' complete");
+        net.without_subscriptions("$JSC.SYNC.", |net| {
+            net.start(behind);
+            net.seconds(seconds);
+        });
+        assert!(!is_complete(&net));
+        net.run_for(std::time::Duration::from_millis(300));
+        assert!(is_complete(&net), "{}", net.log());
+    }
 }
 
 /// Assigns the consumer `c` of a stream with ten messages as a Go server does: with its state in the assignment.

@@ -97,9 +97,13 @@ impl Net {
         self.router.dropped.push((part.to_owned(), to));
     }
 
-    /// Ends the subscriptions whose subjects begin with `prefix`.
-    pub fn end_server_subscriptions(&mut self, prefix: &str) {
-        self.router.subscriptions.retain(|found| !found.subject.starts_with(prefix));
+    /// Runs `steps` without the present subscriptions whose subjects begin with `prefix`.
+    pub fn without_subscriptions(&mut self, prefix: &str, steps: impl FnOnce(&mut Net)) {
+        let all = &mut self.router.subscriptions;
+        let hidden: Vec<_> =
+            all.extract_if(.., |found| found.subject.starts_with(prefix)).collect();
+        steps(self);
+        self.router.subscriptions.extend(hidden);
     }
 
     /// Ends all losses of [`Net::drop_messages`].
