@@ -56,6 +56,8 @@ pub struct Raft {
     pub(super) observer: bool,
     /// Until it knows a leader, this member campaigns even if it has not applied all that is committed.
     pub(super) campaigns_unapplied: bool,
+    /// The first term since the last leader in which this member refused a candidate for its worse log.
+    pub(super) refusing_since: Option<Term>,
     /// The member is an observer only until its log has an entry.
     joining: bool,
     /// See [`Config::has_only_state`].
@@ -112,6 +114,7 @@ impl Raft {
             Condition::Damaged(damage) => Some(damage),
         };
         let base = recovered.peers.clone();
+        let is_empty = recovered.log.last() == Position::START;
         let mut raft = Raft {
             id: config.id,
             group: config.group,
@@ -127,12 +130,12 @@ impl Raft {
             applied: recovered.snapshot.index,
             role: Role::Follower(Follower::default()),
             election_due: Time::ZERO,
-            observer: config.joining,
+            observer: config.joining && is_empty,
             campaigns_unapplied: false,
-            joining: config.joining,
+            refusing_since: None,
+            joining: config.joining && is_empty,
+            initializing: config.initializing && is_empty,
             has_only_state: config.has_only_state,
-            initializing: (config.initializing || config.joining)
-                && recovered.log.last() == Position::START,
             transfer: false,
             waiting_candidate: None,
             recovery: damage
@@ -150,7 +153,7 @@ impl Raft {
         }
         effects.events.push(Event::Subscribe(raft.vote_inbox.clone()));
         effects.events.push(Event::Subscribe(raft.append_inbox.clone()));
-        if raft.log.last() == Position::START && raft.hard_state == HardState::default() {
+        if is_empty && raft.hard_state == HardState::default() {
             raft.log.write(LogWrite::Peers(recovered.peers.clone()), effects);
         }
         if raft.recovery.is_some() {
