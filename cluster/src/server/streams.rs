@@ -76,6 +76,7 @@ impl Cluster {
         let can_wait =
             !self.meta.is_starting || group.preferred.is_some_and(|peer| group.has(peer));
         config.joining = group.scale_up && group.preferred != Some(self.own) && can_wait;
+        config.has_only_state = group.scale_up && group.preferred == Some(self.own);
         self.groups.open(id, config, Opening::new(id, options, turn.now));
         id
     }
