@@ -1,0 +1,589 @@
+//! The reactor: one thread, one poll, its connections, and the application's [`Service`].
+//!
+//! A pass of the loop: poll; take the mail (adopted sockets, notes of egress queues); accept; read
+//! each ready connection once, at most one block, so that none starves the others; hand over what
+//! was staged; expire timers. A connection that filled its block stays ready for the next pass.
+//!
+//! Back-pressure: when a hand-over leaves a destination with more than
+//! [`HOLD_ABOVE_BYTES`](crate::HOLD_ABOVE_BYTES) pending, the connection whose bytes caused it is
+//! *held*: not read until the destination has drained, for [`HOLD_TICKS`] at most. A destination
+//! that drains too slowly for that is not waited for again (its own limits deal with it), so that
+//! one slow reader cannot throttle a publisher. A queue of this process ([`Intake`](crate::Intake))
+//! that is full is waited for without such a limit: all connections that staged something for queues
+//! since the last hand-over are held until it has room.
+
+mod closing;
+mod holding;
+mod listening;
+mod reading;
+mod service;
+mod turn;
+mod writing;
+
+pub use service::{Cause, DeadlineAction, ListenerId, Service, Stall, Taken};
+pub use turn::{Input, Io};
+
+use crate::Token;
+use crate::egress::{Egress, Limits};
+use crate::layer::{Farewell, Layers};
+use crate::mailbox::{Mailbox, Note, Sender};
+use crate::stage::Stager;
+use crate::timer::TimerWheel;
+use crate::tls::{Tls, TlsBuffers};
+use holding::Held;
+use listening::Listener;
+use mio::event::Source;
+use mio::net::TcpStream;
+use mio::{Events, Interest, Poll, Registry};
+use parking_lot::Mutex;
+use slab::Slab;
+use smallvec::SmallVec;
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::RawFd;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use turn::{HandOverLog, Turn};
+
+/// A connection that staged more than this in one read is handed over on its own, so that holding
+/// it back can be decided by what it did; lighter ones share one hand-over a pass.
+const OWN_HAND_OVER_BYTES: usize = 16 * 1024;
+/// An idle reactor frees its buffers after this many ticks.
+const TRIM_TICKS: u64 = 5_000;
+
+const WAKER: usize = usize::MAX;
+/// Listeners have the tokens from here up.
+const LISTENERS: usize = usize::MAX - 1024;
+
+/// Timer kinds from here up are the reactor's own.
+const KIND_WRITE_DEADLINE: u8 = 250;
+const KIND_HOLD: u8 = 251;
+const KIND_DRAIN: u8 = 252;
+const KIND_ACCEPT: u8 = 253;
+
+/// The allocator of slots: small numbers that are unique among the open connections of all reactors.
+#[derive(Default)]
+pub struct Slots(Mutex<(Vec<u32>, u32)>);
+
+impl Slots {
+    fn take(&self) -> u32 {
+        let mut s = self.0.lock();
+        s.0.pop().unwrap_or_else(|| {
+            s.1 += 1;
+            s.1 - 1
+        })
+    }
+
+    fn put(&self, slot: u32) {
+        self.0.lock().0.push(slot);
+    }
+}
+
+struct Entry<C> {
+    generation: u32,
+    /// `None` once the service has been told of the end: the entry only drains its output.
+    conn: Option<C>,
+    socket: Arc<TcpStream>,
+    egress: Arc<Egress>,
+    carry: Vec<u8>,
+    wanted: usize,
+    /// The carried bytes hold complete commands.
+    carry_more: bool,
+    in_ready: bool,
+    /// The socket may have bytes.
+    readable: bool,
+    /// The peer has closed its side: behind the last bytes comes no other event.
+    read_closed: bool,
+    /// The peer takes no output any more.
+    write_closed: bool,
+    held: Option<Box<Held>>,
+    /// Not read until the state machine resumes: it waits for an answer from another thread.
+    paused: bool,
+    /// After a wide fan-out, the connection is not read until `Core::flushed` reaches this count.
+    fans_out_until: u64,
+    drain_until: u64,
+    tls: Option<Box<Tls>>,
+    /// The layers above TLS.
+    layers: Option<Box<Layers>>,
+    /// Another thread has the session; nothing is read, and nothing may be written in the clear.
+    tls_away: bool,
+    /// Armed timers: kind and tick.
+    armed: SmallVec<[(u8, u64); 2]>,
+}
+
+#[derive(Clone, Copy)]
+struct Timer {
+    token: Token,
+    kind: u8,
+    tick: u64,
+}
+
+/// A reactor's connections and machinery, as the service sees them.
+pub struct Core<S: Service> {
+    conns: Slab<Entry<S::Conn>>,
+    generation: u32,
+    registry: Registry,
+    mailbox: Arc<Mailbox>,
+    slots: Arc<Slots>,
+    wheel: TimerWheel<Timer>,
+    stager: Stager,
+    tls_buffers: TlsBuffers,
+    started: Instant,
+    now: u64,
+    ready: Vec<Token>,
+    /// Connections to flush, a bounded number in each pass. Their egress queues keep each from being listed more
+    /// than about once.
+    to_flush: VecDeque<Token>,
+    /// The number of entries taken from `to_flush` since the start.
+    flushed: u64,
+    /// Connections that staged something for queues of this process since the last hand-over.
+    fillers: Vec<Token>,
+    listeners: Vec<Option<Listener>>,
+    /// File descriptors from this number up are reserved for other uses than connections.
+    kept_from: RawFd,
+    stop: bool,
+    stop_when_drained: bool,
+}
+
+impl<S: Service> Core<S> {
+    /// Ticks (milliseconds) since the reactor started.
+    pub fn now(&self) -> u64 {
+        self.now
+    }
+
+    /// Connections, including those that only drain.
+    pub fn connections(&self) -> usize {
+        self.conns.len()
+    }
+
+    /// The thread's stages.
+    pub fn stager(&mut self) -> &mut Stager {
+        &mut self.stager
+    }
+
+    /// The reactor's mailbox.
+    pub fn mailbox(&self) -> &Arc<Mailbox> {
+        &self.mailbox
+    }
+
+    /// Ends the reactor after this pass.
+    pub fn stop(&mut self) {
+        self.stop = true;
+    }
+
+    /// Ends the reactor once it has no connections left.
+    pub fn stop_when_drained(&mut self) {
+        self.stop_when_drained = true;
+    }
+
+    /// Takes over a connected socket. `make` builds the state machine, and may stage output (an
+    /// INFO) and arm timers; the output is written before this returns.
+    ///
+    /// # Errors
+    /// When the socket cannot be registered with the poll.
+    pub fn adopt(
+        &mut self,
+        mut stream: TcpStream,
+        limits: Limits,
+        make: impl FnOnce(&mut Io<'_>) -> S::Conn,
+    ) -> io::Result<Token> {
+        self.generation = (self.generation + 1) & 0x3fff_ffff;
+        let key = self.conns.vacant_key();
+        let token = Token { key: key as u32, generation: self.generation };
+        stream.register(
+            &self.registry,
+            mio::Token(token.pack()),
+            Interest::READABLE | Interest::WRITABLE,
+        )?;
+        let socket = Arc::new(stream);
+        let egress = Arc::new(Egress::new(
+            socket.clone(),
+            token,
+            self.slots.take(),
+            self.mailbox.clone(),
+            limits,
+        ));
+        let mut layers = None;
+        let mut io = Io {
+            now: self.now,
+            stager: &mut self.stager,
+            egress: &egress,
+            socket: &socket,
+            layers: &mut layers,
+            is_layered: false,
+            farewell: Farewell::default(),
+            close: None,
+            arm: SmallVec::new(),
+            start_tls: None,
+            tls_elsewhere: false,
+            pause: None,
+            hand_over: HandOverLog::default(),
+            turn: Turn::default(),
+        };
+        let conn = make(&mut io);
+        io.hand_over_now();
+        let (close, arm) = (io.close, std::mem::take(&mut io.arm));
+        let (tls, elsewhere) = (io.start_tls.take(), io.tls_elsewhere);
+        let is_layered = io.is_layered;
+        self.conns.insert(Entry {
+            generation: token.generation,
+            conn: Some(conn),
+            socket,
+            egress,
+            carry: Vec::new(),
+            wanted: 0,
+            carry_more: false,
+            in_ready: false,
+            readable: false,
+            read_closed: false,
+            write_closed: false,
+            held: None,
+            paused: false,
+            fans_out_until: 0,
+            drain_until: 0,
+            tls: None,
+            layers,
+            tls_away: false,
+            armed: SmallVec::new(),
+        });
+        for (kind, tick) in arm {
+            self.arm(token, kind, tick);
+        }
+        if let Some(session) = tls {
+            self.start_tls(token, session, elsewhere);
+        }
+        if close.is_some() {
+            self.arm(token, KIND_DRAIN, self.now);
+        }
+        self.flush_own();
+        if is_layered {
+            self.flush(token);
+        }
+        Ok(token)
+    }
+
+    fn entry(&mut self, token: Token) -> Option<&mut Entry<S::Conn>> {
+        self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)
+    }
+
+    fn arm(&mut self, token: Token, kind: u8, tick: u64) {
+        let Some(entry) = self.entry(token) else { return };
+        if let Some((_, armed)) = entry.armed.iter_mut().find(|(k, _)| *k == kind) {
+            if *armed <= tick {
+                return;
+            }
+            *armed = tick;
+        } else {
+            entry.armed.push((kind, tick));
+        }
+        self.wheel.arm(tick, Timer { token, kind, tick });
+    }
+
+    fn make_ready(&mut self, token: Token) {
+        if let Some(entry) = self.entry(token)
+            && !entry.in_ready
+        {
+            entry.in_ready = true;
+            self.ready.push(token);
+        }
+    }
+
+    /// Runs `f` on a connection's state machine, as if input had arrived.
+    pub fn with(
+        &mut self,
+        service: &mut S,
+        token: Token,
+        f: impl FnOnce(&mut S, &mut S::Conn, &mut Io<'_>),
+    ) {
+        self.run(service, token, |service, conn, io, _| f(service, conn, io));
+    }
+
+    /// Runs `f` on every connection.
+    pub fn for_each(
+        &mut self,
+        service: &mut S,
+        mut f: impl FnMut(&mut S, &mut S::Conn, &mut Io<'_>),
+    ) {
+        let tokens: Vec<Token> = self
+            .conns
+            .iter()
+            .map(|(key, e)| Token { key: key as u32, generation: e.generation })
+            .collect();
+        for token in tokens {
+            self.run(service, token, |service, conn, io, _| f(service, conn, io));
+        }
+    }
+
+    /// The common frame of everything a state machine does: call it, then apply what it asked for.
+    fn run<R>(
+        &mut self,
+        service: &mut S,
+        token: Token,
+        f: impl FnOnce(&mut S, &mut S::Conn, &mut Io<'_>, Option<&rustls::CommonState>) -> R,
+    ) -> Option<R> {
+        let entry =
+            self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)?;
+        let conn = entry.conn.as_mut()?;
+        let mut io = Io {
+            now: self.now,
+            stager: &mut self.stager,
+            egress: &entry.egress,
+            socket: &entry.socket,
+            layers: &mut entry.layers,
+            is_layered: false,
+            farewell: Farewell::default(),
+            close: None,
+            arm: SmallVec::new(),
+            start_tls: None,
+            tls_elsewhere: false,
+            pause: None,
+            hand_over: HandOverLog::default(),
+            turn: Turn::default(),
+        };
+        let session = entry.tls.as_ref().map(|t| t.session());
+        let result = f(service, conn, &mut io, session);
+        if io.stager.take_meets_fence() || io.close.is_some() || io.stager.staged_bytes() > OWN_HAND_OVER_BYTES
+            || !io.hand_over.heavy.is_empty()
+// Handed over with the output of another connection, its own would stay behind the fence.
+|| (io.stager.destinations() > 0 && io.egress.is_fenced())
+        {
+            io.hand_over_now();
+        }
+        let (close, arm, log) =
+            (io.close, std::mem::take(&mut io.arm), std::mem::take(&mut io.hand_over));
+        let (tls, elsewhere, pause) = (io.start_tls.take(), io.tls_elsewhere, io.pause);
+        let is_layered = io.is_layered;
+        if self.stager.take_touched_intake() {
+            self.fillers.push(token);
+        }
+        if !self.stager.to_flush_later.is_empty() {
+            self.to_flush.extend(self.stager.to_flush_later.drain(..));
+            let until = self.flushed + self.to_flush.len() as u64;
+            if let Some(entry) = self.entry(token) {
+                entry.fans_out_until = until;
+            }
+        }
+        for (kind, tick) in arm {
+            self.arm(token, kind, tick);
+        }
+        if let Some(pause) = pause {
+            self.set_paused(token, pause);
+        }
+        if let Some(session) = tls {
+            self.start_tls(token, session, elsewhere);
+        }
+        self.flush_own();
+        if is_layered {
+            self.flush(token);
+        }
+        if let Some(flush) = close {
+            self.begin_close(service, token, Cause::Requested, flush);
+        } else if !log.heavy.is_empty() {
+            self.hold(service, token, log);
+        }
+        if self.stager.has_full_intakes() {
+            self.hold_fillers();
+        }
+        Some(result)
+    }
+
+    fn set_paused(&mut self, token: Token, paused: bool) {
+        let Some(entry) = self.entry(token) else { return };
+        entry.paused = paused;
+        if !paused {
+            // What was kept may hold complete commands.
+            entry.carry_more = !entry.carry.is_empty();
+            self.make_ready(token);
+        }
+    }
+}
+
+fn wall_nanos() -> u64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// One event loop thread with its connections.
+pub struct Reactor<S: Service> {
+    poll: Poll,
+    core: Core<S>,
+    messages: Arc<Mutex<Vec<S::Message>>>,
+}
+
+impl<S: Service> Reactor<S> {
+    /// A reactor that has not run yet. `slots` is shared by all reactors of the process.
+    ///
+    /// # Errors
+    /// When the system has no descriptors left for a poll.
+    pub fn new(slots: Arc<Slots>) -> io::Result<Reactor<S>> {
+        let poll = Poll::new()?;
+        let registry = poll.registry().try_clone()?;
+        let mailbox = Arc::new(Mailbox::new(mio::Waker::new(&registry, mio::Token(WAKER))?));
+        let core = Core {
+            conns: Slab::new(),
+            generation: 0,
+            registry,
+            mailbox: mailbox.clone(),
+            slots,
+            wheel: TimerWheel::new(),
+            stager: Stager::new(Some(mailbox)),
+            tls_buffers: TlsBuffers::default(),
+            started: Instant::now(),
+            now: 0,
+            ready: Vec::new(),
+            to_flush: VecDeque::new(),
+            flushed: 0,
+            fillers: Vec::new(),
+            listeners: Vec::new(),
+            kept_from: RawFd::MAX,
+            stop: false,
+            stop_when_drained: false,
+        };
+        Ok(Reactor { poll, core, messages: Arc::new(Mutex::new(Vec::new())) })
+    }
+
+    /// For other threads to reach this reactor.
+    pub fn sender(&self) -> Sender<S::Message> {
+        Sender::new(self.messages.clone(), self.core.mailbox.clone())
+    }
+
+    /// The connections and machinery, before the loop runs.
+    pub fn core(&mut self) -> &mut Core<S> {
+        &mut self.core
+    }
+
+    /// Runs until [`Core::stop`].
+    ///
+    /// # Errors
+    /// When polling fails for another reason than an interrupting signal.
+    pub fn run(mut self, service: &mut S) -> io::Result<()> {
+        let mut events = Events::with_capacity(1024);
+        let mut notes = Vec::new();
+        let mut due = Vec::new();
+        let mut ready = Vec::new();
+        let mut trimmed = false;
+        while !self.core.stop {
+            let core = &mut self.core;
+            if core.stop_when_drained && core.conns.is_empty() {
+                break;
+            }
+            let accepting = core.listeners.iter().flatten().any(|l| l.ready);
+            let busy = !core.ready.is_empty() || !core.to_flush.is_empty() || accepting;
+            let timeout = if busy {
+                Some(Duration::ZERO)
+            } else {
+                let next = core.wheel.next_tick().map(|t| t.saturating_sub(core.now).max(1));
+                let trim = (!trimmed).then_some(TRIM_TICKS);
+                next.into_iter().chain(trim).min().map(Duration::from_millis)
+            };
+            match self.poll.poll(&mut events, timeout) {
+                Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
+                r => r?,
+            }
+            let began = Instant::now();
+            core.now = began.duration_since(core.started).as_millis() as u64;
+            core.stager.wall_nanos = wall_nanos();
+            if events.is_empty() && !busy {
+                if !trimmed && core.wheel.next_tick().is_none_or(|t| t > core.now) {
+                    trimmed = true;
+                    core.stager.pool.trim();
+                    core.tls_buffers.trim();
+                    core.mailbox.trim();
+                }
+            } else {
+                trimmed = false;
+            }
+            for event in &events {
+                match event.token().0 {
+                    WAKER => {}
+                    t if t >= LISTENERS => {
+                        if let Some(Some(l)) = core.listeners.get_mut(t - LISTENERS) {
+                            l.ready = !l.paused;
+                        }
+                    }
+                    t => {
+                        let token = Token::unpack(t);
+                        if event.is_writable() {
+                            core.flush(token);
+                        }
+                        if event.is_readable() || event.is_read_closed() || event.is_error() {
+                            if let Some(entry) = core.entry(token) {
+                                entry.readable = true;
+                                entry.read_closed |= event.is_read_closed() || event.is_error();
+                                entry.write_closed |= event.is_write_closed() || event.is_error();
+                            }
+                            core.make_ready(token);
+                        }
+                    }
+                }
+            }
+            core.mailbox.open();
+            let messages = std::mem::take(&mut *self.messages.lock());
+            for m in messages {
+                service.message(core, m);
+            }
+            core.mailbox.take_notes(&mut notes);
+            for note in notes.drain(..) {
+                match note {
+                    Note::Flush(t) => core.to_flush.push_back(t),
+                    Note::Resume(t) => core.release(service, t, true),
+                    Note::Room(t) => core.room(t),
+                    Note::Blocked(t) => {
+                        if let Some(tick) = core.entry(t).and_then(|e| e.egress.deadline()) {
+                            core.arm(t, KIND_WRITE_DEADLINE, tick);
+                        }
+                    }
+                    Note::Recovered(t) => core.recovered(service, t),
+                    Note::Close(t) => core.closed_elsewhere(service, t),
+                }
+            }
+            core.flush_some();
+            for n in 0..core.listeners.len() {
+                if core.listeners[n].as_ref().is_some_and(|l| l.ready) {
+                    core.accept(service, ListenerId(n as u16));
+                }
+            }
+            std::mem::swap(&mut core.ready, &mut ready);
+            for token in ready.drain(..) {
+                core.read(service, token);
+            }
+            core.now = core.started.elapsed().as_millis() as u64;
+            core.wheel.expire(core.now, |t| due.push(t));
+            for timer in due.drain(..) {
+                core.fire(service, timer);
+            }
+            core.stager.hand_over(core.now, None, |_, _| {});
+            if core.stager.has_full_intakes() {
+                core.hold_fillers();
+            }
+            core.fillers.clear();
+            core.flush_own();
+            service.pass_ended(began.elapsed());
+        }
+        Ok(())
+    }
+}
+
+impl<S: Service> Core<S> {
+    fn fire(&mut self, service: &mut S, timer: Timer) {
+        let Timer { token, kind, tick } = timer;
+        if kind == KIND_ACCEPT {
+            if let Some(Some(l)) = self.listeners.get_mut(token.key as usize) {
+                l.paused = false;
+                l.ready = true;
+            }
+            return;
+        }
+        let Some(entry) = self.entry(token) else { return };
+        let Some(at) = entry.armed.iter().position(|a| *a == (kind, tick)) else { return };
+        entry.armed.swap_remove(at);
+        match kind {
+            KIND_WRITE_DEADLINE => self.write_deadline(service, token),
+            KIND_HOLD => self.release(service, token, false),
+            KIND_DRAIN => self.drain_check(service, token),
+            _ => {
+                self.run(service, token, |service, conn, io, _| service.timer(conn, io, kind));
+            }
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! The interface of the application that a reactor serves.
+
+use super::Core;
+use super::turn::{Input, Io};
+use crate::Token;
+use crate::egress::{Egress, Recovery};
+use crate::tls::Handshake;
+use mio::net::TcpStream;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Why a connection went down, when the reactor noticed it.
+#[derive(Debug)]
+pub enum Cause {
+    /// The service asked for it.
+    Requested,
+    /// The peer closed its side.
+    Eof,
+    /// A read failed.
+    Read(io::Error),
+    /// The peer broke the TLS protocol, or its certificate was refused.
+    Tls {
+        /// The session's error.
+        error: rustls::Error,
+        /// The peer's hello was understood, so it does speak TLS.
+        greeted: bool,
+    },
+    /// A layer rejected the peer's input, and has reported that to the peer.
+    Layer(String),
+    /// A write failed.
+    Write(io::Error),
+    /// More output pending than allowed.
+    SlowConsumerPending,
+    /// The write deadline passed, with this many bytes in this many chunks.
+    SlowConsumerDeadline {
+        /// Bytes pending.
+        bytes: usize,
+        /// Chunks they are in.
+        chunks: usize,
+    },
+}
+
+/// What the service decides when a write deadline passes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeadlineAction {
+    /// Close the connection as a slow consumer.
+    Close,
+    /// Keep it and start a new deadline.
+    Retry,
+}
+
+/// Names a listener of a reactor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ListenerId(pub u16);
+
+/// How much of an input was used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Taken {
+    /// Bytes used from the front; the rest is carried over.
+    pub used: usize,
+    /// Lower bound of the bytes that the carried ones must reach before it is worth calling again.
+    pub wanted: usize,
+    /// Set when the input was left early although it holds more commands: it is given again, with
+    /// what has arrived meanwhile, as soon as the connection is not held.
+    pub more: bool,
+    /// Set when TLS begins with the bytes that were not used.
+    pub secure: bool,
+}
+
+/// The application on one reactor: state machines and their effects. All methods run on the
+/// reactor's thread.
+pub trait Service: Sized {
+    /// A connection's state machine.
+    type Conn;
+    /// What other threads send to this reactor.
+    type Message: Send + 'static;
+
+    /// A listener of this reactor accepted a connection.
+    fn accepted(
+        &mut self,
+        core: &mut Core<Self>,
+        listener: ListenerId,
+        stream: TcpStream,
+        peer: SocketAddr,
+    );
+    /// Accepting failed; it is tried again after `pause`.
+    fn accept_failed(&mut self, listener: ListenerId, error: &io::Error, pause: Duration);
+    /// Bytes arrived.
+    fn input(&mut self, conn: &mut Self::Conn, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken;
+    /// Requests a step of a handshake begun by [`Io::start_tls_elsewhere`]. The service must run it on a thread
+    /// that may block, then call [`Core::resume_handshake`]. Otherwise the connection waits until it is closed.
+    fn handshake(&mut self, token: Token, handshake: Handshake);
+
+    /// The TLS handshake that [`Io::start_tls`] began has succeeded.
+    fn secured(&mut self, conn: &mut Self::Conn, io: &mut Io<'_>, session: &rustls::CommonState);
+    /// A timer of the connection came due. Timers fire at or after the tick they were armed for;
+    /// one that no longer matters is ignored or armed again.
+    fn timer(&mut self, conn: &mut Self::Conn, io: &mut Io<'_>, kind: u8);
+    /// The peer has closed its side of a connection that is paused ([`Io::pause`]). `left` is the
+    /// beginning of what it sent and the state machine has not used, as it came from the socket;
+    /// `gone` says that the peer takes no output any more either. May be called again.
+    fn hung_up(&mut self, conn: &mut Self::Conn, io: &mut Io<'_>, left: &[u8], gone: bool) {
+        let _ = (conn, io, left, gone);
+    }
+    /// The write deadline passed; `progress` says whether anything was written in that time.
+    fn write_deadline(
+        &mut self,
+        conn: &mut Self::Conn,
+        bytes: usize,
+        chunks: usize,
+        progress: bool,
+    ) -> DeadlineAction;
+    /// This connection's bytes filled `destination` past three quarters of its limit, and it is
+    /// held back for that (spec 01 §8.3).
+    fn stalled(&mut self, conn: &mut Self::Conn, destination: &Arc<Egress>);
+    /// A connection that was stalled is read again.
+    fn unstalled(&mut self, conn: &mut Self::Conn, stall: Stall) {
+        let _ = (conn, stall);
+    }
+    /// A connection that was kept past its write deadline has caught up.
+    fn recovered(&mut self, conn: &mut Self::Conn, recovery: Recovery) {
+        let _ = (conn, recovery);
+    }
+    /// Whether that connection is held back for destinations that it fills.
+    fn holds_producer(&self, conn: &Self::Conn) -> bool;
+    /// The connection is going down: it gets no more input, and its output is flushed where the
+    /// cause allows. Its subscriptions end here.
+    fn closed(&mut self, conn: Self::Conn, io: &mut Io<'_>, cause: Cause);
+    /// A message arrived.
+    fn message(&mut self, core: &mut Core<Self>, message: Self::Message);
+    /// A pass of the loop has ended, `took` after its poll returned. This is the time to publish counters.
+    fn pass_ended(&mut self, took: Duration);
+}
+
+/// How a connection was held back for destinations that were nearly full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stall {
+    /// How long the stall lasted.
+    pub lasted: Duration,
+    /// The time limit, if the stall ended by timeout rather than by the destinations draining.
+    pub timed_out: Option<Duration>,
+}

@@ -1,0 +1,251 @@
+//! What a connection's state machine gets for one call: its input, and the means to write, pause and close.
+
+use super::KIND_WRITE_DEADLINE;
+use crate::egress::{Egress, HOLD_ABOVE_BYTES, HandOver, WriteMode};
+use crate::layer::{Farewell, Layer, Layers};
+use crate::pool::Block;
+use crate::stage::{STAGING_BUDGET_BYTES, Stager};
+use crate::tls::TlsSession;
+use bytes::Bytes;
+use mio::net::TcpStream;
+use smallvec::SmallVec;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// A connection whose messages take longer than this to stage makes room for others, and goes on in the
+/// next pass: one message can go to thousands of subscribers.
+const TURN: Duration = Duration::from_millis(2);
+/// The bytes staged between two checks of the turn's clock.
+const TURN_CHECK_BYTES: usize = 64 * 1024;
+
+/// Bytes that arrived, behind what was carried over.
+pub struct Input<'a> {
+    pub(super) bytes: &'a [u8],
+    pub(super) source: Source_<'a>,
+    pub(super) shared: Option<Bytes>,
+}
+
+pub(super) enum Source_<'a> {
+    Block(&'a Block),
+    Carried,
+}
+
+impl<'a> Input<'a> {
+    /// Bytes that did not come from the socket: one state machine has translated them for another.
+    pub fn of(bytes: &'a Bytes) -> Input<'a> {
+        Input { bytes, source: Source_::Carried, shared: Some(bytes.clone()) }
+    }
+
+    /// The bytes.
+    pub fn bytes(&self) -> &'a [u8] {
+        self.bytes
+    }
+
+    /// A refcounted slice of the bytes: nothing is copied.
+    pub fn slice(&mut self, start: usize, len: usize) -> Bytes {
+        let shared = self.shared.get_or_insert_with(|| match self.source {
+            Source_::Block(block) => block.share(),
+            // Not reached: carried input is always created with `shared` set.
+            Source_::Carried => Bytes::copy_from_slice(self.bytes),
+        });
+        shared.slice(start..start + len)
+    }
+}
+
+/// What a connection's state machine can do besides staging: see [`Service::input`].
+pub struct Io<'a> {
+    /// Ticks (milliseconds) since the reactor started.
+    pub now: u64,
+    /// The thread's stages.
+    pub stager: &'a mut Stager,
+    pub(super) egress: &'a Arc<Egress>,
+    pub(super) socket: &'a TcpStream,
+    pub(super) layers: &'a mut Option<Box<Layers>>,
+    /// A layer was added and may have output.
+    pub(super) is_layered: bool,
+    pub(super) farewell: Farewell,
+    pub(super) close: Option<bool>,
+    pub(super) arm: SmallVec<[(u8, u64); 2]>,
+    pub(super) start_tls: Option<TlsSession>,
+    /// The steps of the handshake are for another thread.
+    pub(super) tls_elsewhere: bool,
+    pub(super) pause: Option<bool>,
+    pub(super) hand_over: HandOverLog,
+    pub(super) turn: Turn,
+}
+
+/// Measures the length of a connection's turn.
+#[derive(Default)]
+pub(super) struct Turn {
+    /// The time of the first clock check.
+    pub(super) began: Option<Instant>,
+    /// The bytes staged at the last clock check.
+    looked_at_bytes: usize,
+}
+
+impl Turn {
+    /// Whether it is time for other connections.
+    fn is_over(&mut self, staged_bytes: usize, clock: impl FnOnce() -> Instant) -> bool {
+        if staged_bytes.saturating_sub(self.looked_at_bytes) < TURN_CHECK_BYTES {
+            return false;
+        }
+        self.looked_at_bytes = staged_bytes;
+        let now = clock();
+        now.duration_since(*self.began.get_or_insert(now)) >= TURN
+    }
+}
+
+#[derive(Default)]
+pub(super) struct HandOverLog {
+    pub(super) heavy: SmallVec<[(Arc<Egress>, usize, bool); 2]>,
+}
+
+impl Io<'_> {
+    /// The connection's own output.
+    pub fn egress(&self) -> &Arc<Egress> {
+        self.egress
+    }
+
+    /// This side's address of the connection.
+    ///
+    /// # Errors
+    /// The system call fails.
+    pub fn local_address(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    /// The buffer staged for the connection itself.
+    pub fn reply(&mut self) -> &mut Vec<u8> {
+        self.stager.stage(self.egress).0.buffer()
+    }
+
+    /// Closes the connection after this call; with `flush`, after its pending output.
+    pub fn close(&mut self, flush: bool) {
+        self.close.get_or_insert(flush);
+    }
+
+    /// Whether the connection is to be closed.
+    pub fn is_closing(&self) -> bool {
+        self.close.is_some()
+    }
+
+    /// Puts TLS between the socket and the state machine, from the bytes on that are not used yet.
+    /// What has been staged before goes out in the clear.
+    pub fn start_tls(&mut self, session: impl Into<TlsSession>) {
+        self.hand_over_now();
+        self.start_tls = Some(session.into());
+    }
+
+    /// Like `start_tls`, for a handshake that may block: each step goes to [`Service::handshake`].
+    pub fn start_tls_elsewhere(&mut self, session: impl Into<TlsSession>) {
+        self.start_tls(session);
+        self.tls_elsewhere = true;
+    }
+
+    /// Adds a layer on top. It applies neither to output staged earlier nor to the input being processed. The layer
+    /// is flushed soon, even if nothing is staged.
+    pub fn add_layer(&mut self, layer: Box<dyn Layer>) {
+        self.hand_over_now();
+        self.egress.set_mode(WriteMode::Owner);
+        self.layers.get_or_insert_default().push(layer);
+        self.is_layered = true;
+    }
+
+    /// Puts a layer beneath those there are. All that has been staged and not written yet goes through it: the
+    /// layer has to know which part of that is not for it.
+    pub fn add_layer_below(&mut self, layer: Box<dyn Layer>) {
+        self.hand_over_now();
+        self.egress.set_mode(WriteMode::Owner);
+        self.layers.get_or_insert_default().push_below(layer);
+        self.is_layered = true;
+    }
+
+    /// Sets the close message that the layers send if the connection closes with a flush.
+    pub fn set_farewell(&mut self, farewell: Farewell) {
+        self.farewell = farewell;
+    }
+
+    /// Whether TLS begins after this call: the bytes that follow are not for the state machine.
+    pub fn is_starting_tls(&self) -> bool {
+        self.start_tls.is_some()
+    }
+
+    /// Stops reading the connection after this call: its state machine cannot go on before an
+    /// answer comes from another thread. Bytes that were not used are kept; timers still fire.
+    pub fn pause(&mut self) {
+        self.pause = Some(true);
+    }
+
+    /// Reads the connection again, beginning with the bytes that were kept.
+    pub fn resume(&mut self) {
+        self.pause = Some(false);
+    }
+
+    /// Arms timer `kind` (below 250) to fire `after_ms` from now.
+    pub fn arm(&mut self, kind: u8, after_ms: u64) {
+        debug_assert!(kind < KIND_WRITE_DEADLINE);
+        self.arm.push((kind, self.now + after_ms));
+    }
+
+    /// Hands over if much has been staged. Returns whether this connection may go on: not if a
+    /// destination is full, or others have waited long enough.
+    #[inline]
+    pub fn within_budget(&mut self) -> bool {
+        let staged = self.stager.staged_bytes();
+        if self.turn.is_over(staged, Instant::now) {
+            return false;
+        }
+        if staged < STAGING_BUDGET_BYTES {
+            return true;
+        }
+        self.hand_over_now();
+        self.hand_over.heavy.is_empty() && !self.stager.has_full_intakes()
+    }
+
+    /// Hands over everything staged so far, unless it is all for this connection. Output staged for the connection
+    /// afterwards is thus sent after those deliveries.
+    pub fn hand_over_others(&mut self) {
+        if self.stager.has_others(self.egress) {
+            self.hand_over_now();
+        }
+    }
+
+    /// Hands over everything staged so far.
+    pub fn hand_over_now(&mut self) {
+        self.turn.looked_at_bytes = 0;
+        let log = &mut self.hand_over;
+        self.stager.hand_over(self.now, Some(self.egress.slot()), |e, r| log.see(e, r));
+    }
+}
+
+impl HandOverLog {
+    fn see(&mut self, egress: &Arc<Egress>, result: HandOver) {
+        if let HandOver::Pending(bytes) = result
+            && (bytes > HOLD_ABOVE_BYTES || egress.is_gated())
+            && !self.heavy.iter().any(|(e, ..)| Arc::ptr_eq(e, egress))
+        {
+            self.heavy.push((egress.clone(), bytes, egress.is_gated()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_stages_much_for_long_makes_room_for_others() {
+        let start = Instant::now();
+        let after = |millis: u64| move || start + Duration::from_millis(millis);
+        let mut turn = Turn::default();
+        assert!(!turn.is_over(10, || panic!("little is not timed")));
+        assert!(!turn.is_over(TURN_CHECK_BYTES, after(0)));
+        assert!(!turn.is_over(2 * TURN_CHECK_BYTES, after(1)));
+        assert!(!turn.is_over(2 * TURN_CHECK_BYTES + 1, || panic!("nor is little more")));
+        // As much again, after it was handed over.
+        turn.looked_at_bytes = 0;
+        assert!(turn.is_over(2 * TURN_CHECK_BYTES, after(2)));
+    }
+}
