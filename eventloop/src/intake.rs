@@ -27,6 +27,17 @@ pub trait Intake: Send + Sync + 'static {
     fn wait_for_room(&self, waiter: Waiter) -> bool;
 }
 
+/// Tells intakes apart without keeping them alive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct IntakeId(usize);
+
+impl IntakeId {
+    #[inline]
+    pub(crate) fn of<I: Intake + ?Sized>(intake: &Arc<I>) -> IntakeId {
+        IntakeId(Arc::as_ptr(intake).cast::<()>().addr())
+    }
+}
+
 /// A connection that is not read until an intake has room.
 pub struct Waiter {
     mailbox: Arc<Mailbox>,

@@ -6,7 +6,7 @@
 use crate::Token;
 use crate::egress::Giver;
 use crate::egress::{Chunk, Egress, HandOver, Staged};
-use crate::intake::{Intake, Parcel};
+use crate::intake::{Intake, IntakeId, Parcel};
 use crate::mailbox::Mailbox;
 use crate::pool::Pool;
 use bytes::Bytes;
@@ -73,8 +73,8 @@ pub struct Stager {
     staged_bytes: usize,
     /// What is staged for queues of this process; a handful of them.
     parcels: Vec<(Arc<dyn Intake>, Parcel)>,
-    /// Something was staged for an intake since the flag was last taken.
-    touched_intake: bool,
+    /// The intakes that something was staged for since the list was last drained.
+    touched_intakes: SmallVec<[IntakeId; 4]>,
     /// See [`Stager::keep_behind_fence`].
     meets_fence: bool,
     /// Intakes that were full after a hand-over, until the list is taken.
@@ -99,7 +99,7 @@ impl Stager {
             stages: Vec::new(),
             staged_bytes: 0,
             parcels: Vec::new(),
-            touched_intake: false,
+            touched_intakes: SmallVec::new(),
             meets_fence: false,
             full_intakes: SmallVec::new(),
             mailbox,
@@ -148,10 +148,11 @@ impl Stager {
     /// The parcel for a queue of this process.
     #[inline]
     pub fn parcel<I: Intake>(&mut self, intake: &Arc<I>) -> &mut (dyn Any + Send) {
-        self.touched_intake = true;
-        let wanted = Arc::as_ptr(intake).cast::<()>();
-        let found =
-            self.parcels.iter().position(|(known, _)| Arc::as_ptr(known).cast::<()>() == wanted);
+        let wanted = IntakeId::of(intake);
+        if !self.touched_intakes.contains(&wanted) {
+            self.touched_intakes.push(wanted);
+        }
+        let found = self.parcels.iter().position(|(known, _)| IntakeId::of(known) == wanted);
         let at = found.unwrap_or_else(|| {
             self.parcels.push((intake.clone(), intake.parcel()));
             self.parcels.len() - 1
@@ -159,9 +160,9 @@ impl Stager {
         &mut *self.parcels[at].1
     }
 
-    /// Whether anything was staged for a queue of this process since this was last asked.
-    pub(crate) fn take_touched_intake(&mut self) -> bool {
-        std::mem::take(&mut self.touched_intake)
+    /// The queues of this process that something was staged for since the last call.
+    pub(crate) fn take_touched_intakes(&mut self) -> impl Iterator<Item = IntakeId> {
+        self.touched_intakes.drain(..)
     }
 
     /// Whether a queue of this process was full after a hand-over.
@@ -241,6 +242,10 @@ impl Stager {
     }
 
     fn hand_over_parcels(&mut self) {
+        if self.mailbox.is_none() {
+            // Only a reactor has connections to hold, and drains the list.
+            self.touched_intakes.clear();
+        }
         self.staged_bytes = 0;
         for (intake, parcel) in self.parcels.drain(..) {
             let full = intake.hand_over(parcel);

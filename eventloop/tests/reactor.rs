@@ -7,8 +7,8 @@ use eventloop::rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer, ServerName
 use eventloop::rustls::server::UnbufferedServerConnection;
 use eventloop::rustls::{self, ClientConfig, ClientConnection, RootCertStore, ServerConfig};
 use eventloop::{
-    Cause, Core, DeadlineAction, Egress, Handshake, Input, Io, Limits, ListenerId, Reactor, Sender,
-    Service, Slots, Taken, TcpListener, TcpStream, Token,
+    Cause, Core, DeadlineAction, Egress, Handshake, Input, Intake, Io, Limits, ListenerId, Parcel,
+    Reactor, Sender, Service, Slots, Taken, TcpListener, TcpStream, Token, Waiter,
 };
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream as StdStream};
@@ -41,6 +41,29 @@ struct Seen {
     steps: AtomicUsize,
     /// Handshakes that were kept instead.
     kept: Mutex<Vec<(Token, Handshake)>>,
+    full: Arc<Queue<true>>,
+    roomy: Arc<Queue<false>>,
+}
+
+/// A queue of the process that is always full, or never. The frames `full` and `roomy` go to these.
+#[derive(Default)]
+struct Queue<const FULL: bool> {
+    waiters: Mutex<Vec<Waiter>>,
+}
+
+impl<const FULL: bool> Intake for Queue<FULL> {
+    fn parcel(&self) -> Parcel {
+        Box::new(())
+    }
+
+    fn hand_over(&self, _: Parcel) -> bool {
+        FULL
+    }
+
+    fn wait_for_room(&self, waiter: Waiter) -> bool {
+        self.waiters.lock().unwrap().push(waiter);
+        FULL
+    }
 }
 
 /// Where the steps of handshakes are made.
@@ -111,6 +134,11 @@ impl Service for Frames {
                 io.pause();
                 used = end;
                 break;
+            }
+            match &bytes[used + 4..end] {
+                b"full" => _ = io.stager.parcel(&self.seen.full),
+                b"roomy" => _ = io.stager.parcel(&self.seen.roomy),
+                _ => {}
             }
             let to = self.sink.clone().unwrap_or_else(|| io.egress().clone());
             let slice = input.slice(used, 4 + len);
@@ -495,4 +523,25 @@ fn a_connection_whose_handshake_is_away_writes_nothing_and_may_end() {
     }
     let _again = secured(server.address, client);
     assert_eq!(*server.seen.ends.lock().unwrap(), ["Requested"]);
+}
+
+/// One full queue used to hold every connection that had staged for any queue in the same pass: the publishers of
+/// another shard, or a route with RAFT traffic.
+#[test]
+fn a_full_queue_holds_only_the_connections_that_filled_it() {
+    let running = run(None, true);
+    let [mut filler, mut other] = [&b"full"[..], b"roomy"].map(|queue| {
+        let mut stream = connect(running.address);
+        expect(&mut stream, b"hello");
+        // Paused connections resume together, so both stage in one pass.
+        stream.write_all(&[frame(PAUSE), frame(queue)].concat()).unwrap();
+        stream
+    });
+    until("both are paused", || running.seen.pauses.load(Ordering::Relaxed) == 2);
+    running.sender.send(Message::Resume);
+    expect(&mut filler, &frame(b"full"));
+    expect(&mut other, &frame(b"roomy"));
+    other.write_all(&frame(b"more")).unwrap();
+    expect(&mut other, &frame(b"more"));
+    assert_eq!(running.seen.full.waiters.lock().unwrap().len(), 1);
 }

@@ -5,7 +5,7 @@ use super::turn::HandOverLog;
 use super::{Core, KIND_HOLD};
 use crate::Token;
 use crate::egress::{Egress, HOLD_ABOVE_BYTES, HOLD_UNTIL_BYTES};
-use crate::intake::Waiter;
+use crate::intake::{IntakeId, Waiter};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -66,7 +66,7 @@ impl<S: Service> Core<S> {
     #[cold]
     pub(super) fn hold_fillers(&mut self) {
         let full = self.stager.take_full_intakes();
-        for token in std::mem::take(&mut self.fillers) {
+        for (token, filled) in std::mem::take(&mut self.fillers) {
             let mailbox = &self.mailbox;
             let Some(entry) =
                 self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)
@@ -77,7 +77,8 @@ impl<S: Service> Core<S> {
                 continue;
             }
             let waits = |intake: &&Arc<dyn crate::Intake>| {
-                intake.wait_for_room(Waiter::new(mailbox.clone(), token))
+                IntakeId::of(*intake) == filled
+                    && intake.wait_for_room(Waiter::new(mailbox.clone(), token))
             };
             let rooms = full.iter().filter(waits).count();
             if rooms > 0 {

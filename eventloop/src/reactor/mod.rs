@@ -9,7 +9,7 @@
 //! *held*: not read until the destination has drained, for [`HOLD_TICKS`] at most. A destination
 //! that drains too slowly for that is not waited for again (its own limits deal with it), so that
 //! one slow reader cannot throttle a publisher. A queue of this process ([`Intake`](crate::Intake))
-//! that is full is waited for without such a limit: all connections that staged something for queues
+//! that is full is waited for without such a limit: the connections that staged something for it
 //! since the last hand-over are held until it has room.
 
 mod closing;
@@ -25,6 +25,7 @@ pub use turn::{Input, Io};
 
 use crate::Token;
 use crate::egress::{Egress, Limits};
+use crate::intake::IntakeId;
 use crate::layer::{Farewell, Layers};
 use crate::mailbox::{Mailbox, Note, Sender};
 use crate::stage::Stager;
@@ -136,8 +137,8 @@ pub struct Core<S: Service> {
     to_flush: VecDeque<Token>,
     /// The number of entries taken from `to_flush` since the start.
     flushed: u64,
-    /// Connections that staged something for queues of this process since the last hand-over.
-    fillers: Vec<Token>,
+    /// Connections that staged something for a queue of this process since the last hand-over, with that queue.
+    fillers: Vec<(Token, IntakeId)>,
     listeners: Vec<Option<Listener>>,
     /// File descriptors from this number up are reserved for other uses than connections.
     kept_from: RawFd,
@@ -353,9 +354,7 @@ impl<S: Service> Core<S> {
             (io.close, std::mem::take(&mut io.arm), std::mem::take(&mut io.hand_over));
         let (tls, elsewhere, pause) = (io.start_tls.take(), io.tls_elsewhere, io.pause);
         let is_layered = io.is_layered;
-        if self.stager.take_touched_intake() {
-            self.fillers.push(token);
-        }
+        self.fillers.extend(self.stager.take_touched_intakes().map(|intake| (token, intake)));
         if !self.stager.to_flush_later.is_empty() {
             self.to_flush.extend(self.stager.to_flush_later.drain(..));
             let until = self.flushed + self.to_flush.len() as u64;
@@ -557,6 +556,8 @@ impl<S: Service> Reactor<S> {
                 core.hold_fillers();
             }
             core.fillers.clear();
+            // What the service staged outside a connection's turn is no connection's doing.
+            core.stager.take_touched_intakes().for_each(drop);
             core.flush_own();
             service.pass_ended(began.elapsed());
         }
