@@ -8,6 +8,7 @@
 mod imports;
 mod links;
 mod owned;
+mod replies;
 
 pub use owned::OwnedMessage;
 
@@ -215,6 +216,9 @@ struct CacheEntry {
 pub struct Fanout {
     places: Vec<Place>,
     cache: Vec<Option<CacheEntry>>,
+    /// The result without subscriptions. The sublist has one too, but all threads would write its reference count.
+    nobody: Matched,
+    inboxes: replies::InboxCache,
     random: u64,
     scratch: Matches<Arc<Subscription>>,
     /// The services of other accounts that the message has come through.
@@ -243,6 +247,8 @@ impl Fanout {
         Fanout {
             places: vec![Place::default(); CACHE_ENTRIES],
             cache: std::iter::repeat_with(|| None).take(CACHE_ENTRIES).collect(),
+            nobody: Matched::default(),
+            inboxes: replies::InboxCache::default(),
             random: seed | 1,
             scratch: Matches::new(),
             hops: Vec::new(),
@@ -310,6 +316,7 @@ impl Fanout {
             return e.matched.clone();
         }
         let matched = account.sublist().match_hashed(hash, subject);
+        let matched = if matched.is_empty() { self.nobody.clone() } else { matched };
         self.places[at] = Place { cached: tag, knocked: tag };
         self.cache[at] = Some(CacheEntry {
             account: account.id,
@@ -588,6 +595,22 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
+        self.serve_client_as::<true>(stager, account, sub, client, origin, message, share)
+    }
+
+    /// Without `COUNTS`, the caller counts the delivery on the subscription, which must have no limit.
+    #[allow(clippy::too_many_arguments)] // Those of `serve_client`.
+    #[inline]
+    fn serve_client_as<const COUNTS: bool>(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        sub: &Arc<Subscription>,
+        client: &Arc<ClientShared>,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> bool {
         if self.tracer.is_some() {
             return self.serve_client_traced(stager, account, sub, client, origin, message, share);
         }
@@ -603,8 +626,7 @@ impl Fanout {
         {
             return false;
         }
-        let count = sub.count();
-        let max = sub.max();
+        let (count, max) = if COUNTS { (sub.count(), sub.max()) } else { (0, 0) };
         let last = max > 0 && count >= max;
         if last {
             client.reached_max(sub, count > max);

@@ -7,6 +7,7 @@ mod cache;
 mod edges;
 mod error;
 pub mod gsl;
+mod inboxes;
 mod interest;
 mod list;
 mod literals;
@@ -22,6 +23,7 @@ mod trie;
 
 pub use cache::{CACHE_MAX, CACHE_SWEEP};
 pub use error::SublistError;
+pub use inboxes::inbox_of;
 pub use list::{SubjectHash, Sublist};
 pub use notify::InterestListener;
 pub use stats::SublistStats;

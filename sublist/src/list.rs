@@ -16,6 +16,7 @@ use parking_lot::RwLock;
 
 use crate::cache::ResultCache;
 use crate::error::SublistError;
+use crate::inboxes::{LiteralInboxes, inbox_of};
 use crate::interest::{Added, Interest, Removed};
 use crate::literals::Literals;
 use crate::notify::{InterestListener, Watches};
@@ -48,6 +49,7 @@ impl SubjectHash {
 
 struct Index<S> {
     literals: Literals<S>,
+    literal_inboxes: LiteralInboxes,
     trie: Trie<S>,
     watches: Watches,
     count: u64,
@@ -71,6 +73,7 @@ impl<S: Subscriber> Sublist<S> {
         Self {
             index: RwLock::new(Index {
                 literals: Literals::new(),
+                literal_inboxes: LiteralInboxes::default(),
                 trie: Trie::new(),
                 watches: Watches::default(),
                 count: 0,
@@ -236,6 +239,23 @@ impl<S: Subscriber> Sublist<S> {
         matches.clear();
         self.cache.count_miss(hash);
         self.index.read().collect(&self.hasher, hash, subject, matches);
+    }
+
+    /// Like [`Sublist::match_into`], if the result holds for every subject with the same [`inbox_of`]. Otherwise
+    /// returns false and leaves `matches` empty.
+    pub fn match_inbox(&self, subject: &[u8], matches: &mut Matches<S>) -> bool {
+        matches.clear();
+        let Some(inbox) = inbox_of(subject) else { return false };
+        let index = self.index.read();
+        if index.literal_inboxes.contains(self.hash(inbox))
+            || index.trie.has_literal_after(&self.hasher, inbox)
+        {
+            return false;
+        }
+        let hash = self.hash(subject);
+        self.cache.count_miss(hash);
+        index.collect(&self.hasher, hash, subject, matches);
+        true
     }
 
     /// Whether a published subject matches any subscription.
@@ -471,6 +491,9 @@ impl<S: Subscriber> Sublist<S> {
         if added != Added::Duplicate {
             index.count = index.count.saturating_add(1);
             self.cache.add(hash, subscriber, literal);
+            if literal && let Some(inbox) = inbox_of(subscriber.subject()) {
+                index.literal_inboxes.add(self.hash(inbox));
+            }
             if literal && added == Added::First {
                 index.watches.changed(subscriber.subject(), subscriber.queue(), true);
             }
@@ -492,6 +515,9 @@ impl<S: Subscriber> Sublist<S> {
         };
         if removed == Removed::NotFound {
             return Err(SublistError::NotFound);
+        }
+        if literal && let Some(inbox) = inbox_of(subscriber.subject()) {
+            index.literal_inboxes.remove(self.hash(inbox));
         }
         index.count = index.count.saturating_sub(1);
         index.removes = index.removes.wrapping_add(1);

@@ -213,6 +213,28 @@ impl<S: Subscriber> Trie<S> {
         }
     }
 
+    /// Whether some subscription begins with tokens that match `prefix` and goes on with a literal token.
+    pub(crate) fn has_literal_after(&self, hasher: &RandomState, prefix: &[u8]) -> bool {
+        if self.nodes.is_empty() {
+            return false;
+        }
+        let mut level: SmallVec<[(NodeId, PathHash); 8]> = SmallVec::new();
+        level.push((ROOT, PathHash::ROOT));
+        for token in tokens(prefix) {
+            for (id, path) in std::mem::take(&mut level) {
+                let node = self.node(id);
+                if node.literal_children > 0 {
+                    let path = path.literal(hasher, token);
+                    level.extend(self.literal_child(id, token, path).map(|child| (child, path)));
+                }
+                if node.partial_child() != NO_CHILD {
+                    level.push((node.partial_child(), path.partial()));
+                }
+            }
+        }
+        level.iter().any(|(id, _)| self.node(*id).literal_children > 0)
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Interest<S>> {
         self.nodes.iter().flat_map(|node| node.exact.iter().chain(&node.full))
     }

@@ -97,3 +97,26 @@ fn an_answer_of_the_api_is_no_request_to_another_shard() {
     let kept = list["streams"].as_array().unwrap().iter().filter(|s| s["state"]["messages"] == 1);
     assert_eq!(kept.count(), STREAMS);
 }
+
+/// Shards count their acknowledgements to a wildcard inbox once a hand-over, not once a message.
+#[test]
+fn acknowledgements_of_all_shards_count_towards_an_auto_unsubscribe() {
+    let store = tempfile::tempdir().unwrap();
+    let server = start(store.path(), "shards: 5", "");
+    let mut wire = client(&server, "");
+    for name in names() {
+        let config = json!({"name": name, "storage": "memory"}).to_string();
+        api(&mut wire, &format!("STREAM.CREATE.{name}"), &config);
+    }
+    let publish = |name: &String| format!("PUB {name} _INBOX.a.{name} 0\r\n\r\n");
+    wire.send("SUB _INBOX.a.* 2\r\n");
+    wire.send(names().iter().map(publish).collect::<String>().repeat(3));
+    for _ in 0..3 * STREAMS {
+        wire.message();
+    }
+    wire.send(format!("UNSUB 2 {}\r\n", 3 * STREAMS + 2));
+    wire.send(publish(&names()[0]).repeat(5));
+    wire.send(publication("S00", "last"));
+    let subjects = [(); 3].map(|()| wire.message().0.split(' ').nth(1).unwrap().to_owned());
+    assert_eq!(subjects, ["_INBOX.a.S00", "_INBOX.a.S00", "inbox"]);
+}

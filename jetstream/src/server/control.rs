@@ -32,6 +32,9 @@ pub(super) struct Control {
     /// An entry lives as long as some shard has the account.
     counters: Mutex<BTreeMap<String, Weak<AccountCounters>>>,
     directories: Mutex<()>,
+    /// How often [`Control::assignments`] was called.
+    #[cfg(test)]
+    pub times_locked: AtomicUsize,
 }
 
 /// What all shards count together for one account.
@@ -101,12 +104,21 @@ impl Control {
             batch_count: Arc::default(),
             counters: Mutex::default(),
             directories: Mutex::default(),
+            #[cfg(test)]
+            times_locked: AtomicUsize::new(0),
         }
     }
 
     /// Locks the assignments.
     pub fn assignments(&self) -> MutexGuard<'_, Assignments> {
+        #[cfg(test)]
+        self.times_locked.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         lock(&self.assignments)
+    }
+
+    /// Whether a stream is assigned; for checks of invariants.
+    pub fn is_assigned(&self, account: &str, name: &str) -> bool {
+        lock(&self.assignments).config(account, name).is_some()
     }
 
     /// The counters of an account.

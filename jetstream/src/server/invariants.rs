@@ -11,7 +11,6 @@ impl JetStream {
     /// # Panics
     /// When they do not: that is a defect of the engine.
     pub fn check_invariants(&self) {
-        let assignments = self.control.assignments();
         for (account, state) in &self.accounts {
             for (name, id) in &state.streams {
                 let entry = self.streams.get(id);
@@ -23,7 +22,7 @@ impl JetStream {
                     self.shard.holds(account, name),
                     "'{account} > {name}' is on the wrong shard"
                 );
-                let is_assigned = assignments.config(account, name).is_some();
+                let is_assigned = self.control.is_assigned(account, name);
                 assert!(is_assigned, "'{account} > {name}' has no assignment");
             }
         }

@@ -130,7 +130,7 @@ impl Publisher {
             || shared.get_or_insert_with(|| Bytes::copy_from_slice(payload_crlf)).clone();
         self.fanout.trace = self.server.log.trace_enabled();
         let stager = &mut self.stager;
-        let delivered = self.fanout.deliver(stager, account, origin, &message, &mut share);
+        let delivered = self.fanout.deliver_reply(stager, account, origin, &message, &mut share);
         if self.tail.capacity() > SHARE_ABOVE_BYTES * 16 {
             self.tail = Vec::new();
         }
@@ -151,8 +151,14 @@ impl Publisher {
         account.sublist().has_interest(subject)
     }
 
+    /// See [`Fanout::knows_listener`].
+    pub fn knows_listener(&self, account: &Account, subject: &[u8]) -> bool {
+        self.fanout.knows_listener(account, subject)
+    }
+
     /// Hands over everything that was published.
     pub fn hand_over(&mut self) {
+        self.fanout.count_replies();
         if self.stager.is_empty() {
             return;
         }

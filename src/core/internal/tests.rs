@@ -398,3 +398,26 @@ fn the_owner_who_looks_after_the_time_wakes_at_the_earliest_deadline() {
     inbox.close();
     assert!(!inbox.wait_for_deadline());
 }
+
+/// Every reply used to take the sublist's read lock, whose cache line all shards then wrote.
+#[test]
+fn replies_to_one_inbox_are_matched_once_until_subscriptions_change() {
+    let server = server();
+    let (from, to) = (client(&server, Kind::JetStream), client(&server, Kind::System));
+    let wildcard = to.subscribe(b"_INBOX.a.*", None, 1).expect("subscribes");
+    let mut publisher = Publisher::new(server.clone());
+    let mut reply_to_all = || {
+        for number in 0..100 {
+            publisher.publish(&from, &outgoing(&format!("_INBOX.a.{number}"), ""));
+        }
+        publisher.hand_over();
+        received(to.inbox()).len()
+    };
+    let matches = || server.global_account().sublist().stats().num_matches;
+    let before = matches();
+    assert_eq!((reply_to_all(), matches() - before), (100, 1));
+    let _literal = to.subscribe(b"_INBOX.a.7", None, 2).expect("subscribes");
+    assert_eq!(reply_to_all(), 101);
+    wildcard.end();
+    assert_eq!(reply_to_all(), 1);
+}

@@ -243,7 +243,10 @@ impl Outside for Driver<'_> {
 
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool {
         match self.subscriptions.accounts.get(account) {
-            Some(found) => has_interest(found, subject),
+            // A pull consumer asks this for every message that it delivers.
+            Some(found) => {
+                self.publisher.knows_listener(found, subject) || has_interest(found, subject)
+            }
             None => {
                 let found = self.publisher.server().account(account);
                 found.is_some_and(|found| has_interest(&found, subject))

@@ -485,3 +485,29 @@ fn of_streams_that_race_for_one_subject_one_at_a_time_has_it() {
     assert_eq!(server.reserved(), 0);
     assert_eq!(server.create("last", r#","subjects":["x"]"#), 0);
 }
+
+#[test]
+fn publishes_pulls_acknowledgements_and_direct_gets_never_lock_control() {
+    let mut server =
+        Server::limited(AccountLimits { max_storage: 1 << 20, ..AccountLimits::UNLIMITED });
+    for (shard, name) in names().into_iter().enumerate() {
+        assert_eq!(server.create(&name, r#","allow_direct":true,"retention":"workqueue""#), 0);
+        let config =
+            json!({"stream_name": name, "config": {"durable_name": "c", "ack_policy": "explicit"}});
+        assert_eq!(code(&server.api(&format!("CONSUMER.CREATE.{name}.c"), &config.to_string())), 0);
+        let control = server.shards[shard].0.control.clone();
+        let times_locked = || control.times_locked.load(std::sync::atomic::Ordering::Relaxed);
+        let before = times_locked();
+        assert_eq!(server.publish(&name, "7")["seq"], 1);
+        assert_eq!(server.api(&format!("DIRECT.GET.{name}"), r#"{"seq":1}"#), 7);
+        server.shards[shard].1.listeners.push("_INBOX.*".to_owned());
+        assert_eq!(server.api(&format!("CONSUMER.MSG.NEXT.{name}.c"), "1"), 7);
+        let mut sent = server.shards[shard].1.sent.iter();
+        let ack =
+            sent.find(|(_, reply, ..)| reply.starts_with("$JS.ACK.")).expect("delivered").1.clone();
+        server.send_in("$G", &ack, "+ACK");
+        server.settle();
+        assert_eq!(server.shards[shard].0.totals().bytes, 0, "the work queue is empty");
+        assert_eq!(times_locked(), before);
+    }
+}

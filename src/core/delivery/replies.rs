@@ -1,0 +1,130 @@
+//! Delivery to reply inboxes from the server's own threads, without writing to anything that those threads share.
+//!
+//! Every acknowledgement of a stream has a subject of its own, so the match cache never has it, and matching takes
+//! the sublist's read lock. This cache keeps one result for a whole inbox instead ([`sublist::inbox_of`]), until
+//! the account's subscriptions change.
+//!
+//! One client often gets acknowledgements from several shards through one subscription. So its deliveries are
+//! counted here, and added to the subscription before they are handed over ([`Fanout::count_replies`]).
+
+use super::{CACHE_ENTRIES, Delivered, Fanout, Message, Origin, Share};
+use crate::core::account::Account;
+use crate::core::subscription::{Destination, Subscription};
+use ::sublist::{Matches, inbox_of};
+use eventloop::Stager;
+use std::sync::Arc;
+
+/// One thread's match results by inbox.
+#[derive(Default)]
+pub(super) struct InboxCache {
+    /// By the hash of the inbox; empty until the first reply.
+    slots: Vec<Option<Box<Entry>>>,
+    /// The slots that may have uncounted deliveries.
+    uncounted: Vec<usize>,
+}
+
+#[derive(Default)]
+struct Entry {
+    account: u32,
+    generation: u64,
+    inbox: Vec<u8>,
+    /// Whether `matches` holds for all subjects of the inbox. If not, it is empty and each subject is matched alone.
+    is_uniform: bool,
+    matches: Matches<Arc<Subscription>>,
+    /// Deliveries to the only subscription of `matches` that its count lacks.
+    uncounted: i64,
+}
+
+impl Entry {
+    fn is_for(&self, account: &Account, inbox: &[u8]) -> bool {
+        self.account == account.id
+            && self.generation == account.sublist().generation()
+            && self.inbox == inbox
+    }
+
+    fn renew(&mut self, account: &Account, inbox: &[u8], subject: &[u8]) {
+        self.count();
+        // Read before matching: a change that comes after makes the entry stale, never wrong.
+        (self.account, self.generation) = (account.id, account.sublist().generation());
+        inbox.clone_into(&mut self.inbox);
+        self.is_uniform = account.sublist().match_inbox(subject, &mut self.matches);
+    }
+
+    fn count(&mut self) {
+        if self.uncounted > 0
+            && let [only] = self.matches.plain()
+        {
+            only.count_many(std::mem::take(&mut self.uncounted));
+        }
+    }
+}
+
+fn slot_of(account: &Account, inbox: &[u8]) -> usize {
+    account.sublist().subject_hash(inbox).bits() as usize & (CACHE_ENTRIES - 1)
+}
+
+impl Fanout {
+    /// Like [`Fanout::deliver`], for a thread that sends mostly replies. It must call [`Fanout::count_replies`]
+    /// before each hand-over.
+    pub fn deliver_reply(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> Delivered {
+        let Some(inbox) = inbox_of(message.routed_by()) else {
+            return self.deliver(stager, account, origin, message, share);
+        };
+        if self.inboxes.slots.is_empty() {
+            self.inboxes.slots.resize_with(CACHE_ENTRIES, || None);
+        }
+        let slot = slot_of(account, inbox);
+        let mut entry = self.inboxes.slots[slot].take().unwrap_or_default();
+        if !entry.is_for(account, inbox) {
+            entry.renew(account, inbox, message.routed_by());
+        }
+        let delivered = if !entry.is_uniform {
+            self.deliver(stager, account, origin, message, share)
+        } else if let ([only], []) = (entry.matches.plain(), entry.matches.queues())
+            && let Destination::Client(client) = &only.to
+            // A subscription that ends after so many messages needs its exact count.
+            && only.max() == 0
+            && !account.far.any()
+            && self.tracer.is_none()
+        {
+            let any = self
+                .serve_client_as::<false>(stager, account, only, client, origin, message, share);
+            if any && entry.uncounted == 0 {
+                self.inboxes.uncounted.push(slot);
+            }
+            entry.uncounted += i64::from(any);
+            Delivered { any }
+        } else {
+            entry.count();
+            self.deliver_to(stager, account, &entry.matches, origin, message, share)
+        };
+        self.inboxes.slots[slot] = Some(entry);
+        delivered
+    }
+
+    /// Adds the deliveries of [`Fanout::deliver_reply`] to the counts of their subscriptions.
+    pub fn count_replies(&mut self) {
+        let InboxCache { slots, uncounted } = &mut self.inboxes;
+        for slot in uncounted.drain(..) {
+            slots[slot].iter_mut().for_each(|entry| entry.count());
+        }
+    }
+
+    /// Whether an earlier reply to the same inbox has shown that a client listens to `subject`. It takes no lock;
+    /// false means unknown.
+    pub fn knows_listener(&self, account: &Account, subject: &[u8]) -> bool {
+        let Some(inbox) = inbox_of(subject) else { return false };
+        let entry = self.inboxes.slots.get(slot_of(account, inbox)).and_then(Option::as_deref);
+        entry.is_some_and(|entry| {
+            entry.is_for(account, inbox)
+                && matches!(entry.matches.plain(), [only] if matches!(only.to, Destination::Client(_)))
+        })
+    }
+}
