@@ -120,3 +120,25 @@ fn acknowledgements_of_all_shards_count_towards_an_auto_unsubscribe() {
     let subjects = [(); 3].map(|()| wire.message().0.split(' ').nth(1).unwrap().to_owned());
     assert_eq!(subjects, ["_INBOX.a.S00", "_INBOX.a.S00", "inbox"]);
 }
+
+/// Each refused message used to write a line to the log, under the lock of its shard.
+#[test]
+fn an_account_limit_holds_for_publishes_on_all_shards_and_does_not_flood_the_log() {
+    let store = tempfile::tempdir().unwrap();
+    let accounts =
+        "accounts { A { jetstream { max_mem: 10000 }, users: [{user: a, password: a}] } }";
+    let server = start(store.path(), "shards: 5", accounts);
+    let mut wire = client(&server, r#""user":"a","pass":"a""#);
+    for name in names() {
+        let config = json!({"name": name, "storage": "memory"}).to_string();
+        api(&mut wire, &format!("STREAM.CREATE.{name}"), &config);
+    }
+    let round: String = names().iter().map(|name| publication(name, &"x".repeat(981))).collect();
+    wire.send(round.repeat(20));
+    let answers = (0..20 * STREAMS).map(|_| serde_json::from_slice(&wire.message().1).unwrap());
+    let refused = answers.filter(|answer: &Value| answer["error"]["err_code"] == 10002).count();
+    // A message takes 1,000 bytes, and shards that store at the same moment can pass the limit by one each.
+    assert!((10..15).contains(&(20 * STREAMS - refused)), "{refused} were refused");
+    let warnings = server.log().matches("resource limits exceeded for account").count();
+    assert!(warnings < refused / 4, "{warnings} warnings");
+}

@@ -190,6 +190,7 @@ impl JetStream {
 
     /// A job was run.
     pub fn finish(&mut self, job: &Job, now: Timestamp, out: &mut dyn Outside) {
+        self.debug_check();
         match job.owner {
             Owner::Stream(id) => {
                 if !self.put_off(id, |meanwhile| meanwhile.note_end(job.owner)) {

@@ -1,8 +1,7 @@
 //! What is dropped because more comes at once than may wait (spec 07a §A7.10, 07c §C1.3).
 //!
-//! Everything handed in to a shard at the same time waited together: that is what the limits count.
-//! A stream
-//! has limits only where the operator set them, since connections whose messages wait are not read
+//! The limits count what waited together: everything handed in to a shard at the same time, or as one backlog
+//! ([`JetStream::set_backlog`]). A stream has limits only where the operator set them, since connections whose messages wait are not read
 //! on. Requests have them always; here those within the limit are served, where the reference drops
 //! these too.
 
@@ -46,6 +45,8 @@ impl Burst {
 /// Requests that came, and how many of them were dropped.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
+    /// When the driver took the messages that it is handing in, if it needs several turns for them.
+    backlog: Option<Timestamp>,
     changes: Burst,
     questions: Burst,
     dropped_changes: u64,
@@ -56,6 +57,12 @@ impl Requests {
     /// The wall clock was set.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift([&mut self.changes.at, &mut self.questions.at]);
+        step.shift(self.backlog.iter_mut());
+    }
+
+    /// When a message that is handed in now counts as arrived.
+    pub(super) fn arrival(&self, now: Timestamp) -> Timestamp {
+        self.backlog.unwrap_or(now)
     }
 }
 
@@ -72,8 +79,15 @@ fn is_question(call: &Call<'_>) -> bool {
 }
 
 impl JetStream {
+    /// The messages that follow were all taken from the inbox at `taken`, and count together against the queue
+    /// limits however many turns they take. `None` ends that.
+    pub fn set_backlog(&mut self, taken: Option<Timestamp>) {
+        self.requests.backlog = taken;
+    }
+
     /// Counts a request against the queue limits. Whether it is served.
     pub fn takes_request(&mut self, call: &Call<'_>, now: Timestamp) -> bool {
+        let now = self.requests.arrival(now);
         let requests = &mut self.requests;
         let most = |count| Most { count, bytes: 0 };
         let (burst, most, dropped) = if is_question(call) {
@@ -94,7 +108,8 @@ impl JetStream {
         let requests = &self.requests;
         let changes = (requests.dropped_changes > 0).then_some(requests.changes.at);
         let questions = (requests.dropped_questions > 0).then_some(requests.questions.at);
-        changes.into_iter().chain(questions).min()
+        // One advisory tells of a whole backlog.
+        changes.into_iter().chain(questions).min().filter(|_| requests.backlog.is_none())
     }
 
     /// Tells of requests that were dropped.

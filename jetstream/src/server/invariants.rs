@@ -40,7 +40,8 @@ impl JetStream {
         assert_eq!(self.held, streams().map(|entry| entry.held).sum::<usize>(), "held answers");
     }
 
-    /// Checks the invariants of a small shard in debug builds.
+    /// Checks the invariants of a small shard in debug builds. Every entry of the driver begins with it.
+    #[inline]
     pub(super) fn debug_check(&self) {
         if cfg!(debug_assertions)
             && self.accounts.len() + self.streams.len() + self.consumers.len()

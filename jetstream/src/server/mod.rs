@@ -450,6 +450,7 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
+        self.debug_check();
         if self.failed.is_some() {
             return;
         }

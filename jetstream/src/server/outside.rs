@@ -149,6 +149,16 @@ pub trait Outside {
     /// its [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers ignores it.
     fn limit_rate(&mut self, _account: &str, _stream: &str, _config: Option<&StreamConfig>) {}
 
+    /// Whether the shard has delivered for long enough in this turn. A driver without a clock never says so.
+    fn is_turn_over(&self) -> bool {
+        false
+    }
+
+    /// Logs a warning that any message can cause, unless the same one was logged lately.
+    fn warn_seldom(&mut self, text: &str) {
+        self.log(Level::Warn, text);
+    }
+
     /// Writes a line to the log.
     fn log(&mut self, level: Level, text: &str);
 }

@@ -193,7 +193,7 @@ impl JetStream {
                 }
                 StreamEffect::MirrorCaughtUp => follow.caught_up = true,
                 StreamEffect::StoreFailed(error) => follow.failed = Some(error),
-                StreamEffect::Warn(text) => out.log(Level::Warn, &text),
+                StreamEffect::Warn(text) => out.warn_seldom(&text),
             }
         }
         if entry.stream.proposed_bytes().is_some() {
@@ -394,7 +394,11 @@ impl JetStream {
     /// Delivers what consumers have to deliver, a bounded part of it. To be called while
     /// [`JetStream::has_work`].
     pub fn work(&mut self, now: Timestamp, out: &mut dyn Outside) {
-        for _ in 0..self.ready.len() {
+        self.debug_check();
+        for served in 0..self.ready.len() {
+            if served > 0 && out.is_turn_over() {
+                return;
+            }
             let Some(id) = self.ready.pop_front() else { return };
             if self.snapshots.contains_key(&id) {
                 self.send_snapshot(id, now, out);
@@ -443,6 +447,7 @@ impl JetStream {
 
     /// Does what has fallen due, a bounded part of it: what is left is still due afterwards.
     pub fn tick(&mut self, now: Timestamp, out: &mut dyn Outside) {
+        self.debug_check();
         self.sync_late(now);
         self.send_delayed(now, out);
         self.tell_drops(now, out);

@@ -147,6 +147,7 @@ impl JetStream {
 
     /// Handles a message of another shard.
     pub fn shard_message(&mut self, message: ShardMessage, now: Timestamp, out: &mut dyn Outside) {
+        self.debug_check();
         match message.0 {
             Content::Query { from, number, query } => {
                 let part = query(self, now, out);

@@ -722,7 +722,7 @@ impl JetStream {
         out: &mut dyn Outside,
     ) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
-        if entry.takes(&message, &self.settings, now) {
+        if entry.takes(&message, &self.settings, self.requests.arrival(now)) {
             entry.stream.start_publish(inbound(message, Origin::Client), now);
             if let Some(job) = entry.stream.awaited() {
                 return self.commit_beside(id, job);

@@ -46,6 +46,7 @@ struct World {
     sent: Vec<(String, String, Vec<u8>, Vec<u8>)>,
     log: Vec<String>,
     watched: BTreeMap<u64, (String, Option<String>)>,
+    is_turn_over: bool,
 }
 
 impl Outside for World {
@@ -96,6 +97,10 @@ impl Outside for World {
         self.watched.insert(consumer, (subject.to_owned(), queue.map(str::to_owned)));
         let listener = queue.map_or(subject.to_owned(), |queue| format!("{subject} {queue}"));
         self.listeners.contains(&listener)
+    }
+
+    fn is_turn_over(&self) -> bool {
+        self.is_turn_over
     }
 
     fn log(&mut self, _: Level, text: &str) {

@@ -218,7 +218,12 @@ impl Batch {
 
     /// The messages, in order; none before the batch is sealed.
     pub fn iter(&self) -> impl Iterator<Item = Received<'_>> {
-        self.items.iter().enumerate().filter_map(|(at, item)| self.received(at, item))
+        self.iter_from(0)
+    }
+
+    /// The messages after the first `skipped`.
+    pub fn iter_from(&self, skipped: usize) -> impl Iterator<Item = Received<'_>> {
+        self.items.iter().enumerate().skip(skipped).filter_map(|(at, item)| self.received(at, item))
     }
 
     fn trace_of(&self, at: usize) -> Option<&Storage> {

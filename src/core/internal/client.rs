@@ -31,12 +31,12 @@ pub struct Endpoint {
     pub client: Arc<Client>,
     /// The tag by which the inbox's owner identifies the subscription.
     pub tag: u64,
-    manner: Manner,
+    options: SubscribeOptions,
 }
 
 /// The options of an internal subscription.
 #[derive(Clone, Copy, Default)]
-pub struct Manner {
+pub struct SubscribeOptions {
     /// Returns `true` for matching subjects that it does not serve, so that they get no responders.
     pub refuses: Option<fn(&[u8]) -> bool>,
     /// Its messages are stored, and the storing component reports the result to their traces.
@@ -47,6 +47,8 @@ pub struct Manner {
     pub is_everywhere: bool,
     /// The client's [`Router`] chooses the inbox of each message.
     pub is_routed: bool,
+    /// Its messages must always be read: they go to [`Inbox::priority`].
+    pub has_priority: bool,
 }
 
 /// A subscription of an internal client, including its shadows in other accounts. It lasts until it is explicitly
@@ -142,7 +144,7 @@ impl Client {
         queue: Option<&[u8]>,
         tag: u64,
     ) -> Result<Interest, SublistError> {
-        self.subscribe_as(subject, queue, tag, Manner::default())
+        self.subscribe_as(subject, queue, tag, SubscribeOptions::default())
     }
 
     /// Subscribes with the given options.
@@ -154,9 +156,9 @@ impl Client {
         subject: &[u8],
         queue: Option<&[u8]>,
         tag: u64,
-        manner: Manner,
+        options: SubscribeOptions,
     ) -> Result<Interest, SublistError> {
-        let to = Destination::Internal(Endpoint { client: self.clone(), tag, manner });
+        let to = Destination::Internal(Endpoint { client: self.clone(), tag, options });
         let sid = tag.to_string();
         let subscription = Arc::new(Subscription::new(subject, queue, sid.as_bytes(), to));
         self.account.subscribe(&subscription)?;
@@ -168,7 +170,7 @@ impl Client {
 impl Endpoint {
     /// Whether every server of the cluster has the same subscription for its own clients.
     pub fn is_everywhere(&self) -> bool {
-        self.manner.is_everywhere
+        self.options.is_everywhere
     }
 
     /// Stages a message for the inbox. Returns whether it was accepted.
@@ -183,11 +185,14 @@ impl Endpoint {
     ) -> bool {
         let client = &self.client;
         let own = !origin.echo && origin.id == client.id;
-        if self.manner.refuses.is_some_and(|refuses| refuses(message.subject)) {
+        if self.options.refuses.is_some_and(|refuses| refuses(message.subject)) {
             return false;
         }
         let inbox = match &client.router {
-            Some(router) if self.manner.is_routed => router.inbox(&client.account, message.subject),
+            Some(router) if self.options.is_routed => {
+                router.inbox(&client.account, message.subject)
+            }
+            _ if self.options.has_priority => client.inbox.priority(),
             _ => &client.inbox,
         };
         if own || subscription.is_closed() || !inbox.takes(origin.kind.is_connection()) {
@@ -211,10 +216,10 @@ impl Endpoint {
         share: Share<'_>,
         tracer: &mut Tracer,
     ) -> bool {
-        if self.manner.is_service && tracer.requested_of_system(message.subject) {
+        if self.options.is_service && tracer.requested_of_system(message.subject) {
             return false;
         }
-        if !self.manner.stores {
+        if !self.options.stores {
             return self.serve(stager, subscription, origin, message, share);
         }
         let storage = tracer.stored();

@@ -38,6 +38,15 @@ struct State {
     called: bool,
     /// When to wake the owner that handles deadlines.
     deadline: Option<Instant>,
+    /// The owners cannot take messages for now, so queued batches wake none of them. See [`Inbox::defer`].
+    deferred: bool,
+}
+
+impl State {
+    /// Whether an owner that takes turns has something to do.
+    fn has_work(&self) -> bool {
+        self.woken || (!self.deferred && !self.batches.is_empty())
+    }
 }
 
 /// Why a wait for messages ended.
@@ -65,12 +74,31 @@ pub struct Inbox {
     /// A copy of the value in `state`, readable without the lock.
     pending_bytes: AtomicUsize,
     refused: AtomicU64,
+    /// See [`Inbox::with_priority`].
+    priority: Option<Arc<Inbox>>,
+    /// For a priority inbox: the inbox that its owners wait on.
+    main: Weak<Inbox>,
 }
 
 impl Inbox {
     /// An empty inbox.
     pub fn new() -> Arc<Inbox> {
         Arc::default()
+    }
+
+    /// An empty inbox with a second one for messages that must always be read ([`Inbox::priority`]). The second has
+    /// bounds of its own, so a full first one neither refuses its messages nor pauses their connections. It wakes the
+    /// owners of the first, and closes with it.
+    pub fn with_priority() -> Arc<Inbox> {
+        Arc::new_cyclic(|main| {
+            let priority = Arc::new(Inbox { main: main.clone(), ..Inbox::default() });
+            Inbox { priority: Some(priority), ..Inbox::default() }
+        })
+    }
+
+    /// The inbox for messages that must always be read; this one if it has no other.
+    pub fn priority(self: &Arc<Inbox>) -> &Arc<Inbox> {
+        self.priority.as_ref().unwrap_or(self)
     }
 
     /// Whether it accepts a message. A connection can be paused instead, so its messages are refused only after the
@@ -141,7 +169,7 @@ impl Inbox {
         let bell = Arc::new(Condvar::new());
         let mut state = self.state.lock();
         loop {
-            let has_some = !state.batches.is_empty() || state.woken;
+            let has_some = state.has_work();
             if std::mem::take(&mut state.called) || (has_some && !state.attended) {
                 state.attended = true;
                 return true;
@@ -166,15 +194,23 @@ impl Inbox {
         let mut state = self.state.lock();
         state.attended = true;
         state.woken = false;
+        state.deferred = false;
         into.append(&mut state.batches);
         drop(state);
         into.iter_mut().for_each(|batch| batch.seal());
     }
 
+    /// Like [`Inbox::take`], for an owner that cannot take messages now. They stay queued, and count as work again
+    /// after the next `take`. Until then only [`Inbox::wake`] and the priority inbox wake an owner.
+    pub fn defer(&self) {
+        let mut state = self.state.lock();
+        (state.attended, state.woken, state.deferred) = (true, false, true);
+    }
+
     /// Ends the caller's turn and returns `true`, unless more work has arrived.
     pub fn leave(&self) -> bool {
         let mut state = self.state.lock();
-        let is_done = state.batches.is_empty() && !state.woken;
+        let is_done = !state.has_work();
         state.attended = !is_done;
         if is_done && state.closed {
             Self::wake_all(state);
@@ -190,7 +226,7 @@ impl Inbox {
         if state.closed {
             // Owners that slept only because another was attending must see the close.
             Self::wake_all(state);
-        } else if state.woken || !state.batches.is_empty() {
+        } else if state.has_work() {
             self.notify(state);
         }
     }
@@ -257,7 +293,7 @@ impl Inbox {
 
     /// Wakes an owner that waits, unless one attends.
     fn notify(&self, mut state: MutexGuard<'_, State>) {
-        if state.attended {
+        if state.attended || !state.has_work() {
             return;
         }
         let last = state.asleep.pop();
@@ -282,6 +318,9 @@ impl Inbox {
     /// Stops accepting messages. The owner still gets the queued ones, and then [`Wake::Closed`].
     pub fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
+        if let Some(priority) = &self.priority {
+            priority.close();
+        }
         let waiters = {
             let mut state = self.state.lock();
             state.closed = true;
@@ -372,6 +411,9 @@ impl Intake for Inbox {
         self.pending_bytes.store(state.pending_bytes, Ordering::Relaxed);
         let full = state.pending_bytes > INBOX_HOLD_BYTES;
         self.notify(state);
+        if let Some(main) = self.main.upgrade() {
+            main.wake();
+        }
         full
     }
 

@@ -23,7 +23,7 @@ mod publisher;
 mod service;
 
 pub use batch::{Batch, Received};
-pub use client::{Client, Endpoint, Interest, Manner, Router};
+pub use client::{Client, Endpoint, Interest, Router, SubscribeOptions};
 pub use inbox::{INBOX_HOLD_BYTES, INBOX_REFUSE_BYTES, Inbox, Wake, Watch};
 pub use publisher::{Outgoing, Publisher};
 pub use service::{Context, Mail, spawn, spawn_owner};

@@ -421,3 +421,34 @@ fn replies_to_one_inbox_are_matched_once_until_subscriptions_change() {
     wildcard.end();
     assert_eq!(reply_to_all(), 1);
 }
+
+/// While 65,536 answers waited for the disk, a shard read nothing: not even the heartbeats of its RAFT groups.
+#[test]
+fn priority_messages_are_read_while_the_others_are_deferred() {
+    let server = server();
+    let (from, inbox) = (client(&server, Kind::System), Inbox::with_priority());
+    let to = Client::new(&server, Kind::JetStream, server.global_account(), &inbox);
+    let priority = SubscribeOptions { has_priority: true, ..SubscribeOptions::default() };
+    to.subscribe(b"orders", None, 1).expect("subscribes");
+    to.subscribe_as(b"raft", None, 2, priority).expect("subscribes");
+    let mut publisher = Publisher::new(server);
+    let mut send = |subject: &str| {
+        assert!(publisher.publish(&from, &outgoing(subject, "")));
+        publisher.hand_over();
+    };
+    inbox.defer();
+    send("orders");
+    assert!(inbox.leave(), "deferred messages are no work");
+    let pending = inbox.pending_bytes();
+    send("raft");
+    assert_eq!(inbox.pending_bytes(), pending, "each inbox has its own bounds");
+    assert!(!inbox.leave(), "a priority message is work");
+    inbox.defer();
+    assert_eq!(received(inbox.priority())[0].0, "raft");
+    assert!(inbox.leave());
+    let mut batches = VecDeque::new();
+    inbox.take(&mut batches);
+    assert_eq!(batches.len(), 1, "what was deferred is still there");
+    inbox.close();
+    assert!(inbox.priority().is_closed());
+}

@@ -6,7 +6,7 @@ use crate::base::nkey::{self, KeyType};
 use crate::core::account::Account;
 use crate::core::delivery::Kind;
 use crate::core::internal::{
-    Client, Inbox, Interest, Manner, Outgoing as Message, Publisher, Watch,
+    Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Watch,
 };
 use crate::core::server::ServerCore;
 use ::sublist::Matches;
@@ -19,6 +19,7 @@ use smallvec::SmallVec;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
+use std::time::Instant;
 use sublist::Subscription;
 
 type Map<K, V> = HashMap<K, V, RandomState>;
@@ -202,6 +203,15 @@ impl Subscriptions {
 pub(super) struct Driver<'a> {
     pub subscriptions: &'a mut Subscriptions,
     pub publisher: &'a mut Publisher,
+    /// When deliveries are to stop for this pass.
+    pub turn_ends: Option<Instant>,
+}
+
+impl<'a> Driver<'a> {
+    /// An outside without a time limit.
+    pub fn new(subscriptions: &'a mut Subscriptions, publisher: &'a mut Publisher) -> Driver<'a> {
+        Driver { subscriptions, publisher, turn_ends: None }
+    }
 }
 
 /// Whether anybody would get a message. The API's `$JS.API.>` matches pull requests and direct gets too, but
@@ -273,15 +283,16 @@ impl Outside for Driver<'_> {
         let is_service = target == Target::Api;
         let is_system = subscriptions.system.as_ref().is_some_and(|c| c.account().name == account);
         let refuses = (is_service && !is_system).then_some(is_direct as fn(&[u8]) -> bool);
-        let manner = Manner {
+        let options = SubscribeOptions {
             refuses,
             stores: matches!(target, Target::Publish(_)),
             is_service,
             is_everywhere: is_service && !is_system && subscriptions.clustered,
             is_routed: is_service,
+            has_priority: matches!(target, Target::Group(_) | Target::Cluster),
         };
         let queue = queue.map(str::as_bytes);
-        match client.subscribe_as(subject.as_bytes(), queue, tag, manner) {
+        match client.subscribe_as(subject.as_bytes(), queue, tag, options) {
             Ok(interest) => subscriptions.held.entry(tag >> KIND_BITS).or_default().push(interest),
             Err(error) => server
                 .log
@@ -367,6 +378,16 @@ impl Outside for Driver<'_> {
             .map(|config| (config.subjects.clone(), RateLimit::of_stream(config).0))
             .unwrap_or_default();
         account.rate_limits.set_stream_limit(stream, &subjects, limit);
+    }
+
+    fn is_turn_over(&self) -> bool {
+        self.turn_ends.is_some_and(|end| Instant::now() >= end)
+    }
+
+    fn warn_seldom(&mut self, text: &str) {
+        if self.publisher.server().log.allow(text, Instant::now()) {
+            self.log(Level::Warn, text);
+        }
     }
 
     fn log(&mut self, level: Level, text: &str) {

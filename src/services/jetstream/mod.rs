@@ -5,6 +5,7 @@
 //! the engine, commits once, and sends what the engine says: one sync a stream for everything that was queued.
 //! Other threads ask the workers by [`Handle::ask`] and [`Handle::ask_all`], and read counters that these keep.
 
+mod backlog;
 mod domain;
 mod driver;
 mod measured;
@@ -120,6 +121,8 @@ pub struct Counts {
     pub api_total: AtomicU64,
     /// Those that were errors.
     pub api_errors: AtomicU64,
+    /// See [`Handle::take_longest_step`]; in nanoseconds.
+    pub longest_step: AtomicU64,
 }
 
 impl Handle {
@@ -169,6 +172,13 @@ impl Handle {
     /// How long the disk took to make something durable, each time.
     pub fn sync_durations(&self) -> Snapshot {
         self.syncs.snapshot()
+    }
+
+    /// The longest time for which a thread has held a shard's lock since the last call, by the wall clock.
+    pub fn take_longest_step(&self) -> Duration {
+        let longest =
+            self.shards.iter().map(|shard| shard.counts.longest_step.swap(0, Ordering::Relaxed));
+        Duration::from_nanos(longest.max().unwrap_or(0))
     }
 
     /// Answers of the API, and how many of them were errors.

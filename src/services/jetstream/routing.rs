@@ -24,7 +24,7 @@ pub(super) struct ApiRouter {
 impl ApiRouter {
     /// Empty inboxes for so many shards.
     pub fn new(shards: usize) -> Arc<ApiRouter> {
-        let inboxes = (0..shards.max(1)).map(|_| Inbox::new()).collect();
+        let inboxes = (0..shards.max(1)).map(|_| Inbox::with_priority()).collect();
         Arc::new(ApiRouter { inboxes, client_ids: Mutex::default() })
     }
 

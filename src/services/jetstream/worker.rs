@@ -3,21 +3,22 @@
 //! Each shard is an engine with its own inbox, lock, subscriptions and threads. A thread serves one shard and never
 //! takes the lock of another: what shards tell each other goes through their mail.
 //!
-//! A shard's engine goes from hand to hand: a few threads own it together, one at a time, and none of them
-//! keeps it while it waits for the disk. A turn takes everything that has come, hands it to the
-//! engine, starts the commits, delivers, hands over; then the thread puts the engine down and runs
-//! one of the jobs the engine has for the disk (a sync, mostly), takes it up again and tells of the
-//! end. What arrives meanwhile is another thread's turn. So a publish that is alone costs no change of
-//! threads between its arrival and its acknowledgement, a slow sync delays nobody but those who wait
-//! for it, and what is published while a sync runs shares the next one.
+//! A few threads share a shard's engine, one at a time, and none keeps its lock while it waits for the disk. In a
+//! pass, a thread hands messages to the engine, starts the commits, lets consumers deliver and hands the output
+//! over. Then it unlocks the engine, runs one of its jobs (mostly a sync), locks it again and reports the end.
+//! Another thread serves what arrives meanwhile. So a lone publish is acknowledged by the thread that took it, a slow
+//! sync delays only its own stream, and what is published during a sync shares the next one.
 //!
-//! Invariants: batches are taken, and what the engine says is handed over, only by the thread that
-//! holds the engine, so everything keeps its order; one thread at least is never in a job; the thread
-//! that looks after the time never is.
+//! RAFT messages and other traffic between servers have a priority inbox. Every pass reads it first, also while the
+//! engine is congested and takes nothing from clients.
+//!
+//! Invariants: only the thread that holds the engine takes batches and hands output over, so everything keeps its
+//! order; at least one thread is in no job; the thread that keeps the deadlines never runs one.
 //!
 //! While a client that is sent messages takes them too slowly, no more are read from the stores for a
 //! moment: they would only move from the disk into memory.
 
+use super::backlog::{Backlog, COST_BETWEEN_CHECKS};
 use super::driver::{Driver, Subscriptions};
 use super::measured::MeasuredDisk;
 use super::requester::Sender;
@@ -29,7 +30,7 @@ use crate::base::histogram::FIRST_NANOS;
 use crate::base::histogram::Histogram;
 use crate::base::process::banner;
 use crate::core::delivery::Kind;
-use crate::core::internal::{Batch, Client, Inbox, Publisher};
+use crate::core::internal::{Client, Inbox, Publisher, Received};
 use crate::core::message_trace::{self, Tracer};
 use crate::services::server::ServerServices;
 use cluster::raft::types::PeerId;
@@ -38,17 +39,21 @@ use eventloop::{Egress, HOLD_UNTIL_BYTES};
 use jetstream::api_level::API_LEVEL;
 use jetstream::clock::WallClock;
 use jetstream::disk::SharedDisk;
-use jetstream::server::{Commit, Incoming, JetStream, Secrets, Settings};
+use jetstream::server::{Commit, Incoming, JetStream, Secrets, Settings, Target};
 use jetstream::store::RandomSource;
 use jetstream::time::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::Scope;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+/// How long a pass works on each of priority messages, other messages and deliveries. Together they stay below the
+/// 10 ms for which a step may hold a shard.
+const SLICE: Duration = Duration::from_millis(2);
+/// What handing in a message costs besides its bytes.
+const COST_OF_MESSAGE: usize = 256;
 /// Longest that deliveries wait for one slow client.
 const HOLD: Duration = Duration::from_millis(10);
 /// How often slow clients are looked at meanwhile.
@@ -132,7 +137,7 @@ fn take_part<'scope>(
 }
 
 /// What the threads of one shard own together.
-struct Crew {
+struct WorkerPool {
     worker: Mutex<Worker>,
     inbox: Arc<Inbox>,
 }
@@ -146,7 +151,13 @@ struct Worker {
     handle: Arc<Handle>,
     /// The number of the shard.
     shard: usize,
-    batches: VecDeque<Box<Batch>>,
+    /// Traffic between servers, and everything else.
+    priority: Backlog,
+    backlog: Backlog,
+    /// Questions that came with the backlog, and are answered after it.
+    questions: Vec<Question>,
+    /// The inbox was not read because the engine was congested.
+    is_deferring: bool,
     slow: Vec<(Arc<Egress>, Instant)>,
     changed: Vec<(u64, bool)>,
     /// Threads that have not ended.
@@ -203,7 +214,10 @@ pub(super) fn start(
             subscriptions: Subscriptions::new(server, &router, inbox, system.clone(), clustered),
             publisher: Publisher::new(server.core().clone()),
             handle: handle.clone(),
-            batches: VecDeque::new(),
+            priority: Backlog::new(inbox.priority().clone()),
+            backlog: Backlog::new(inbox.clone()),
+            questions: Vec::new(),
+            is_deferring: false,
             slow: Vec::new(),
             changed: Vec::new(),
             threads: 0,
@@ -217,8 +231,8 @@ pub(super) fn start(
     let mut workers: Vec<Worker> = engines.into_iter().zip(inboxes).map(worker).collect();
     recover(server, &mut workers).map_err(StartError)?;
     for (worker, inbox) in workers.into_iter().zip(inboxes) {
-        let crew = Arc::new(Crew { worker: Mutex::new(worker), inbox: inbox.clone() });
-        crew.start().map_err(|error| StartError(error.to_string()))?;
+        let pool = Arc::new(WorkerPool { worker: Mutex::new(worker), inbox: inbox.clone() });
+        pool.start().map_err(|error| StartError(error.to_string()))?;
     }
     server.log.noticef(format_args!(
         "Took {} to start JetStream",
@@ -272,28 +286,28 @@ fn announce(server: &ServerServices, settings: &Settings) {
     }
 }
 
-impl Crew {
+impl WorkerPool {
     /// Starts the thread that looks after the time, and the first one that takes turns.
-    fn start(self: &Arc<Crew>) -> io::Result<()> {
+    fn start(self: &Arc<WorkerPool>) -> io::Result<()> {
         let mut worker = self.worker.lock();
         worker.publisher.server().lifetime.add_inbox(self.inbox.clone());
-        let crew = self.clone();
-        worker.spawn(move || crew.keep_time())?;
+        let pool = self.clone();
+        worker.spawn(move || pool.keep_time())?;
         self.add_turn_taker(&mut worker)?;
         // What the recovery left to do.
         self.inbox.wake();
         Ok(())
     }
 
-    fn add_turn_taker(self: &Arc<Crew>, worker: &mut Worker) -> io::Result<()> {
-        let crew = self.clone();
-        worker.spawn(move || crew.take_turns())?;
+    fn add_turn_taker(self: &Arc<WorkerPool>, worker: &mut Worker) -> io::Result<()> {
+        let pool = self.clone();
+        worker.spawn(move || pool.take_turns())?;
         worker.turn_takers += 1;
         Ok(())
     }
 
     /// A thread that serves and syncs.
-    fn take_turns(self: &Arc<Crew>) {
+    fn take_turns(self: &Arc<WorkerPool>) {
         while self.inbox.wait_for_turn() {
             self.turn(self.worker.lock());
         }
@@ -305,10 +319,10 @@ impl Crew {
         while self.inbox.wait_for_deadline() {
             let mut worker = self.worker.lock();
             worker.armed = None;
-            let mut more = worker.pass(&self.inbox);
+            let mut more = worker.pass(&self.inbox, Instant::now());
             while more && !worker.can_run_job() {
                 MutexGuard::bump(&mut worker);
-                more = worker.pass(&self.inbox);
+                more = worker.pass(&self.inbox, Instant::now());
             }
             more |= worker.can_run_job();
             drop(worker);
@@ -317,9 +331,10 @@ impl Crew {
         self.end();
     }
 
-    fn turn<'a>(self: &'a Arc<Crew>, mut worker: MutexGuard<'a, Worker>) {
+    fn turn<'a>(self: &'a Arc<WorkerPool>, mut worker: MutexGuard<'a, Worker>) {
+        let mut locked = Instant::now();
         loop {
-            let more = worker.pass(&self.inbox);
+            let more = worker.pass(&self.inbox, locked);
             if worker.can_run_job()
                 && let Some(mut job) = worker.next_job()
             {
@@ -333,14 +348,14 @@ impl Crew {
                 self.inbox.pass_on(more);
                 job.run();
                 worker = self.worker.lock();
+                locked = Instant::now();
                 worker.in_jobs -= 1;
                 worker.drive(|engine, time, out| engine.finish(job, time, out));
-            } else if more {
-                // Who comes back from the disk has acknowledgements to send.
+            } else if more || !self.inbox.leave() {
+                // A thread that comes back from the disk has acknowledgements to send.
                 MutexGuard::bump(&mut worker);
-            } else if worker.engine.is_congested() || self.inbox.leave() {
-                // With the inbox full of what cannot be taken, nobody is to be woken for it: who is
-                // in a job now goes on.
+                locked = Instant::now();
+            } else {
                 return;
             }
         }
@@ -366,7 +381,7 @@ impl Worker {
     fn drive<T>(&mut self, call: impl FnOnce(&mut Member, Timestamp, &mut Driver<'_>) -> T) -> T {
         let Worker { engine, clock, subscriptions, publisher, .. } = self;
         let time = clock.tell(engine);
-        call(engine, time, &mut Driver { subscriptions, publisher })
+        call(engine, time, &mut Driver::new(subscriptions, publisher))
     }
 
     /// Starts a thread of this shard; shutdown waits for it.
@@ -388,22 +403,13 @@ impl Worker {
         self.engine.has_jobs() && self.in_jobs + 1 < THREADS
     }
 
-    /// Hands in everything that has come, and carries out a bounded part of what follows. Whether
-    /// there is more to do that need not wait for anything.
-    fn pass(&mut self, inbox: &Inbox) -> bool {
-        // Before the inbox: an answer then counts every message that was handed over before the question was asked.
-        let questions = self.handle.shards[self.shard].questions.take();
-        if !self.engine.is_congested() {
-            inbox.take(&mut self.batches);
-        }
-        let time = self.clock.tell(&mut self.engine);
-        while let Some(batch) = self.batches.pop_front() {
-            self.take(&batch, time);
-            inbox.settle(batch);
-        }
+    /// Hands in a bounded part of what has come, and carries out a bounded part of what follows. Returns whether
+    /// there is more to do that need not wait for anything. The shard is held since `locked`.
+    fn pass(&mut self, inbox: &Arc<Inbox>, locked: Instant) -> bool {
+        let time = self.hand_in(inbox);
         inbox.take_changed(&mut self.changed);
         let Worker { engine, subscriptions, publisher, changed, .. } = self;
-        let mut out = Driver { subscriptions, publisher };
+        let mut out = Driver::new(subscriptions, publisher);
         for (consumer, active) in changed.drain(..) {
             engine.interest_changed(consumer, active, time, &mut out);
         }
@@ -416,15 +422,18 @@ impl Worker {
         }
         if self.may_deliver() {
             let Worker { engine, subscriptions, publisher, .. } = self;
-            engine.work(time, &mut Driver { subscriptions, publisher });
+            let turn_ends = Some(Instant::now() + SLICE);
+            engine.work(time, &mut Driver { subscriptions, publisher, turn_ends });
             self.publisher.hand_over();
             let since = Instant::now();
             let heavy = self.publisher.take_heavy();
             self.slow.extend(heavy.into_iter().map(|egress| (egress, since)));
         }
-        for question in questions {
-            let Worker { engine, subscriptions, publisher, .. } = self;
-            question(&mut *engine, time, &mut Driver { subscriptions, publisher });
+        if self.backlog.is_empty() {
+            let Worker { engine, subscriptions, publisher, questions, .. } = self;
+            for question in questions.drain(..) {
+                question(&mut *engine, time, &mut Driver::new(subscriptions, publisher));
+            }
         }
         self.publish_counts();
         self.publisher.hand_over();
@@ -434,11 +443,50 @@ impl Worker {
         let ends = self.subscriptions.end_some();
         let delivers = self.engine.has_work() && self.slow.is_empty();
         let is_due = self.engine.next_deadline().is_some_and(|deadline| deadline <= time);
-        if is_asked || ends || delivers || is_due || self.engine.has_uncommitted() {
+        let has_messages = !self.backlog.is_empty()
+            || !self.priority.is_empty()
+            || inbox.priority().pending_bytes() > 0
+            || (self.is_deferring && !self.engine.is_congested());
+        let held = u64::try_from(locked.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        self.handle.shards[self.shard].counts.longest_step.fetch_max(held, Ordering::Relaxed);
+        if is_asked || ends || delivers || is_due || has_messages || self.engine.has_uncommitted() {
             return true;
         }
         self.set_clock(inbox);
         false
+    }
+
+    /// Hands messages to the engine: a slice of the traffic between servers, then a slice of the rest. Returns the
+    /// engine's time.
+    fn hand_in(&mut self, inbox: &Arc<Inbox>) -> Timestamp {
+        let is_new = self.backlog.is_empty();
+        if is_new {
+            // Before the inbox: an answer then counts every message that was handed over before the question was asked.
+            self.questions = self.handle.shards[self.shard].questions.take();
+            self.is_deferring = self.engine.is_congested();
+            if self.is_deferring { inbox.defer() } else { self.backlog.refill() }
+        }
+        // After the inbox, whose wake-up covers both.
+        if self.priority.is_empty() && inbox.priority().pending_bytes() > 0 {
+            self.priority.refill();
+        }
+        let time = self.clock.tell(&mut self.engine);
+        let Worker { engine, subscriptions, publisher, traces, priority, backlog, .. } = self;
+        if is_new {
+            engine.set_backlog(Some(time));
+        }
+        let mut out = Driver::new(subscriptions, publisher);
+        for messages in
+            [priority, &mut *backlog].into_iter().filter(|messages| !messages.is_empty())
+        {
+            let end = Instant::now() + SLICE;
+            let hand_in = |message: Received<'_>| receive(engine, message, traces, time, &mut out);
+            messages.serve(|| Instant::now() >= end, hand_in);
+        }
+        if backlog.is_empty() {
+            engine.set_backlog(None);
+        }
+        time
     }
 
     /// Delivers what the engine has for other shards.
@@ -448,30 +496,6 @@ impl Worker {
                 Box::new(move |engine, now, out| engine.shard_message(message, now, out));
             // A shard that has ended needs no message: the server is stopping.
             let _ = self.handle.shards[to].questions.send(question);
-        }
-    }
-
-    fn take(&mut self, batch: &Batch, time: Timestamp) {
-        let Worker { engine, subscriptions, publisher, traces, .. } = self;
-        for message in batch.iter() {
-            let Some(target) = subscriptions.target(message.tag()) else { continue };
-            let Some(account) = message.account() else { continue };
-            let incoming = Incoming {
-                subject: message.subject_bytes(),
-                reply: message.reply_bytes(),
-                header: message.header_bytes(),
-                payload: message.body_bytes(),
-            };
-            let mut out = Driver { subscriptions, publisher };
-            if let Some(storage) = message.trace {
-                let only = storage.only();
-                let traced = engine.publish_traced(target, incoming, only, time, &mut out);
-                let (stream, traced) = traced.unwrap_or_default();
-                traces.extend(storage.tell(&stream, &traced).map(|tracer| *tracer));
-                continue;
-            }
-            let sender = Sender(message);
-            engine.received(target, &account.name, incoming, &sender, time, &mut out);
         }
     }
 
@@ -513,7 +537,7 @@ impl Worker {
         if let Some(accounts) = self.engine.changed_accounts() {
             self.handle.publish_accounts(self.shard, accounts);
         }
-        let Counts { api_total, api_errors } = &self.handle.shards[self.shard].counts;
+        let Counts { api_total, api_errors, .. } = &self.handle.shards[self.shard].counts;
         let (total, errors) = self.engine.api_counts();
         api_total.store(total, Ordering::Relaxed);
         api_errors.store(errors, Ordering::Relaxed);
@@ -525,5 +549,38 @@ impl Worker {
             server.log.errorf(format_args!("JetStream is shut down: {error}"));
             server.change_info(|info| info.jetstream = false);
         }
+    }
+}
+
+/// Hands one message to the engine. Returns its cost for [`Backlog::serve`].
+fn receive(
+    engine: &mut Member,
+    message: Received<'_>,
+    traces: &mut Vec<Tracer>,
+    time: Timestamp,
+    out: &mut Driver<'_>,
+) -> usize {
+    let (Some(target), Some(account)) =
+        (out.subscriptions.target(message.tag()), message.account())
+    else {
+        return COST_OF_MESSAGE;
+    };
+    let incoming = Incoming {
+        subject: message.subject_bytes(),
+        reply: message.reply_bytes(),
+        header: message.header_bytes(),
+        payload: message.body_bytes(),
+    };
+    if let Some(storage) = message.trace {
+        let traced = engine.publish_traced(target, incoming, storage.only(), time, out);
+        let (stream, traced) = traced.unwrap_or_default();
+        traces.extend(storage.tell(&stream, &traced).map(|tracer| *tracer));
+    } else {
+        engine.received(target, &account.name, incoming, &Sender(message), time, out);
+    }
+    match target {
+        // One of these can create files or apply many entries.
+        Target::Api | Target::Group(_) | Target::Cluster => COST_BETWEEN_CHECKS,
+        _ => COST_OF_MESSAGE + message.body.len(),
     }
 }

@@ -131,6 +131,41 @@ fn requests_beyond_what_may_wait_are_dropped_and_told_of() {
     assert_eq!(bench.api("STREAM.NAMES", "")["total"], 0);
 }
 
+#[test]
+fn a_backlog_counts_against_the_queue_limit_however_many_turns_it_takes() {
+    let settings = Settings { info_queue_limit: 3, ..settings() };
+    let everybody = [("$G", tiers(AccountLimits::UNLIMITED))];
+    let mut bench = Bench::with(Arc::new(SimDisk::new(1)), settings, &everybody);
+    bench.engine.set_backlog(Some(bench.now));
+    for _ in 0..5 {
+        bench.publish_in("$G", "$JS.API.STREAM.NAMES", "answer", "", "");
+        bench.now = bench.now.saturating_add(std::time::Duration::from_millis(2));
+    }
+    assert_eq!(bench.world.sent.iter().filter(|(to, ..)| to == "answer").count(), 3);
+    bench.engine.set_backlog(None);
+    bench.after(0);
+    let warning = "JetStream API info queue limit reached, dropping 2 requests";
+    assert!(bench.world.log.iter().any(|line| line == warning));
+}
+
+#[test]
+fn consumers_that_are_ready_wait_for_the_next_turn_when_this_one_is_over() {
+    let mut bench = Bench::new();
+    bench.create("S", r#","storage":"memory""#);
+    for name in ["a", "b", "c"] {
+        bench.world.listeners.push(format!("to.{name}"));
+        bench.consumer("S", name, &format!(r#","deliver_subject":"to.{name}""#));
+    }
+    bench.publish_in("$G", "S", "", "", "x");
+    let Bench { engine, world, now, .. } = &mut bench;
+    engine.commit(*now, world);
+    world.is_turn_over = true;
+    for served in 1..=3 {
+        engine.work(*now, world);
+        assert_eq!(world.sent.iter().filter(|(to, ..)| to.starts_with("to.")).count(), served);
+    }
+}
+
 impl Bench {
     /// The error that a publisher is told.
     fn api_error(&mut self, subject: &str, body: &str) -> Value {
