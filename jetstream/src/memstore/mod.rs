@@ -77,6 +77,8 @@ pub struct MemoryStore {
     /// The position of the last search with a filter that matches few subjects.
     cursor: Option<MatchCursor>,
     closed: bool,
+    /// The messages of a deleted store. Freeing millions takes long, so that is left to whoever drops the store.
+    discarded: Option<Box<(Slots, SubjectTree<SubjectState>)>>,
 }
 
 /// A point-in-time copy of the messages. Each is released once it is read.
@@ -118,6 +120,7 @@ impl MemoryStore {
             scratch: Vec::new(),
             cursor: None,
             closed: false,
+            discarded: None,
             config,
         };
         store.config.max_msgs_per_subject = store.config.max_msgs_per_subject.max(-1);
@@ -823,6 +826,12 @@ impl Store for MemoryStore {
         self.closed = true;
         self.effects.push_back(StoreEffect::Usage { bytes: -bytes });
         Ok(())
+    }
+
+    fn start_delete(&mut self) -> StoreResult<Option<Arc<crate::disk::DiskJob>>> {
+        let messages = (std::mem::take(&mut self.slots), std::mem::take(&mut self.subjects));
+        self.discarded = Some(Box::new(messages));
+        self.delete().map(|()| None)
     }
 
     fn delete(&mut self) -> StoreResult<()> {

@@ -111,6 +111,7 @@ impl JetStream {
     pub(super) fn insert_account(
         &mut self,
         facts: AccountFacts,
+        opened: Option<super::OpenedAccount>,
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
@@ -139,7 +140,7 @@ impl JetStream {
         self.accounts_changed = true;
         self.set_api(&name, enabled || !asks_elsewhere, out);
         if enabled && self.settings.clustered.is_none() {
-            self.recover_account(&name, now, out);
+            self.recover_account(&name, opened, now, out);
         }
     }
 

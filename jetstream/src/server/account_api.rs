@@ -260,6 +260,11 @@ impl JetStream {
     /// Removes the directory of a purged account. It stays if a shard has created a stream since its part of
     /// the purge: that stream's messages are acknowledged.
     fn remove_account_directory(&self, account: &str) -> Result<(), ApiError> {
+        if self.control.is_opening(account) {
+            return Err(
+                ErrorKind::StreamGeneral.with("the streams of the account are being opened")
+            );
+        }
         let dir = layout::account(&self.settings.store_dir, account);
         let remove = || remove_dir_if_exists(self.disk.as_ref(), &dir);
         let removed = self.control.remove_unused_directories(account, remove).transpose();

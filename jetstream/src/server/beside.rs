@@ -258,7 +258,7 @@ impl StreamEntry {
     }
 
     /// Whether work on its store may take long.
-    fn is_large(&self) -> bool {
+    pub(super) fn is_large(&self) -> bool {
         self.stream.state().messages >= LARGE
     }
 }
@@ -705,9 +705,14 @@ impl JetStream {
     /// Has forgotten what was read of a long request: giving back its memory takes a while.
     pub(super) fn drop_beside(&mut self, account: &str, beside: Beside) {
         if let Some(read) = beside.read {
-            let id = self.next_id();
-            self.tasks.push(account, Owner::LongWork(id), Task::new(move || drop(read)));
+            self.free_beside(account, read);
         }
+    }
+
+    /// Has another thread drop a value that holds much memory.
+    pub(super) fn free_beside(&mut self, account: &str, value: impl Send + 'static) {
+        let id = self.next_id();
+        self.tasks.push(account, Owner::LongWork(id), Task::new(move || drop(value)));
     }
 
     fn take_counts(&mut self, task: &Task) {

@@ -32,6 +32,8 @@ pub(super) struct Control {
     /// An entry lives as long as some shard has the account.
     counters: Mutex<BTreeMap<String, Weak<AccountCounters>>>,
     directories: Mutex<()>,
+    /// Accounts whose stored streams are being opened, each with the shard that they are for.
+    opening: Mutex<BTreeSet<(String, usize)>>,
     /// How often [`Control::assignments`] was called.
     #[cfg(test)]
     pub times_locked: AtomicUsize,
@@ -104,6 +106,7 @@ impl Control {
             batch_count: Arc::default(),
             counters: Mutex::default(),
             directories: Mutex::default(),
+            opening: Mutex::default(),
             #[cfg(test)]
             times_locked: AtomicUsize::new(0),
         }
@@ -142,14 +145,35 @@ impl Control {
         account: &str,
         remove: impl FnOnce() -> T,
     ) -> Option<T> {
-        let is_used =
-            || self.assignments().configs(account).any(|found| found.storage == StorageType::File);
+        // In this order: an opening ends after its streams are assigned.
+        let is_used = || {
+            self.is_opening(account)
+                || self
+                    .assignments()
+                    .configs(account)
+                    .any(|found| found.storage == StorageType::File)
+        };
         // Most calls end here, without waiting for another account's removal.
         if is_used() {
             return None;
         }
         let _removing = lock(&self.directories);
         (!is_used()).then(remove)
+    }
+
+    /// Notes that an account's streams are being opened for a shard. False if they are already.
+    pub fn begin_opening(&self, account: &str, shard: usize) -> bool {
+        lock(&self.opening).insert((account.to_owned(), shard))
+    }
+
+    /// The streams that were opened for a shard are assigned, or closed again.
+    pub fn end_opening(&self, account: &str, shard: usize) {
+        lock(&self.opening).remove(&(account.to_owned(), shard));
+    }
+
+    /// Whether an account's streams are being opened for any shard.
+    pub fn is_opening(&self, account: &str) -> bool {
+        lock(&self.opening).iter().any(|(name, _)| name == account)
     }
 
     /// Waits for a removal of directories that another shard began before the caller's stream was assigned.

@@ -1,7 +1,7 @@
 //! Limits of accounts that change while the server runs (spec 03 §25, spec 07a §A1.2).
 
 use super::account::{AccountFacts, api_subject};
-use super::{JetStream, Outside, Target};
+use super::{JetStream, OpenedAccount, Outside, Target};
 use crate::api_error::ApiError;
 use crate::time::Timestamp;
 
@@ -51,10 +51,22 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
+        self.apply_opened_account(facts, is_admitted, None, now, out);
+    }
+
+    /// Like [`JetStream::apply_account`], with the streams that [`JetStream::account_opener`] has opened.
+    pub fn apply_opened_account(
+        &mut self,
+        facts: AccountFacts,
+        is_admitted: bool,
+        opened: Option<OpenedAccount>,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
         let name = &facts.name;
         let Some(account) = self.accounts.get_mut(name) else {
             if is_admitted {
-                self.insert_account(facts, now, out);
+                self.insert_account(facts, opened, now, out);
             }
             return;
         };
@@ -76,7 +88,7 @@ impl JetStream {
             self.count_usage(name);
         }
         if recovers && self.settings.clustered.is_none() {
-            self.recover_account(name, now, out);
+            self.recover_account(name, opened, now, out);
         }
     }
 

@@ -42,6 +42,7 @@ mod layout;
 mod limits;
 mod monitor;
 mod offline;
+mod opening;
 mod outside;
 mod planning;
 mod pump;
@@ -71,6 +72,7 @@ pub use info::StreamView;
 pub use monitor::{
     AccountDetail, AccountsInUse, ConsumerRaftGroup, StreamDetail, Totals, Unhealthy, Wanted,
 };
+pub use opening::{AccountOpener, OpenedAccount};
 pub use outside::{ClientId, Delivery, Incoming, Level, Outgoing, Outside, Target};
 pub use planning::{Catalogue, Planned, PlannedConsumer, Scope};
 pub use settings::{Commit, Keys, Settings};

@@ -2,12 +2,13 @@
 
 use super::files::{FoundStream, Opened, repaired};
 use super::offline::{OfflineStream, StoredConsumer};
+use super::opening::OpenedAccount;
 use super::{JetStream, Level, Outside, layout};
 use crate::disk::remove_dir_if_exists;
 use crate::error::StoreError;
 use crate::text;
 use crate::time::Timestamp;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// Streams whose files are opened together, before the engine takes them over.
 const OPENED_TOGETHER: usize = 256;
@@ -15,26 +16,30 @@ const OPENED_TOGETHER: usize = 256;
 const PROGRESS: usize = 1_000;
 
 impl JetStream {
-    /// Brings back this shard's streams of an account, each with its consumers.
-    pub(super) fn recover_account(&mut self, account: &str, now: Timestamp, out: &mut dyn Outside) {
-        let dir = layout::streams(&self.settings.store_dir, account);
-        let Ok(entries) = self.disk.list(&dir) else { return };
+    /// Brings back this shard's streams of an account, each with its consumers. Unless they were opened before,
+    /// this waits for the disk.
+    pub(super) fn recover_account(
+        &mut self,
+        account: &str,
+        before: Option<OpenedAccount>,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
         let shard = self.shard;
-        let is_own = |name: &str| shard.holds(account, name.strip_prefix('.').unwrap_or(name));
-        let entries = entries.into_iter().filter(|entry| entry.is_dir && is_own(&entry.name));
-        let (cut_short, streams): (Vec<_>, Vec<_>) =
-            entries.map(|entry| entry.name).partition(|name| name.starts_with('.'));
-        // Streams whose deletion was cut short.
-        for name in cut_short {
-            let path = dir.join(name);
-            if let Err(error) = remove_dir_if_exists(self.disk.as_ref(), &path) {
-                out.log(Level::Warn, &format!("Could not remove {}: {error}", path.display()));
+        let (dirs, mut before, _claim) = match before {
+            Some(OpenedAccount { dirs, found, opened, claim }) => {
+                (dirs, Some((found, opened)), Some(claim))
             }
+            None => (self.files().stream_dirs(account, shard), None, None),
+        };
+        for warning in &dirs.warnings {
+            out.log(Level::Warn, warning);
         }
-        let (mut done, total) = (0, streams.len());
-        let paths: Vec<PathBuf> = streams.into_iter().map(|name| dir.join(name)).collect();
-        for together in paths.chunks(OPENED_TOGETHER) {
-            let (found, opened) = self.files().open_together(account, together, now);
+        let (mut done, total) = (0, dirs.paths.len());
+        let at_once = if before.is_some() { total.max(1) } else { OPENED_TOGETHER };
+        for together in dirs.paths.chunks(at_once) {
+            let open = || self.files().open_together(account, together, now);
+            let (found, opened) = before.take().unwrap_or_else(open);
             self.opened = opened;
             for (path, found) in together.iter().zip(found) {
                 let recovered =

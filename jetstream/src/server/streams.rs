@@ -644,6 +644,7 @@ impl JetStream {
         }
         self.abort_snapshots_of(id, now, out);
         let Some(entry) = self.streams.get_mut(&id) else { return Ok(None) };
+        let is_large = entry.is_large();
         let deleted = entry.stream.start_delete(now);
         self.pump_stream(id, now, out);
         let Some(mut entry) = self.streams.remove(&id) else { return Ok(None) };
@@ -665,6 +666,9 @@ impl JetStream {
         let count = entry.subjects.len();
         self.gone_subjects.insert(id, (entry.account.clone(), entry.subjects.clone(), count));
         self.forget_subjects(id);
+        if is_large {
+            self.free_beside(&entry.account, entry.stream);
+        }
         match deleted {
             Ok(removal) => Ok(removal.map(|disk| self.start_removal(&entry.account, disk))),
             Err(StoreError::Closed) => Ok(None),

@@ -162,6 +162,8 @@ pub struct Account {
     pub elsewhere: Elsewhere,
     /// The return routes of replies to other clusters.
     pub far: FarReplies,
+    /// Its first claims are in force, but JetStream is still opening its streams: logins wait.
+    pub is_opening: std::sync::atomic::AtomicBool,
     limits: Mutex<AccountLimits>,
     updated: Mutex<SystemTime>,
     /// The publish rate limits of its clients.
@@ -223,6 +225,7 @@ impl Account {
             leafnodes: AtomicUsize::new(0),
             elsewhere: Elsewhere::default(),
             far: FarReplies::default(),
+            is_opening: false.into(),
             limits: Mutex::new(limits),
             updated: Mutex::new(SystemTime::now()),
             rate_limits: RateLimits::default(),

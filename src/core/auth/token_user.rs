@@ -109,8 +109,9 @@ fn judge(
     let known = (attempt.find)(&name);
     let known = known.and_then(|account| account.trust().map(|trust| (account, trust)));
     let Some((account, trust)) = known.filter(|(account, _)| {
+        let is_opening = account.is_opening.load(std::sync::atomic::Ordering::Relaxed);
         // An account that is still expired after the fetch is rejected below.
-        !account.is_expired() || attempt.fetched.is_some()
+        (!account.is_expired() && !is_opening) || attempt.fetched.is_some()
     }) else {
         if attempt.fetched.is_some() {
             return Err(denied("Account JWT lookup error: account missing"));

@@ -5,6 +5,7 @@
 //! the engine, commits once, and sends what the engine says: one sync a stream for everything that was queued.
 //! Other threads ask the workers by [`Handle::ask`] and [`Handle::ask_all`], and read counters that these keep.
 
+mod accounts;
 mod backlog;
 mod domain;
 mod driver;
@@ -28,12 +29,12 @@ use crate::core::internal::{Inbox, Mail};
 use crate::services::server::ServerServices;
 use cluster::server::{Member, MetaReport};
 use jetstream::server::usage::ServerUsage;
-use jetstream::server::{AccountFacts, AccountsInUse, Level, Outside, Settings};
+use jetstream::server::{AccountsInUse, Outside, Settings};
 use jetstream::time::Timestamp;
 use parking_lot::{Condvar, Mutex};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, sync_channel};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use store_lock::StoreLock;
 
@@ -54,6 +55,8 @@ pub struct Handle {
     shards: Box<[ShardHandle]>,
     /// Held while an order goes to all shards, so that all get such orders in the same sequence.
     broadcasting: Mutex<()>,
+    /// Changes of accounts, for the thread `jetstream-open`.
+    account_orders: Mail<accounts::AccountOrder>,
     /// The accounts in use as of the last pass of each shard.
     accounts: Mutex<Accounts>,
     /// The meta group of a cluster, as of a recent pass.
@@ -63,7 +66,7 @@ pub struct Handle {
     syncs: Arc<Histogram>,
     /// Held until all workers have ended.
     lock: Mutex<Option<StoreLock>>,
-    /// Workers that have not ended.
+    /// The shards whose workers have not ended, and the thread `jetstream-open`.
     running: Mutex<usize>,
     end: Condvar,
 }
@@ -80,38 +83,6 @@ struct ShardHandle {
 struct Accounts {
     by_shard: Vec<AccountsInUse>,
     merged: Arc<AccountsInUse>,
-}
-
-/// New limits of accounts, on their way to all shards.
-struct AccountChanges<F: FnOnce()> {
-    /// Each with whether it is admitted, which the first shard to get there decides for all.
-    accounts: Vec<(AccountFacts, OnceLock<bool>)>,
-    /// Shards that have not applied them yet, and what the last one calls.
-    left: Mutex<(usize, Option<F>)>,
-}
-
-impl<F: FnOnce()> AccountChanges<F> {
-    fn apply(&self, engine: &mut Member, now: Timestamp, out: &mut dyn Outside) {
-        for (facts, verdict) in &self.accounts {
-            let is_admitted = *verdict.get_or_init(|| {
-                let Err(error) = engine.admit_account(facts, out) else { return true };
-                let name = &facts.name;
-                let text = format!("Error configuring jetstream for account [{name}]: {error}");
-                out.log(Level::Error, &text);
-                false
-            });
-            engine.apply_account(facts.clone(), is_admitted, now, out);
-        }
-        engine.accounts_changed(now, out);
-        let done = {
-            let (left, done) = &mut *self.left.lock();
-            *left -= 1;
-            done.take_if(|_| *left == 0)
-        };
-        if let Some(done) = done {
-            done();
-        }
-    }
 }
 
 /// Numbers that monitoring shows.
@@ -143,13 +114,14 @@ impl Handle {
             usage,
             shards: inboxes.iter().map(shard).collect(),
             broadcasting: Mutex::new(()),
+            account_orders: Mail::new(Inbox::new()),
             accounts: Mutex::new(Accounts { by_shard, merged: Arc::default() }),
             meta: Mutex::new(None),
             failed: Mutex::new(None),
             disabled: AtomicBool::new(false),
             syncs,
             lock: Mutex::new(lock),
-            running: Mutex::new(inboxes.len()),
+            running: Mutex::new(inboxes.len() + 1),
             end: Condvar::new(),
         }
     }
@@ -264,20 +236,6 @@ impl Handle {
         self.shards.iter().map(|shard| shard.post(question.clone())).collect()
     }
 
-    /// Tells all shards what accounts may do from now on. The last one to know calls `done`; `false`
-    /// if they have ended.
-    pub fn set_accounts(
-        &self,
-        accounts: Vec<AccountFacts>,
-        done: impl FnOnce() + Send + 'static,
-    ) -> bool {
-        let changes = Arc::new(AccountChanges {
-            accounts: accounts.into_iter().map(|facts| (facts, OnceLock::new())).collect(),
-            left: Mutex::new((self.shards.len(), Some(done))),
-        });
-        self.broadcast(move |engine, now, out| changes.apply(engine, now, out)).is_some()
-    }
-
     /// In a cluster, hands over everything that this server leads. Returns when the successors have been told.
     pub fn hand_over_leadership(&self) {
         if self.settings.clustered.is_some() {
@@ -297,26 +255,18 @@ impl Handle {
         });
     }
 
-    /// Tells all shards that an account is deleted.
-    pub fn remove_account(&self, name: String) {
-        // A worker that has ended has nothing to remove.
-        self.broadcast(move |engine, now, out| {
-            engine.remove_account(&name, now, out);
-            engine.accounts_changed(now, out);
-        });
-    }
-
     /// Ends it: everything is stored, and nothing subscribed to, when this returns.
     pub fn stop(&self) {
         self.disabled.store(true, Ordering::Relaxed);
         self.shards.iter().for_each(|shard| shard.questions.inbox().close());
+        self.account_orders.inbox().close();
         let mut running = self.running.lock();
         while *running > 0 {
             self.end.wait(&mut running);
         }
     }
 
-    /// The worker of a shard has ended.
+    /// The workers of a shard have ended, or the thread `jetstream-open`.
     fn note_end(&self) {
         let mut running = self.running.lock();
         *running -= 1;
@@ -377,10 +327,7 @@ pub fn follow_accounts(server: &ServerServices) {
     // What some give up may be promised to others.
     accounts.sort_by_key(|facts| facts.limits.is_some());
     let names: Vec<String> = accounts.iter().map(|facts| facts.name.clone()).collect();
-    handle.ask_all(move |engine, now, out| {
-        engine.keep_accounts(&names, now, out);
-        engine.accounts_changed(now, out);
-    });
+    handle.keep_accounts(names);
     let (done, is_done) = sync_channel(1);
     // Whoever reloads does not wait for a worker that hangs.
     if handle.set_accounts(accounts, move || {

@@ -30,7 +30,7 @@ use crate::base::histogram::FIRST_NANOS;
 use crate::base::histogram::Histogram;
 use crate::base::process::banner;
 use crate::core::delivery::Kind;
-use crate::core::internal::{Client, Inbox, Publisher, Received};
+use crate::core::internal::{Client, Inbox, Publisher, Received, spawn_owner};
 use crate::core::message_trace::{self, Tracer};
 use crate::services::server::ServerServices;
 use cluster::raft::types::PeerId;
@@ -76,7 +76,7 @@ impl RandomSource for SystemRandom {
     }
 }
 
-fn now() -> Timestamp {
+pub(super) fn now() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp::from_nanos(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
@@ -234,6 +234,9 @@ pub(super) fn start(
         let pool = Arc::new(WorkerPool { worker: Mutex::new(worker), inbox: inbox.clone() });
         pool.start().map_err(|error| StartError(error.to_string()))?;
     }
+    let (opener, orders) = (handle.clone(), handle.account_orders.inbox().clone());
+    spawn_owner(server.core(), "jetstream-open", orders, move || opener.change_accounts())
+        .map_err(|error| StartError(error.to_string()))?;
     server.log.noticef(format_args!(
         "Took {} to start JetStream",
         crate::base::format::GoDuration(began.elapsed())

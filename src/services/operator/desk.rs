@@ -371,7 +371,10 @@ impl Desk {
 
     fn obey(&mut self, order: Order) {
         match order {
-            Order::Fetch { account, done } => self.fetch(&account, done),
+            Order::Fetch { account, done } => match self.loading.opening.get_mut(&account) {
+                Some(opening) => opening.waiters.push(done),
+                None => self.fetch(&account, done),
+            },
             Order::Fetched(account, fetched) => self.fetched(&account, fetched),
             Order::Settled(load) => self.settled(load),
             Order::Reload { preloaded, resolver, done } => {

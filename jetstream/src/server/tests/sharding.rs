@@ -511,3 +511,35 @@ fn publishes_pulls_acknowledgements_and_direct_gets_never_lock_control() {
         assert_eq!(times_locked(), before);
     }
 }
+
+/// An account that came with a reload or a login used to have its stores opened under the locks of the shards.
+#[test]
+fn the_streams_of_an_account_that_comes_back_are_opened_beside_the_shards() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut server = Server::with(SHARDS, disk.clone(), &settings(), AccountLimits::UNLIMITED);
+    for name in names() {
+        assert_eq!(server.create(&name, ""), 0);
+        server.publish(&name, "x");
+    }
+    let (back, now) = (facts("$G", tiers(AccountLimits::UNLIMITED)), server.now);
+    let mut opened = Vec::new();
+    for (engine, world) in &mut server.shards {
+        assert!(engine.account_opener(&back).is_none(), "its streams run");
+        engine.remove_account("$G", now, world);
+        let opener = engine.account_opener(&back).expect("its streams are stored");
+        assert!(engine.account_opener(&back).is_none(), "a store is opened once");
+        opened.push(opener.open(now));
+    }
+    let purge = server.send_in("$SYS", "$JS.API.ACCOUNT.PURGE.$G", "");
+    assert_eq!(code(&server.answer(&purge)), 10051, "open stores keep their files");
+    for (((engine, world), opened), name) in server.shards.iter_mut().zip(opened).zip(names()) {
+        // A shard that opened the stream itself would miss this file.
+        let dir = layout::stream(&engine.settings().store_dir, "$G", &name);
+        crate::disk::Disk::rename(&*disk, &dir.join("meta.sum"), &dir.join("away")).expect("there");
+        engine.apply_opened_account(back.clone(), true, Some(opened), now, world);
+    }
+    for name in names() {
+        assert_eq!(server.publish(&name, "x")["seq"], 2);
+    }
+    assert!(!server.shards[0].0.control.is_opening("$G"));
+}

@@ -9,6 +9,7 @@ use super::requests;
 use super::{BOOTSTRAP_INTERVAL, Desk, Done, Order, SLOW_FETCH, unix_now};
 use crate::base::jwt::AccountClaims;
 use crate::base::nkey::{self, KeyType};
+use crate::core::account::Account;
 use crate::core::auth::token_user::SAME_CLAIMS;
 use crate::core::internal::{Interest, Outgoing, Received};
 use crate::services::operator::claims::{exporters, verify};
@@ -16,6 +17,8 @@ use crate::services::operator::resolver::FetchError;
 use crate::services::operator::updates::Outcome;
 use jetstream::server::AccountFacts;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// What to do when a load has finished.
@@ -73,8 +76,17 @@ pub(super) struct Loading {
     updates: BTreeMap<String, u64>,
     /// Finished loads that wait for JetStream to apply their accounts.
     settling: BTreeMap<u64, (Vec<Then>, Result<(), String>)>,
+    /// New accounts of those loads, by name.
+    pub(super) opening: BTreeMap<String, Opening>,
     last: u64,
     pub(super) bootstrapping: bool,
+}
+
+/// A new account whose stored streams JetStream is opening. Its logins wait, or they would find no streams.
+pub(super) struct Opening {
+    load: u64,
+    account: Arc<Account>,
+    pub(super) waiters: Vec<Done>,
 }
 
 impl Loading {
@@ -329,7 +341,11 @@ impl Desk {
                 })
             };
             if counts {
+                let is_new = !self.is_loaded(name);
                 self.apply(&claims, &token);
+                if is_new {
+                    self.hold_logins(name, number);
+                }
                 stored.extend(self.jetstream_facts(name));
             }
         }
@@ -355,6 +371,18 @@ impl Desk {
         }
     }
 
+    /// Makes the logins of a new account wait until its load is settled. In a cluster nothing is opened for it.
+    fn hold_logins(&mut self, name: &str, load: u64) {
+        if self.server.jetstream().is_some_and(|handle| handle.settings().clustered.is_none())
+            && let Some(account) = self.server.account(name)
+        {
+            account.is_opening.store(true, Ordering::Relaxed);
+            let before = self.loading.opening.remove(name);
+            let waiters = before.map(|before| before.waiters).unwrap_or_default();
+            self.loading.opening.insert(name.to_owned(), Opening { load, account, waiters });
+        }
+    }
+
     /// What JetStream has to know of an account whose claims are in force.
     fn jetstream_facts(&self, name: &str) -> Option<AccountFacts> {
         let account = self.server.account(name)?;
@@ -368,6 +396,11 @@ impl Desk {
     /// Completes a load by reporting its result to everything that waits for it.
     pub(super) fn settled(&mut self, number: u64) {
         let Some((then, result)) = self.loading.settling.remove(&number) else { return };
+        for (_, opened) in self.loading.opening.extract_if(.., |_, opening| opening.load == number)
+        {
+            opened.account.is_opening.store(false, Ordering::Relaxed);
+            opened.waiters.into_iter().for_each(|done| done(Ok(())));
+        }
         for then in then {
             match then {
                 Then::Tell(done) => done(result.clone()),
