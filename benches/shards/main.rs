@@ -3,11 +3,16 @@
 //! acknowledgements are the server's.
 //!
 //! Compare `taskset -c 0` with more processors: the server has one shard for each processor that it may use, or
-//! `BENCH_SHARDS`. `--test` runs each scenario briefly.
+//! `BENCH_SHARDS`. With the argument `beside`, the scenarios of [`beside`] run instead. `--test` runs all of them
+//! briefly.
+
+mod beside;
 
 use jetstream::server::shard_of_stream;
-use nats_server::base::config::options::{Options, listen::Port};
+use nats_server::base::config::environment::ProcessEnvironment;
+use nats_server::base::config::options::Options;
 use nats_server::base::logging::Logger;
+use nats_server::core::account::Account;
 use nats_server::core::delivery::Kind;
 use nats_server::core::internal::{Client, Context, Inbox, Outgoing, Wake};
 use nats_server::server::Server;
@@ -34,9 +39,9 @@ struct Publisher {
 }
 
 impl Publisher {
-    fn new(server: &Server, name: &str) -> Fallible<Publisher> {
+    fn new(server: &Server, account: &Arc<Account>, name: &str) -> Fallible<Publisher> {
         let inbox = Inbox::new();
-        let client = Client::new(server, Kind::JetStream, server.global_account(), &inbox);
+        let client = Client::new(server, Kind::JetStream, account, &inbox);
         client.subscribe(format!("_INBOX.{name}.*").as_bytes(), None, 1)?;
         let context = Context::new(server.core().clone(), inbox);
         Ok(Publisher { context, client, name: name.to_owned(), sent: 0, reply: Vec::new() })
@@ -102,7 +107,7 @@ fn run(server: &Server, shards: usize, streams: usize, messages: usize) -> Falli
         let mut names = (0..).map(|n| format!("B{streams}-{stream}-{n}"));
         let name = names.find(|name| shard_of_stream(account, name, shards) == stream % shards);
         let name = name.ok_or("no name")?;
-        let mut publisher = Publisher::new(server, &name)?;
+        let mut publisher = Publisher::new(server, server.global_account(), &name)?;
         let config = format!(r#"{{"name":"{name}","storage":"memory","max_msgs":10000}}"#);
         publisher.request("CREATE", &config)?;
         publishers.push(publisher);
@@ -127,20 +132,32 @@ fn run(server: &Server, shards: usize, streams: usize, messages: usize) -> Falli
     publishers.iter_mut().try_for_each(|publisher| publisher.request("DELETE", ""))
 }
 
-fn main() -> Fallible<()> {
-    let is_test = std::env::args().any(|argument| argument == "--test");
-    let store = tempfile::tempdir()?;
-    let mut options = Options::with_defaults();
-    (options.host, options.port) = ("127.0.0.1".to_owned(), Port::RANDOM);
-    options.store_dir = store.path().display().to_string();
-    options.jetstream.enabled = true;
-    options.jetstream.shards = std::env::var("BENCH_SHARDS").ok().map(|n| n.parse()).transpose()?;
+/// Starts a server with JetStream in `store`, and the rest of its configuration.
+fn start(store: &std::path::Path, rest: &str) -> Fallible<Arc<Server>> {
+    let shards = std::env::var("BENCH_SHARDS").map(|n| format!("shards: {n}")).unwrap_or_default();
+    let text = format!(
+        "listen: \"127.0.0.1:-1\"\njetstream {{\nstore_dir: {store:?}\n{shards}\n}}\n{rest}"
+    );
+    let mut options = Options::default();
+    options.load_text(&ProcessEnvironment, &text).map_err(|error| error.to_string())?;
+    options.set_baseline();
     let server = Server::new(Arc::new(options), Arc::new(Logger::new()))?;
     server.start()?;
+    Ok(server)
+}
+
+fn main() -> Fallible<()> {
+    let has = |wanted: &str| std::env::args().any(|argument| argument == wanted);
+    let is_test = has("--test");
+    if has("beside") {
+        return beside::run(is_test);
+    }
+    let store = tempfile::tempdir()?;
+    let server = start(store.path(), "")?;
     let shards = server.jetstream().ok_or("JetStream does not run")?.shard_count();
     let messages = if is_test { 8 * BURST } else { 4_000_000 };
     let outcome =
         [1, 2, 8].into_iter().try_for_each(|streams| run(&server, shards, streams, messages));
     server.shutdown();
-    outcome
+    if is_test { outcome.and_then(|()| beside::run(true)) } else { outcome }
 }

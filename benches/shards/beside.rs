@@ -1,0 +1,226 @@
+//! What costly work on one stream of 5 M messages does to the publishers of others.
+//!
+//! Two probes publish one message a millisecond to memory streams of another account: one on the shard of the
+//! large stream, one on the next shard. A probe that waits misses publishes, and these count with the time that they
+//! would have waited. Each line also has the longest step of any shard. Times are by the wall clock, so they include
+//! waiting for a processor: `spinning`, a thread that only computes, shows what the scheduler alone does.
+
+use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, start};
+use jetstream::api::responses::AccountLimits;
+use jetstream::server::{AccountFacts, shard_of_stream, usage::UNTIERED};
+use nats_server::core::internal::{Outgoing, Wake};
+use nats_server::server::Server;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+const ACCOUNTS: &str = "accounts { PROBES { jetstream: enabled }, BULK { jetstream: enabled } }";
+const LARGE: &str = "LARGE";
+const SUBJECTS: usize = 1_000;
+const INTERVAL: Duration = Duration::from_millis(1);
+const CHUNK_BYTES: usize = 128 << 10;
+
+struct Bench<'a> {
+    server: &'a Server,
+    probes: Vec<Publisher>,
+}
+
+impl Bench<'_> {
+    /// Runs `work` while the probes publish, and prints their latencies.
+    fn measure<T>(&mut self, name: &str, work: impl FnOnce() -> Fallible<T>) -> Fallible<T> {
+        let handle = self.server.jetstream().ok_or("JetStream does not run")?;
+        handle.take_longest_step();
+        let (began, is_over) = (Instant::now(), AtomicBool::new(false));
+        let (outcome, latencies) = std::thread::scope(|scope| {
+            let probes = self.probes.iter_mut().map(|one| scope.spawn(|| one.probe(&is_over)));
+            let probes: Vec<_> = probes.collect();
+            let outcome = work();
+            is_over.store(true, Ordering::Relaxed);
+            (outcome, probes.into_iter().map(|probe| probe.join()).collect::<Vec<_>>())
+        });
+        print!(
+            "beside/{name}: {:.0?}, longest step {:.1?}",
+            began.elapsed(),
+            handle.take_longest_step()
+        );
+        for (shard, latencies) in ["same", "next"].into_iter().zip(latencies) {
+            let mut latencies = latencies.map_err(|_| "a probe panicked")??;
+            latencies.sort_unstable();
+            let at = |percent: usize| latencies[(latencies.len() - 1) * percent / 100].as_micros();
+            print!("; {shard} shard p50 {} p99 {} max {} µs", at(50), at(99), at(100));
+        }
+        println!();
+        outcome
+    }
+}
+
+impl Publisher {
+    fn probe(&mut self, is_over: &AtomicBool) -> Fallible<Vec<Duration>> {
+        let (subject, mut latencies) = (self.name.clone(), Vec::new());
+        loop {
+            let sent = Instant::now();
+            self.send(&subject, &PAYLOAD)?;
+            self.receive()?;
+            let waited = sent.elapsed();
+            latencies
+                .extend(std::iter::successors(Some(waited), |left| left.checked_sub(INTERVAL)));
+            if is_over.load(Ordering::Relaxed) {
+                return Ok(latencies);
+            }
+            std::thread::sleep(INTERVAL);
+        }
+    }
+
+    fn fill(&mut self, messages: usize) -> Fallible<()> {
+        let subjects: Vec<String> = (0..SUBJECTS).map(|n| format!("large.{}.{n}", n % 2)).collect();
+        let (mut sent, mut acknowledged) = (0, 0);
+        while acknowledged < messages {
+            while sent < messages && sent - acknowledged + BURST <= 8 * WINDOW {
+                (sent..sent + BURST)
+                    .try_for_each(|n| self.send(&subjects[n % SUBJECTS], &PAYLOAD[..16]))?;
+                self.context.publisher.hand_over();
+                sent += BURST;
+            }
+            acknowledged += self.receive()?;
+        }
+        Ok(())
+    }
+
+    /// Waits for messages, and returns their subjects, reply subjects and bodies.
+    fn messages(&mut self) -> Fallible<Vec<[Vec<u8>; 3]>> {
+        if self.context.wait(Some(Instant::now() + Duration::from_secs(60))) != Wake::Messages {
+            return Err("no answer".into());
+        }
+        let mut messages = Vec::new();
+        while let Some(batch) = self.context.next_batch() {
+            messages.extend(batch.iter().map(|m| [m.subject, m.reply, m.body].map(<[u8]>::to_vec)));
+            self.context.settle(batch);
+        }
+        Ok(messages)
+    }
+
+    fn ask(&mut self, call: &str, body: &str) -> Fallible<serde_json::Value> {
+        self.send(&format!("$JS.API.STREAM.{call}.{LARGE}"), body.as_bytes())?;
+        let [.., answer] = self.messages()?.pop().ok_or("no answer")?;
+        Ok(serde_json::from_slice(&answer)?)
+    }
+
+    fn expect_messages(&mut self, messages: usize) -> Fallible<()> {
+        let info = self.ask("INFO", "")?;
+        if info["state"]["messages"] == messages { Ok(()) } else { Err(info.to_string().into()) }
+    }
+
+    fn snapshot(&mut self) -> Fallible<Vec<u8>> {
+        let interest = self.client.subscribe(b"archive", None, 2)?;
+        self.send(
+            &format!("$JS.API.STREAM.SNAPSHOT.{LARGE}"),
+            br#"{"deliver_subject":"archive"}"#,
+        )?;
+        let mut archive = Vec::new();
+        loop {
+            for [subject, reply, chunk] in self.messages()? {
+                if subject != b"archive" {
+                    continue;
+                }
+                if chunk.is_empty() {
+                    interest.end();
+                    return Ok(archive);
+                }
+                archive.extend_from_slice(&chunk);
+                if !reply.is_empty() {
+                    let ack = Outgoing { subject: &reply, ..Outgoing::default() };
+                    self.context.publisher.publish(&self.client, &ack);
+                }
+            }
+        }
+    }
+
+    fn restore(&mut self, config: &str, archive: &[u8]) -> Fallible<()> {
+        let started = self.ask("RESTORE", &format!(r#"{{"config":{config}}}"#))?;
+        let subject = started["deliver_subject"].as_str().ok_or_else(|| started.to_string())?;
+        for chunk in archive.chunks(CHUNK_BYTES).chain([&[][..]]) {
+            self.send(subject, chunk)?;
+            self.receive()?;
+        }
+        Ok(())
+    }
+}
+
+/// Removes the account of the large stream from JetStream, and the index of its store.
+fn close_without_index(server: &Server, store: &Path) -> Fallible<()> {
+    server.jetstream().ok_or("JetStream does not run")?.remove_account("BULK".to_owned());
+    set_accounts(server, Vec::new())?;
+    Ok(std::fs::remove_file(store.join("jetstream/BULK/streams/LARGE/msgs/index.db"))?)
+}
+
+/// Changes accounts as a reload does, and waits for it.
+fn set_accounts(server: &Server, accounts: Vec<AccountFacts>) -> Fallible<()> {
+    let (done, is_done) = std::sync::mpsc::channel();
+    server
+        .jetstream()
+        .ok_or("JetStream does not run")?
+        .set_accounts(accounts, move || _ = done.send(()));
+    Ok(is_done.recv()?)
+}
+
+fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> Fallible<()> {
+    let shards = server.jetstream().ok_or("JetStream does not run")?.shard_count();
+    let account = |name| server.account(name).ok_or("no account");
+    let mut bench = Bench { server, probes: Vec::new() };
+    for distance in 0..2 {
+        let shard = (shard_of_stream("BULK", LARGE, shards) + distance) % shards;
+        let mut names = (0..).map(|n| format!("P{distance}-{n}"));
+        let name =
+            names.find(|name| shard_of_stream("PROBES", name, shards) == shard).ok_or("no name")?;
+        let mut probe = Publisher::new(server, &account("PROBES")?, &name)?;
+        probe.request(
+            "CREATE",
+            &format!(r#"{{"name":"{name}","storage":"memory","max_msgs":100}}"#),
+        )?;
+        bench.probes.push(probe);
+    }
+    bench.measure("nothing", || {
+        std::thread::sleep(idle);
+        Ok(())
+    })?;
+    bench.measure("spinning", || {
+        let began = Instant::now();
+        while began.elapsed() < idle {}
+        Ok(())
+    })?;
+    let mut bulk = Publisher::new(server, &account("BULK")?, LARGE)?;
+    let config =
+        |storage| format!(r#"{{"name":"{LARGE}","subjects":["large.>"],"storage":"{storage}"}}"#);
+    let (in_files, half) = (config("file"), r#"{"filter":"large.0.*"}"#);
+    bulk.request("CREATE", &in_files)?;
+    bench.measure("file/fill", || bulk.fill(messages))?;
+    close_without_index(server, store)?;
+    let limits = Some([(UNTIERED.to_owned(), AccountLimits::UNLIMITED)].into());
+    let facts =
+        AccountFacts { name: "BULK".to_owned(), limits, is_system: false, asks_elsewhere: false };
+    bench.measure("file/open_without_index", || set_accounts(server, vec![facts]))?;
+    bulk.expect_messages(messages)?;
+    let archive = bench.measure("file/snapshot", || bulk.snapshot())?;
+    bench.measure("file/purge", || bulk.request("PURGE", ""))?;
+    bulk.request("DELETE", "")?;
+    bench.measure("file/restore", || bulk.restore(&in_files, &archive))?;
+    bulk.expect_messages(messages)?;
+    bench.measure("file/purge_half", || bulk.request("PURGE", half))?;
+    bulk.expect_messages(messages / 2)?;
+    bench.measure("file/delete", || bulk.request("DELETE", ""))?;
+    bulk.request("CREATE", &config("memory"))?;
+    bench.measure("memory/fill", || bulk.fill(messages))?;
+    bench.measure("memory/purge", || bulk.request("PURGE", ""))?;
+    bulk.fill(messages)?;
+    bench.measure("memory/delete", || bulk.request("DELETE", ""))
+}
+
+pub fn run(is_test: bool) -> Fallible<()> {
+    let (messages, idle) =
+        if is_test { (4 * BURST, INTERVAL) } else { (5_000_000, Duration::from_secs(2)) };
+    let store = tempfile::tempdir()?;
+    let server = start(store.path(), ACCOUNTS)?;
+    let outcome = scenarios(&server, store.path(), messages, idle);
+    server.shutdown();
+    outcome
+}
