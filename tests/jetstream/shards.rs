@@ -139,6 +139,6 @@ fn an_account_limit_holds_for_publishes_on_all_shards_and_does_not_flood_the_log
     let refused = answers.filter(|answer: &Value| answer["error"]["err_code"] == 10002).count();
     // A message takes 1,000 bytes, and shards that store at the same moment can pass the limit by one each.
     assert!((10..15).contains(&(20 * STREAMS - refused)), "{refused} were refused");
-    let warnings = server.log().matches("resource limits exceeded for account").count();
+    let warnings = server.log_lines().iter().filter(|line| line.contains("limits exceeded")).count();
     assert!(warnings < refused / 4, "{warnings} warnings");
 }
