@@ -310,7 +310,10 @@ impl ServerConnections {
         let (done, all_done) = mpsc::channel();
         self.reactors.tell_all(|| Message::Reloaded(reloaded.clone(), done.clone()));
         drop(done);
-        // Each reactor drops its end when it is done, or when it is gone.
-        while all_done.recv().is_ok() {}
+        // Each reactor drops its end when it is done. One that has stopped never takes the message.
+        let look_again = std::time::Duration::from_millis(100);
+        while all_done.recv_timeout(look_again) != Err(mpsc::RecvTimeoutError::Disconnected)
+            && !self.lifetime.is_shutting_down()
+        {}
     }
 }

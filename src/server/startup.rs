@@ -157,13 +157,13 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     if let Err(e) = notify::ready() {
         log.warnf(format_args!("systemd could not be told that the server is ready: {e}"));
     }
-    let early = {
+    {
+        // Under the lock, so that later signals wait: a stop must not overtake a reload.
         let mut target = target.lock();
         target.server = Some(server.clone());
-        std::mem::take(&mut target.early)
-    };
-    for signal in early {
-        obey(&server, &log, signal);
+        for signal in std::mem::take(&mut target.early) {
+            obey(&server, &log, signal);
+        }
     }
     server.wait_for_shutdown();
     server.remove_ports_file();

@@ -50,6 +50,9 @@ use std::time::SystemTime;
 /// Returns a message for the operator; nothing is changed then.
 pub fn reload(server: &Arc<Server>) -> Result<(), String> {
     let _one_at_a_time = server.begin_reload();
+    if server.lifetime.is_shutting_down() {
+        return Err("the server is shutting down".to_owned());
+    }
     let old = server.options();
     let mut new = load(server)?;
     if !new.jetstream.enabled {
