@@ -60,7 +60,7 @@ impl<S: Service> Core<S> {
         self.flush_own();
         let Some(entry) = self.entry(token) else { return };
         let may_write = flush && !entry.tls_away && !entry.egress.is_closed();
-        if may_write && entry.egress.pending_bytes() > 0 {
+        if may_write && entry.has_output() {
             // The write deadline ends a drain that makes no progress.
             entry.drain_until = now + DRAIN_LIMIT_TICKS;
             self.arm(token, KIND_DRAIN, now + DRAIN_CHECK_TICKS);
@@ -87,8 +87,7 @@ impl<S: Service> Core<S> {
             self.begin_close(service, token, Cause::Requested, true);
             return;
         }
-        if entry.egress.is_closed() || entry.egress.pending_bytes() == 0 || now >= entry.drain_until
-        {
+        if entry.egress.is_closed() || !entry.has_output() || now >= entry.drain_until {
             self.finish_close(token);
         } else {
             self.arm(token, KIND_DRAIN, now + DRAIN_CHECK_TICKS);

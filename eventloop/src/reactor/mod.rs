@@ -112,6 +112,13 @@ struct Entry<C> {
     armed: SmallVec<[(u8, u64); 2]>,
 }
 
+impl<C> Entry<C> {
+    /// Whether a closing connection still has something to send.
+    fn has_output(&self) -> bool {
+        self.egress.pending_bytes() > 0 || self.layers.as_deref().is_some_and(Layers::awaits_writer)
+    }
+}
+
 #[derive(Clone, Copy)]
 struct Timer {
     token: Token,

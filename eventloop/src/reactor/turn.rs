@@ -1,7 +1,7 @@
 //! What a connection's state machine gets for one call: its input, and the means to write, pause and close.
 
 use super::KIND_WRITE_DEADLINE;
-use crate::egress::{Egress, HOLD_ABOVE_BYTES, HandOver, WriteMode};
+use crate::egress::{Egress, Framer, HOLD_ABOVE_BYTES, HandOver, WriteMode};
 use crate::layer::{Farewell, Layer, Layers};
 use crate::pool::Block;
 use crate::stage::{STAGING_BUDGET_BYTES, Stager};
@@ -160,6 +160,14 @@ impl Io<'_> {
         self.egress.set_mode(WriteMode::Owner);
         self.layers.get_or_insert_default().push_below(layer);
         self.is_layered = true;
+    }
+
+    /// Lets any thread write to the connection while it has no output pending, with `framer` in place of the layer's
+    /// [`Layer::encode`]. The connection must have one layer and get no more. Has no effect with TLS.
+    pub fn set_framer(&mut self, framer: Framer) {
+        if let Some(layers) = self.layers {
+            layers.set_framer(framer);
+        }
     }
 
     /// Sets the close message that the layers send if the connection closes with a flush.
