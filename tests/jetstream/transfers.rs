@@ -127,3 +127,32 @@ fn a_receiver_that_leaves_ends_its_snapshot() {
     drop(backup);
     server.wait_for_log("no interest");
 }
+
+/// The ids of a large stream are read by the thread that opens its store, not by its shard.
+#[test]
+fn a_large_stream_knows_its_message_ids_after_a_restore_and_a_restart() {
+    let publish = |id: usize| {
+        let header = format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
+        format!("HPUB S inbox {0} {0}\r\n{header}\r\n", header.len())
+    };
+    let expect_duplicate = |wire: &mut Wire| {
+        wire.send(publish(7));
+        let ack: serde_json::Value = serde_json::from_slice(&wire.message().1).expect("JSON");
+        assert!(ack["seq"] == 7 && ack["duplicate"] == true, "{ack}");
+    };
+    let store = tempfile::tempdir().expect("a directory");
+    let server = start(store.path(), "", "");
+    let mut wire = client(&server, "");
+    create(&mut wire, "S", "");
+    wire.send((1..=1_200).map(publish).collect::<String>());
+    for _ in 0..1_200 {
+        wire.message();
+    }
+    let archive = snapshot(&server, "S", "");
+    api(&mut wire, "STREAM.DELETE.S", "");
+    assert_eq!(restore(&mut wire, "S", &archive)["state"]["messages"], 1_200);
+    expect_duplicate(&mut wire);
+    drop(server);
+    let server = start(store.path(), "", "");
+    expect_duplicate(&mut client(&server, ""));
+}

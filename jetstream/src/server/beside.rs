@@ -797,7 +797,10 @@ impl JetStream {
             self.ready.push_back(id);
             return true;
         }
-        for _ in 0..HANDED_IN {
+        for handed_in in 0..HANDED_IN {
+            if handed_in > 0 && out.is_turn_over() {
+                break;
+            }
             let Some(entry) = self.streams.get_mut(&id) else { return false };
             let Some(meanwhile) = &mut entry.meanwhile else { return false };
             if meanwhile.is_lent {

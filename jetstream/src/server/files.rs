@@ -13,6 +13,7 @@ use crate::filestore::{FileStore, FileStoreOptions};
 use crate::memstore::MemoryStore;
 use crate::spread::{Spread, all_of};
 use crate::store::Store;
+use crate::stream::RecentIds;
 use crate::time::{DateTime, Timestamp};
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -59,6 +60,7 @@ struct OpenedStream {
     account: String,
     config: StreamConfig,
     store: Option<StoreResult<Box<dyn Store>>>,
+    ids: Option<Box<RecentIds>>,
     consumers: HashMap<String, ConsumerStore>,
 }
 
@@ -75,6 +77,7 @@ impl Opened {
             account: account.to_owned(),
             config: config.clone(),
             store: None,
+            ids: None,
             consumers: by_name.collect(),
         };
         Opened(BTreeMap::from([(config.name.clone(), stream)]))
@@ -92,6 +95,11 @@ impl Opened {
     ) -> Option<StoreResult<Box<dyn Store>>> {
         let opened = self.of(account, &config.name)?;
         if opened.config == *config { opened.store.take() } else { None }
+    }
+
+    /// The recent message ids of a stream, if they were read with its store.
+    pub fn take_ids(&mut self, account: &str, stream: &str) -> Option<Box<RecentIds>> {
+        self.of(account, stream)?.ids.take()
     }
 
     /// The store of a consumer.
@@ -197,12 +205,13 @@ impl Files<'_> {
             .collect();
         let stores = all_of(self.spread, &runnable, |stream| {
             let config = repaired(stream.meta.config.clone());
-            let store = self.open_store(account, &config, stream.meta.created, now);
-            (config, store)
+            let mut store = self.open_store(account, &config, stream.meta.created, now);
+            let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
+            (config, store, ids)
         });
         let mut opened = BTreeMap::new();
         let mut consumers = Vec::new();
-        for (stream, (config, store)) in runnable.into_iter().zip(stores) {
+        for (stream, (config, store, ids)) in runnable.into_iter().zip(stores) {
             let directory = self.consumer_directory(account, &config.name);
             for meta in stream.consumers.iter().flatten().map(|consumer| &consumer.meta) {
                 consumers.push((directory.clone(), config.storage, meta));
@@ -213,6 +222,7 @@ impl Files<'_> {
                 account,
                 config,
                 store: Some(store),
+                ids,
                 consumers: HashMap::with_capacity(count),
             };
             opened.insert(stream.config.name.clone(), stream);

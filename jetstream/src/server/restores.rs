@@ -28,7 +28,7 @@ use crate::api_error::{ApiError, ErrorKind};
 use crate::clock::ClockStep;
 use crate::config::StreamConfig;
 use crate::disk::remove_dir_if_exists;
-use crate::stream::Action;
+use crate::stream::{Action, RecentIds};
 use crate::text::friendly_bytes;
 use crate::time::{DateTime, Timestamp};
 use bytes::Bytes;
@@ -89,7 +89,7 @@ enum Step {
     /// All of it was.
     Complete(Result<Box<Complete>, ApiError>),
     /// It is in its place, and open.
-    Placed(Result<Box<Placed>, ApiError>),
+    Placed(Result<(Box<Placed>, Option<Box<RecentIds>>), ApiError>),
 }
 
 impl JetStream {
@@ -290,7 +290,7 @@ impl JetStream {
         let Some(step) = restoring.task.take().and_then(|task| task.take::<Step>()) else { return };
         restoring.deadline = now.saturating_add(CHUNK_WAIT);
         if let Some(error) = restoring.failed.clone() {
-            if let Step::Placed(Ok(mut placed)) = step {
+            if let Step::Placed(Ok((mut placed, _))) = step {
                 // The first error is the one to tell.
                 let _ = placed.store.delete();
             }
@@ -317,7 +317,7 @@ impl JetStream {
                 Ok(()) => return,
                 Err(error) => error,
             },
-            Step::Placed(Ok(placed)) => match self.take_in(id, *placed, now, out) {
+            Step::Placed(Ok((placed, ids))) => match self.take_in(id, *placed, ids, now, out) {
                 Ok(stream) => {
                     let reply = self.restores.get_mut(&id).and_then(|r| r.chunks.pop_front());
                     let reply = reply.map(|(reply, _)| reply).unwrap_or_default();
@@ -366,7 +366,12 @@ impl JetStream {
             restoring.config = config.clone();
             restoring.created.into_iter().for_each(|created| complete.set_created(created));
         }
-        let task = Task::new(move || Step::Placed(complete.place(&config, now).map(Box::new)));
+        let task = Task::new(move || {
+            Step::Placed(complete.place(&config, now).map(|mut placed| {
+                let ids = RecentIds::of(&mut *placed.store, now);
+                (Box::new(placed), ids)
+            }))
+        });
         self.start_restore_task(id, task);
         Ok(())
     }
@@ -400,6 +405,7 @@ impl JetStream {
         &mut self,
         restore: u64,
         placed: Placed,
+        ids: Option<Box<RecentIds>>,
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<u64, ApiError> {
@@ -426,6 +432,7 @@ impl JetStream {
         drop(claim);
         let id = self.add_stream(account, config.clone(), created, store, now, out);
         if let Some(entry) = self.streams.get_mut(&id) {
+            entry.stream.set_recent_ids(ids);
             entry.stream.advise(Action::Create, now);
         }
         self.opened = Opened::consumers(account, &config, consumers_in_memory);

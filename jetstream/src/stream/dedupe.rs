@@ -1,6 +1,10 @@
 //! Message deduplication: the ids of recently stored messages (spec 07a §A7.4).
 
 use crate::clock::ClockStep;
+use crate::error::StoreError;
+use crate::filter::SubjectFilter;
+use crate::headers;
+use crate::store::{Lookup, Store};
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use bytes::Bytes;
@@ -34,7 +38,63 @@ fn window_of(nanos: i64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
 }
 
+/// The ids in the duplicate window of a store, read before its stream starts. The window can hold millions of
+/// messages, so the thread that opens the store reads them, not the shard.
+#[derive(Debug)]
+pub(crate) struct RecentIds {
+    dedupe: Dedupe,
+    last: StreamSequence,
+}
+
+impl RecentIds {
+    /// Reads them, unless the store is so small that its stream can do that itself.
+    pub(crate) fn of(store: &mut dyn Store, now: Timestamp) -> Option<Box<RecentIds>> {
+        let (state, window) = (store.fast_state(), store.config().duplicate_window);
+        let last = state.last_seq;
+        (state.messages >= super::LARGE)
+            .then(|| Box::new(RecentIds { dedupe: Dedupe::read(store, window, last, now), last }))
+    }
+
+    /// The ids, if the stream still has the window and the last message that they were read with.
+    pub(super) fn into_dedupe(self, window_nanos: i64, last: StreamSequence) -> Option<Dedupe> {
+        (self.dedupe.window == window_of(window_nanos) && self.last == last).then_some(self.dedupe)
+    }
+}
+
 impl Dedupe {
+    /// Reads the ids of the messages up to `last` that were stored within the window.
+    pub(super) fn read(
+        store: &mut dyn Store,
+        window_nanos: i64,
+        last: StreamSequence,
+        now: Timestamp,
+    ) -> Self {
+        let mut dedupe = Dedupe::new(window_nanos);
+        if dedupe.window.is_zero() {
+            return dedupe;
+        }
+        let mut next = store.sequence_from_time(now.saturating_sub(dedupe.window));
+        while next <= last {
+            let message = match store.load_next(&SubjectFilter::All, next) {
+                Ok(Lookup::Found(message)) => message,
+                // The id of a lost message is added when the message is restored.
+                Err(StoreError::CorruptMessage { .. }) => {
+                    next = next.next();
+                    continue;
+                }
+                _ => break,
+            };
+            if let Some(id) = headers::value(message.header(), headers::MESSAGE_ID)
+                && !id.is_empty()
+            {
+                dedupe.insert(id, message.sequence(), message.timestamp());
+            }
+            next = message.sequence().next();
+        }
+        dedupe.expire(now);
+        dedupe
+    }
+
     pub(super) fn new(window_nanos: i64) -> Self {
         Dedupe { window: window_of(window_nanos), ..Dedupe::default() }
     }

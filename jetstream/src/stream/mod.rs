@@ -73,6 +73,7 @@ use apply::Member;
 use batch::{AtomicBatches, FastBatches, FastReply};
 use bytes::Bytes;
 use dedupe::Dedupe;
+pub(crate) use dedupe::RecentIds;
 use outbox::Outbox;
 use parts::LastOf;
 use publish_headers::{PublishHeaders, given};
@@ -98,6 +99,8 @@ pub struct Stream {
     /// The id of the message with the last sequence; empty if it has none.
     last_message_id: Vec<u8>,
     dedupe: Dedupe,
+    /// See [`Stream::set_recent_ids`].
+    recent_ids: Option<Box<RecentIds>>,
     interest: Interest,
     transform: Option<SubjectTransform>,
     republish: Option<Republish>,
@@ -156,6 +159,7 @@ impl Stream {
             last_sequence: state.last_seq,
             last_message_id: Vec::new(),
             dedupe: Dedupe::new(config.duplicate_window),
+            recent_ids: None,
             interest: Interest::default(),
             transform: update::transform_of(&config),
             republish: Republish::of(&config),
@@ -188,36 +192,18 @@ impl Stream {
 
     /// Rebuilds the deduplication state from the messages in the duplicate window (spec 07a §A7.4).
     fn recover_ids(&mut self, now: Timestamp) {
-        self.dedupe = Dedupe::new(self.config.duplicate_window);
         if let Ok(last) = self.store.load(self.last_sequence) {
             let id = headers::value(last.header(), headers::MESSAGE_ID);
             self.last_message_id = id.unwrap_or_default().to_vec();
         }
-        let Ok(window) = u64::try_from(self.config.duplicate_window) else { return };
-        if window == 0 {
-            return;
-        }
-        let since = now.saturating_sub(std::time::Duration::from_nanos(window));
-        let mut next = self.store.sequence_from_time(since);
-        while next <= self.last_sequence {
-            let found = self.store.load_next(&crate::filter::SubjectFilter::All, next);
-            let message = match found {
-                Ok(crate::store::Lookup::Found(message)) => message,
-                // The id of a lost message is added when the message is restored.
-                Err(StoreError::CorruptMessage { .. }) => {
-                    next = next.next();
-                    continue;
-                }
-                _ => break,
-            };
-            if let Some(id) = headers::value(message.header(), headers::MESSAGE_ID)
-                && !id.is_empty()
-            {
-                self.dedupe.insert(id, message.sequence(), message.timestamp());
-            }
-            next = message.sequence().next();
-        }
-        self.dedupe.expire(now);
+        let (window, last) = (self.config.duplicate_window, self.last_sequence);
+        let read = self.recent_ids.take().and_then(|ids| ids.into_dedupe(window, last));
+        self.dedupe = read.unwrap_or_else(|| Dedupe::read(&mut *self.store, window, last, now));
+    }
+
+    /// Gives [`Stream::start`] the ids that were read before, so that it need not read the messages.
+    pub(crate) fn set_recent_ids(&mut self, ids: Option<Box<RecentIds>>) {
+        self.recent_ids = ids;
     }
 
     /// Handles a message published on one of the stream's subjects, waiting for the disk if necessary.
