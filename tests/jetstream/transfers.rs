@@ -149,6 +149,8 @@ fn a_large_stream_knows_its_message_ids_after_a_restore_and_a_restart() {
         wire.message();
     }
     let archive = snapshot(&server, "S", "");
+    // The first connection has also got the answer to the snapshot request.
+    let mut wire = client(&server, "");
     api(&mut wire, "STREAM.DELETE.S", "");
     assert_eq!(restore(&mut wire, "S", &archive)["state"]["messages"], 1_200);
     expect_duplicate(&mut wire);
