@@ -60,6 +60,8 @@ pub struct Raft {
     pub(super) refusing_since: Option<Term>,
     /// The member is an observer only until its log has an entry.
     joining: bool,
+    /// See [`Config::has_only_state`].
+    pub(super) has_only_state: bool,
     /// The member is new, so its empty log is not a sign of loss and its votes count fully.
     pub(super) initializing: bool,
     /// A leader has named this member as its successor.
@@ -133,6 +135,7 @@ impl Raft {
             refusing_since: None,
             joining: config.joining && is_empty,
             initializing: config.initializing && is_empty,
+            has_only_state: config.has_only_state,
             transfer: false,
             waiting_candidate: None,
             recovery: damage
