@@ -396,11 +396,13 @@ impl Desk {
     /// Completes a load by reporting its result to everything that waits for it.
     pub(super) fn settled(&mut self, number: u64) {
         let Some((then, result)) = self.loading.settling.remove(&number) else { return };
-        for (_, opened) in self.loading.opening.extract_if(.., |_, opening| opening.load == number)
-        {
-            opened.account.is_opening.store(false, Ordering::Relaxed);
-            opened.waiters.into_iter().for_each(|done| done(Ok(())));
-        }
+        self.loading.opening.retain(|_, opening| {
+            if opening.load == number {
+                opening.account.is_opening.store(false, Ordering::Relaxed);
+                opening.waiters.drain(..).for_each(|done| done(Ok(())));
+            }
+            opening.load != number
+        });
         for then in then {
             match then {
                 Then::Tell(done) => done(result.clone()),
