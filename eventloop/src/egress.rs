@@ -14,6 +14,7 @@
 //! Implements spec 01 §8: pending bytes, slow consumers, write deadline, stall gate.
 
 use crate::Token;
+use crate::layer::SharedEncoder;
 use crate::mailbox::{Mailbox, Note};
 use bytes::Bytes;
 use mio::net::TcpStream;
@@ -30,6 +31,8 @@ const MAX_SLICES: usize = 64;
 const QUEUED_BYTES: usize = 4 * 1024;
 /// Up to this size, bytes are copied out of a staging buffer that is much larger than they are.
 const COPIED_BYTES: usize = 16 * 1024;
+/// The most bytes that a thread other than the owner encodes and writes; more are worth waking the owner.
+const SHARED_ENCODING_BYTES: usize = 4 * 1024;
 /// Bytes that one write deadline covers (spec 01 §8.1: batches of at most 64 MiB).
 const DEADLINE_BATCH_BYTES: usize = 64 * 1024 * 1024;
 /// A producer is held back while a destination has more than this pending.
@@ -196,6 +199,15 @@ struct Queue {
     fenced: Option<Vec<Chunk>>,
     /// Counts the calls of [`Egress::raise_fence`], wrapping.
     fences: u32,
+    /// Lets any thread write small output in [`WriteMode::Owner`].
+    encoding: Option<Box<Encoding>>,
+}
+
+/// The state of writes through a [`SharedEncoder`].
+struct Encoding {
+    encoder: Option<SharedEncoder>,
+    /// Encoded bytes that the socket did not take. The owner writes them before it takes any chunk.
+    rest: Option<Vec<u8>>,
 }
 
 /// What was behind the fence of an [`Egress`] at one moment.
@@ -294,6 +306,7 @@ impl Egress {
                 written: 0,
                 fenced: None,
                 fences: 0,
+                encoding: None,
             }),
         }
     }
@@ -369,6 +382,22 @@ impl Egress {
     /// From now on only the owning reactor writes, or any thread again.
     pub fn set_mode(&self, mode: WriteMode) {
         self.mode.store(mode as u8, Ordering::Release);
+        // The transport has changed, and the encoder belongs to the old one.
+        if let Some(encoding) = &mut self.queue.lock().encoding {
+            encoding.encoder = None;
+        }
+    }
+
+    /// Lets other threads encode and write small output while nothing is pending.
+    pub(crate) fn set_encoder(&self, encoder: SharedEncoder) {
+        self.queue.lock().encoding =
+            Some(Box::new(Encoding { encoder: Some(encoder), rest: None }));
+    }
+
+    /// Takes the bytes that another thread has encoded and could not write. They stay pending until
+    /// [`Egress::settle`].
+    pub(crate) fn take_encoded(&self) -> Option<Vec<u8>> {
+        self.queue.lock().encoding.as_mut()?.rest.take()
     }
 
     fn mode(&self) -> WriteMode {
@@ -421,7 +450,52 @@ impl Egress {
             fenced.extend(staged.drain(..));
             return HandOver::Pending(self.pending_bytes());
         }
+        // With nothing pending, the owner has no write under way, and begins none while `writing` is set.
+        if let Some(Encoding { encoder: Some(encoder), .. }) = q.encoding.as_deref()
+            && (write && !owned && bytes <= SHARED_ENCODING_BYTES)
+            && self.pending_bytes() == 0
+            && !q.writing
+        {
+            let encoder = encoder.clone();
+            return self.encode_and_write(q, &encoder, staged, bytes, recycle);
+        }
         self.write_or_queue(q, staged, bytes, (direct, owned), now, recycle)
+    }
+
+    /// Writes output through a [`SharedEncoder`]. The owner gets whatever remains, and any error with its own write.
+    fn encode_and_write(
+        &self,
+        mut q: parking_lot::MutexGuard<'_, Queue>,
+        encoder: &SharedEncoder,
+        staged: &mut Staged,
+        bytes: usize,
+        recycle: &mut dyn FnMut(Vec<u8>),
+    ) -> HandOver {
+        q.writing = true;
+        let socket = q.socket.clone();
+        self.pending.fetch_add(bytes, Ordering::Relaxed);
+        drop(q);
+        let mut encoded = encoder(staged);
+        recycle_all(staged, recycle);
+        let written = socket.map(|socket| write_once(&socket, &[IoSlice::new(&encoded)]));
+        encoded.drain(..written.and_then(Result::ok).unwrap_or(0));
+        let mut q = self.queue.lock();
+        q.writing = false;
+        self.recount(bytes, encoded.len());
+        if q.closed {
+            self.drop_queue(&mut q);
+            return HandOver::Closed;
+        }
+        if encoded.is_empty() && q.chunks.is_empty() {
+            return HandOver::Written;
+        }
+        if let Some(encoding) = &mut q.encoding {
+            encoding.rest = Some(encoded).filter(|rest| !rest.is_empty());
+        }
+        q.flush_noted = true;
+        drop(q);
+        self.owner.note(Note::Flush(self.token));
+        HandOver::Pending(self.pending_bytes())
     }
 
     /// Keeps what other connections hand over from now on behind a fence, until the owner has put
@@ -685,8 +759,8 @@ impl Egress {
     pub fn take(&self, into: &mut Staged, limit: usize) -> usize {
         let mut q = self.queue.lock();
         q.flush_noted = false;
-        if q.writing {
-            // A direct write was under way when the mode changed: its end leaves a note.
+        if q.writing || q.encoding.as_ref().is_some_and(|encoding| encoding.rest.is_some()) {
+            // Another thread's write comes first, and its end leaves a note.
             return 0;
         }
         if q.chunks.is_empty() {

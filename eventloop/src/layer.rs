@@ -4,7 +4,8 @@
 //! A [`Layer`] is an engine without socket and clock. The reactor that owns the connection drives
 //! it: what was read goes up through the layers in the buffer it was read into, and one flush of the
 //! egress queue goes down through them as chunks, so that payload need not be copied. Only the
-//! owner writes a connection that has layers ([`WriteMode::Owner`](crate::WriteMode::Owner)).
+//! owner writes a connection that has layers ([`WriteMode::Owner`](crate::WriteMode::Owner)), except for small
+//! output that a [`SharedEncoder`] can encode.
 //!
 //! TLS is not a [`Layer`]: its handshake may move to another thread, and its working memory belongs to the reactor.
 //! A connection without layers pays one check of an empty option per read and per flush.
@@ -19,6 +20,7 @@ use mio::net::TcpStream;
 use smallvec::SmallVec;
 use std::fmt;
 use std::io;
+use std::sync::Arc;
 
 /// Plain bytes that are encoded together.
 const FLUSH_BYTES: usize = 256 * 1024;
@@ -49,6 +51,10 @@ pub struct Farewell {
     pub reason: &'static str,
 }
 
+/// Encodes output like [`Layer::encode`], on any thread. With it, the thread that has a small message for an idle
+/// connection writes the message itself and does not wake the owner.
+pub type SharedEncoder = Arc<dyn Fn(&[Chunk]) -> Vec<u8> + Send + Sync>;
+
 /// A transformation of a connection's bytes in both directions.
 pub trait Layer: Send {
     /// Decodes the first `received` bytes of `buffer`, which came from the layer below, and puts the result at the
@@ -62,6 +68,11 @@ pub trait Layer: Send {
     /// Encodes the chunks of one flush, possibly none, in place for the layer below. Chunks that are no longer
     /// needed go to `recycle`.
     fn encode(&mut self, chunks: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>));
+
+    /// Returns an encoder for other threads, once no further output depends on earlier output.
+    fn shared_encoder(&self) -> Option<SharedEncoder> {
+        None
+    }
 
     /// Appends the layer's closing bytes, after everything else is encoded. Later chunks must be dropped.
     fn close(&mut self, farewell: &Farewell, chunks: &mut Staged);
@@ -105,6 +116,8 @@ pub(crate) struct Layers {
     /// Encoded chunks that the socket did not take, and how much of the first one it did.
     waiting: Vec<Chunk>,
     head: usize,
+    /// The egress queue has had a [`SharedEncoder`].
+    shares_encoder: bool,
 }
 
 impl Layers {
@@ -195,6 +208,12 @@ impl Layers {
         chunks: &mut Staged,
         recycle: &mut dyn FnMut(Vec<u8>),
     ) -> usize {
+        if self.shares_encoder
+            && let Some(rest) = egress.take_encoded()
+        {
+            chunks.push(Chunk::Owned(rest));
+            return 0;
+        }
         let plain = egress.take(chunks, FLUSH_BYTES);
         for layer in self.stack.iter_mut().rev() {
             layer.encode(chunks, recycle);
@@ -249,6 +268,7 @@ impl Layers {
             let mut chunks = Staged::new();
             encoded += self.take(egress, &mut chunks, recycle);
             if chunks.is_empty() {
+                self.share_encoder(egress);
                 return Flushed::Done;
             }
             let (written, result) = write_chunks(socket, &chunks, 0);
@@ -267,6 +287,15 @@ impl Layers {
         }
         Flushed::Later
     }
+
+    fn share_encoder(&mut self, egress: &Egress) {
+        if let ([only], false) = (self.stack.as_slice(), self.shares_encoder)
+            && let Some(encoder) = only.shared_encoder()
+        {
+            egress.set_encoder(encoder);
+            self.shares_encoder = true;
+        }
+    }
 }
 
 /// How many of these chunks `written` bytes cover, and how much of the next one.
@@ -278,4 +307,76 @@ fn written_chunks(chunks: &[Chunk], mut written: usize) -> (usize, usize) {
         written -= chunk.len();
     }
     (chunks.len(), 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::egress::{HandOver, Limits, WriteMode};
+    use crate::{Mailbox, Token};
+    use std::io::Read;
+
+    /// Puts its input in brackets.
+    struct Brackets;
+
+    fn in_brackets(chunks: &[Chunk]) -> Vec<u8> {
+        chunks.iter().flat_map(|chunk| [b"[", chunk.bytes(), b"]"].concat()).collect()
+    }
+
+    impl Layer for Brackets {
+        fn decode(&mut self, _: &mut [u8], _: usize) -> Result<Decoded, String> {
+            Err("only writes".to_owned())
+        }
+
+        fn encode(&mut self, chunks: &mut Staged, _: &mut dyn FnMut(Vec<u8>)) {
+            for chunk in chunks {
+                *chunk = Chunk::Owned(in_brackets(std::slice::from_ref(chunk)));
+            }
+        }
+
+        fn shared_encoder(&self) -> Option<SharedEncoder> {
+            Some(Arc::new(in_brackets))
+        }
+
+        fn close(&mut self, _: &Farewell, _: &mut Staged) {}
+    }
+
+    #[test]
+    fn other_threads_write_small_output_and_the_owner_sends_the_rest_in_order() {
+        let poll = mio::Poll::new().unwrap();
+        let mailbox = Mailbox::new(mio::Waker::new(poll.registry(), mio::Token(0)).unwrap());
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let ours = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        ours.set_nonblocking(true).unwrap();
+        let socket = Arc::new(TcpStream::from_std(ours));
+        let limits = Limits { max_pending_bytes: usize::MAX, write_deadline_ms: 10_000 };
+        let token = Token { key: 0, generation: 1 };
+        let egress = Egress::new(socket.clone(), token, 0, Arc::new(mailbox), limits);
+        egress.set_mode(WriteMode::Owner);
+        let mut layers = Layers::default();
+        layers.push(Box::new(Brackets));
+        assert!(matches!(layers.flush(&egress, &socket, &mut drop), Flushed::Done));
+
+        let mut expected = Vec::new();
+        let mut send = |bytes: &[u8]| {
+            let mut staged: Staged = [Chunk::Owned(bytes.to_vec())].into_iter().collect();
+            expected.extend(in_brackets(&staged));
+            egress.hand_over(&mut staged, bytes.len(), true, false, 0, &mut drop)
+        };
+        assert_eq!(send(b"first"), HandOver::Written);
+        // Nobody reads, so one of these is cut off by a full socket.
+        while send(&[b'x'; 4001]) == HandOver::Written {}
+        assert!(matches!(send(b"last"), HandOver::Pending(_)));
+
+        let (mut peer, _) = listener.accept().unwrap();
+        let mut received = vec![0; expected.len()];
+        std::thread::scope(|scope| {
+            scope.spawn(|| peer.read_exact(&mut received).unwrap());
+            while !matches!(layers.flush(&egress, &socket, &mut drop), Flushed::Done) {
+                std::thread::yield_now();
+            }
+        });
+        assert!(received == expected);
+        assert_eq!(egress.pending_bytes(), 0);
+    }
 }

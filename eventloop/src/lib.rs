@@ -21,7 +21,7 @@ pub use egress::{
     SHORT_BYTES, Staged, WriteMode,
 };
 pub use intake::{Intake, Parcel, Waiter};
-pub use layer::{Decoded, Farewell, Layer};
+pub use layer::{Decoded, Farewell, Layer, SharedEncoder};
 pub use mailbox::{Mailbox, Note, Sender};
 pub use mio::net::{TcpListener, TcpStream};
 pub use pool::{BLOCK_BYTES, Block, Pool};

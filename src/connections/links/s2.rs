@@ -7,9 +7,11 @@
 use crate::core::peers::compression::Level;
 use bytes::Bytes;
 use cluster::links::compression::Mode;
-use eventloop::{Chunk, Decoded, Farewell, Layer, Staged};
+use eventloop::{Chunk, Decoded, Farewell, Layer, SharedEncoder, Staged};
 use minlz::s2::{Encoder, decode_into, decode_len};
+use std::borrow::Cow;
 use std::cell::RefCell;
+use std::sync::Arc;
 
 /// The largest uncompressed size of a sent block.
 const BLOCK_BYTES: usize = 256 * 1024;
@@ -174,30 +176,42 @@ impl Layer for Compression {
             }
             return;
         }
-        let mut content = Vec::with_capacity(plain.iter().map(Chunk::len).sum());
-        for chunk in plain {
-            content.extend_from_slice(chunk.bytes());
-            chunk.recycle(recycle);
-        }
-        let mut out = Vec::new();
-        for block in content.chunks(BLOCK_BYTES) {
-            let packed = pack(block, mode);
-            let (kind, body) = match &packed {
-                Some(packed) => (COMPRESSED, &packed[..]),
-                None => (PLAIN, block),
-            };
-            out.extend_from_slice(&header(kind, body.len(), block));
-            out.extend_from_slice(body);
-        }
-        chunks.push(Chunk::Owned(out));
+        chunks.push(Chunk::Owned(encode_blocks(&plain, mode)));
+        plain.into_iter().for_each(|chunk| chunk.recycle(recycle));
+    }
+
+    fn shared_encoder(&self) -> Option<SharedEncoder> {
+        // After the stream identifier, every block stands alone.
+        let level = self.begun.then(|| self.level.clone())?;
+        Some(Arc::new(move |plain| encode_blocks(plain, level.get())))
     }
 
     fn close(&mut self, _farewell: &Farewell, _chunks: &mut Staged) {}
 }
 
+/// Encodes output as complete blocks with their headers.
+fn encode_blocks(plain: &[Chunk], mode: Mode) -> Vec<u8> {
+    let content = match plain {
+        [only] => Cow::Borrowed(only.bytes()),
+        _ => Cow::Owned(plain.iter().map(Chunk::bytes).collect::<Vec<_>>().concat()),
+    };
+    let mut out = Vec::new();
+    for block in content.chunks(BLOCK_BYTES) {
+        let packed = pack(block, mode);
+        let (kind, body) = match &packed {
+            Some(packed) => (COMPRESSED, &packed[..]),
+            None => (PLAIN, block),
+        };
+        out.reserve(HEADER_BYTES + body.len());
+        out.extend_from_slice(&header(kind, body.len(), block));
+        out.extend_from_slice(body);
+    }
+    out
+}
+
 /// Compresses a block, if that makes it shorter.
 fn pack(block: &[u8], mode: Mode) -> Option<Vec<u8>> {
-    if block.len() < PLAIN_BYTES {
+    if block.len() < PLAIN_BYTES || mode == Mode::Uncompressed {
         return None;
     }
     let packed = ENCODER.with_borrow_mut(|encoder| match mode {
@@ -277,6 +291,19 @@ mod tests {
                 let all = [&short[..], long].concat();
                 assert!(decoded(&bytes, size) == Ok(all), "{mode:?} in pieces of {size}");
             }
+        }
+    }
+
+    #[test]
+    fn blocks_of_other_threads_fit_between_those_of_the_layer() {
+        for mode in [Mode::Uncompressed, Mode::Fast] {
+            let mut layer = Compression::new(Level::new(mode), Vec::new());
+            assert!(layer.shared_encoder().is_none(), "the identifier comes first");
+            let mut bytes = encoded(&mut layer, b"one");
+            let encoder = layer.shared_encoder().expect("an encoder");
+            bytes.extend(encoder(&[Chunk::Owned(vec![b'2'; 99]), Chunk::copied(b"2")]));
+            bytes.extend(encoded(&mut layer, b"three"));
+            assert_eq!(decoded(&bytes, 7), Ok([&b"one"[..], &[b'2'; 100], b"three"].concat()));
         }
     }
 
