@@ -270,6 +270,28 @@ fn requests(way: &str, count: usize) -> Fallible<String> {
     ))
 }
 
+/// The longest time that clients of a server wait for a SUB and an UNSUB while `work` runs.
+fn longest_wait(server: &Server, work: impl FnOnce() -> Fallible<()> + Send) -> Fallible<Duration> {
+    // Enough of them to have one on each reactor.
+    let count = 2 * thread::available_parallelism()?.get();
+    let mut clients: Vec<Client> =
+        (0..count).map(|_| Client::open(server)).collect::<Fallible<_>>()?;
+    thread::scope(|scope| {
+        let (work, mut longest) = (scope.spawn(work), Duration::ZERO);
+        while !work.is_finished() {
+            for client in &mut clients {
+                let sent = Instant::now();
+                client.0.write_all(b"SUB bystander 1\r\nUNSUB 1\r\n")?;
+                client.sync()?;
+                longest = longest.max(sent.elapsed());
+            }
+            thread::sleep(Duration::from_millis(5));
+        }
+        work.join().map_err(|_| "the work failed")??;
+        Ok(longest)
+    })
+}
+
 /// How long a new server takes to hear of all subscriptions.
 fn interest(count: usize) -> Fallible<String> {
     let at = free()?;
@@ -280,7 +302,6 @@ fn interest(count: usize) -> Fallible<String> {
         lines.push_str(&format!("SUB interest.{n} {n}\r\n"));
     }
     client.0.write_all(lines.as_bytes())?;
-    client.0.write_all(format!("SUB last {count}\r\n").as_bytes())?;
     client.sync()?;
     let before = first.cpu();
     let config = format!(
@@ -288,11 +309,28 @@ fn interest(count: usize) -> Fallible<String> {
         free()?
     );
     let begun = Instant::now();
-    let second = Server::start(&config)?;
-    reach(&second, &format!("interest.{}", count - 1))?;
-    reach(&second, "last")?;
+    let mut second = None;
+    let arrival = || -> Fallible<()> {
+        let second = second.insert(Server::start(&config)?);
+        // Subscriptions arrive in no particular order: the last of these comes within the last percent.
+        for n in (0..count).step_by(count / 200) {
+            reach(second, &format!("interest.{n}"))?;
+        }
+        Ok(())
+    };
+    let wait = longest_wait(&first, arrival)?;
     let took = begun.elapsed().as_secs_f64();
-    Ok(format!("{took:.2} s, {:.2} s CPU", first.cpu() - before + second.cpu()))
+    let second = second.ok_or("no second server")?;
+    let used = first.cpu() - before + second.cpu();
+    let wait_at_loss = longest_wait(&second, || {
+        drop(first);
+        thread::sleep(begun.elapsed());
+        Ok(())
+    })?;
+    Ok(format!(
+        "{took:.2} s, {used:.2} s CPU; clients waited at most {wait:.0?} on the sender, \
+         and {wait_at_loss:.0?} on the receiver when the sender was killed"
+    ))
 }
 
 /// The memory of leafnodes that do nothing, and their CPU time.

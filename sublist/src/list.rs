@@ -46,6 +46,27 @@ impl SubjectHash {
     }
 }
 
+/// The position of an incremental scan; see [`Sublist::scan_step`].
+#[derive(Debug, Default)]
+pub struct ScanCursor {
+    /// The literal table's count of rehashes at the last step.
+    moves: Option<u64>,
+    /// The literal table is done, and `at` is a node of the trie.
+    in_trie: bool,
+    at: usize,
+}
+
+/// The outcome of [`Sublist::scan_step`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScanStep {
+    /// More subscriptions remain.
+    Advanced,
+    /// The table was rehashed, so the following steps visit all subscriptions again.
+    Restarted,
+    /// All subscriptions were visited.
+    Finished,
+}
+
 struct Index<S> {
     literals: Literals<S>,
     trie: Trie<S>,
@@ -362,34 +383,37 @@ impl<S: Subscriber> Sublist<S> {
     }
 
     fn scan_in_steps<T>(&self, mut gathered: T, see: &mut impl FnMut(&mut T, &S)) -> Option<T> {
-        let moves = self.index.read().literals.moves();
-        let mut at = 0;
+        let mut cursor = ScanCursor::default();
         loop {
-            let index = self.index.read();
-            if index.literals.moves() != moves {
-                return None;
+            match self.scan_step(&mut cursor, |subscriber| see(&mut gathered, subscriber)) {
+                ScanStep::Advanced => {}
+                ScanStep::Restarted => return None,
+                ScanStep::Finished => return Some(gathered),
+            }
+        }
+    }
+
+    /// Calls `see` for the subscriptions of about a thousand subjects and advances the cursor, for a caller that
+    /// spreads a scan over many turns. Every subscription that exists throughout the scan is visited at least once.
+    /// `see` must not call the sublist.
+    pub fn scan_step(&self, cursor: &mut ScanCursor, mut see: impl FnMut(&S)) -> ScanStep {
+        let index = self.index.read();
+        let ScanCursor { moves, in_trie, at } = cursor;
+        if !*in_trie {
+            let now = index.literals.moves();
+            if moves.replace(now).is_some_and(|before| before != now) {
+                *at = 0;
+                return ScanStep::Restarted;
             }
             let places = index.literals.places();
-            let end = places.min(at + SCAN_STEP);
-            for interest in index.literals.at(at..end) {
-                interest.for_each(&mut |subscriber| see(&mut gathered, subscriber));
-            }
-            at = end;
-            if at == places {
-                break;
-            }
+            let end = places.min(*at + SCAN_STEP);
+            index.literals.at(*at..end).for_each(|interest| interest.for_each(&mut see));
+            (*in_trie, *at) = if end == places { (true, 0) } else { (false, end) };
+            return ScanStep::Advanced;
         }
-        let mut at = 0;
-        loop {
-            let index = self.index.read();
-            for interest in index.trie.at(at..at + SCAN_STEP) {
-                interest.for_each(&mut |subscriber| see(&mut gathered, subscriber));
-            }
-            at += SCAN_STEP;
-            if at >= index.trie.places() {
-                return Some(gathered);
-            }
-        }
+        index.trie.at(*at..*at + SCAN_STEP).for_each(|interest| interest.for_each(&mut see));
+        *at += SCAN_STEP;
+        if *at >= index.trie.places() { ScanStep::Finished } else { ScanStep::Advanced }
     }
 
     /// Notifies the listener of whether there is a plain subscription to exactly this subject, now and at every

@@ -145,6 +145,12 @@ impl<S: Subscriber> Tally<S> {
         self.hasher.hash_one((s.subject(), s.queue(), s.origin()))
     }
 
+    /// Makes room for that many more entries, so that adding them never rehashes a large table.
+    pub fn reserve(&mut self, entries: usize) {
+        self.index.reserve(entries, |&(_, hash)| hash);
+        self.entries.reserve(entries);
+    }
+
     /// Changes a subscription's contribution from `from` to `to`; zero means absent. Returns whether readers have a
     /// new change to read.
     pub fn change(&mut self, subscription: &S, part: Part, from: u32, to: u32) -> bool {

@@ -9,7 +9,9 @@ use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use ahash::RandomState;
+use cluster::links::leafnodes::LOOP_MARK;
 use hashbrown::HashTable;
+use parking_lot::Mutex;
 use parser::link::Interest;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,6 +19,9 @@ use std::time::{Duration, Instant};
 
 /// Minimum interval between attempts to fetch an account.
 const FETCH_AGAIN: Duration = Duration::from_secs(1);
+
+/// The most subscriptions of a closed link that its reactor removes itself: a few milliseconds of work.
+const MAX_FORGOTTEN_IN_A_TURN: usize = 8192;
 
 /// An account that the peer has named.
 struct Known {
@@ -307,9 +312,23 @@ impl RemoteInterest {
         self.end(at, &gone);
     }
 
-    /// Removes everything; the connection has ended.
+    /// Removes everything; the connection has ended. Many subscriptions are removed by a thread of their own, so
+    /// that the other connections of the reactor do not wait. Messages are not sent to a closed link meanwhile.
     pub fn forget_all(&mut self) {
-        self.forget(|_| true);
+        if self.table.len() <= MAX_FORGOTTEN_IN_A_TURN {
+            return self.forget(|_| true);
+        }
+        let interest = Arc::new(Mutex::new(std::mem::take(self)));
+        let forget = move || {
+            let mut interest = interest.lock();
+            // A leafnode that reconnects would mistake its old loop detection subject for a loop.
+            interest.forget(|subject| subject.starts_with(LOOP_MARK));
+            interest.forget(|_| true);
+        };
+        let thread = std::thread::Builder::new().name("forget-interest".to_owned());
+        if thread.spawn(forget.clone()).is_err() {
+            forget();
+        }
     }
 
     /// Removes the subscriptions whose subject is `unwanted`.
@@ -333,7 +352,8 @@ impl RemoteInterest {
         {
             account.unsubscribe_many(gone);
             if gone.first().is_some_and(is_leafnode) {
-                account.remove_shadows(gone);
+                // In parts, because subscribers of the account wait for the same lock.
+                gone.chunks(1024).for_each(|some| account.remove_shadows(some));
             }
         }
     }

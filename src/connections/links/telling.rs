@@ -39,6 +39,14 @@ pub fn subscribed(subscription: &Subscription) -> Subscribed<'_> {
     Subscribed { subject, queue, origin: subscription.origin() }
 }
 
+/// Whether a change announces a queue group that has several local members already.
+///
+/// A Go server that has the subject in its cache counts a new group as one member until the next update of the
+/// weight. Go peers send such an update for each member; this server merges a burst, so it sends the line twice.
+fn is_new_group(change: &Change<'_, Arc<Subscription>>) -> bool {
+    !change.known && change.counts.own > 1 && change.like.queue().is_some()
+}
+
 /// The accounts with unread interest changes for one connection.
 struct News {
     accounts: Mutex<Vec<u32>>,
@@ -76,6 +84,8 @@ pub struct Telling {
     unread: Vec<u32>,
     /// Accounts whose whole interest is being resent.
     repeated: HashSet<u32>,
+    /// Accounts whose interest has not been sent completely once.
+    initial: HashSet<u32>,
     /// Batches sent since messages last passed the fence.
     held_rounds: u32,
 }
@@ -89,6 +99,7 @@ impl Telling {
             followed: HashMap::new(),
             unread: Vec::new(),
             repeated: HashSet::new(),
+            initial: HashSet::new(),
             held_rounds: 0,
         }
     }
@@ -105,6 +116,7 @@ impl Telling {
         let (news, id) = (self.news.clone(), account.id);
         let follower = account.follow(Arc::new(move || news.add(id)));
         self.followed.insert(id, (account.clone(), follower));
+        self.initial.insert(id);
         true
     }
 
@@ -178,13 +190,22 @@ impl Telling {
             }
             if let Some((account, follower)) = self.followed.get(&id) {
                 let again = self.repeated.contains(&id);
-                let say = |change: Change<'_, _>| say(&mut out, account, change, again);
+                let is_update = !self.initial.contains(&id);
+                let say = |change: Change<'_, _>| {
+                    let (start, twice) = (out.len(), is_update && is_new_group(&change));
+                    let is_known = say(&mut out, account, change, again);
+                    if twice {
+                        out.extend_from_within(start..);
+                    }
+                    is_known
+                };
                 more = account.read_interest(follower, AT_A_TIME, say);
                 if more {
                     // Other connections have their turn first.
                     break;
                 }
                 self.repeated.remove(&id);
+                self.initial.remove(&id);
             }
             self.unread.pop();
         }

@@ -2,17 +2,23 @@
 //!
 //! Links to other servers follow an account's interest. Once the first one does ([`Account::follow`]),
 //! subscriptions are counted in a [`Tally`], which each link reads at its own pace. An account without followers
-//! pays only for one flag check.
+//! pays only for one flag check. The subscriptions from before the first follower are counted in steps, as the
+//! followers read, so that no turn of a reactor depends on the size of the account.
 
 use super::Account;
 use crate::core::delivery::Kind;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::tally::{Change, Part, Reader, Tally};
-use ::sublist::{Sublist, SublistError, Subscription as _};
+use ::sublist::{ScanCursor, ScanStep, Sublist, SublistError, Subscription as _};
 use parking_lot::Mutex;
 use slab::Slab;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The most subscriptions that are counted while the interest lock is held once: about a millisecond of work.
+const COUNT_STEP: usize = 4096;
+/// The most scan steps of the sublist in one turn; enough to find [`COUNT_STEP`] subscriptions in a full table.
+const SCAN_STEPS: usize = 8;
 
 /// Wakes a link. It must not block or use the account.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
@@ -34,9 +40,36 @@ struct State {
     followers: Slab<(Reader, Wake)>,
     /// The followers that have read everything and must be woken by the next change.
     idle: Vec<usize>,
+    /// The scan for subscriptions from before the first follower, until it has finished.
+    scan: Option<ScanCursor>,
+    /// Subscriptions that the scan has found and that are not counted yet.
+    uncounted: Vec<Arc<Subscription>>,
 }
 
 impl State {
+    /// Counts some of the subscriptions from before the first follower. Returns whether more remain.
+    ///
+    /// Counting a subscription twice, or after its end, changes nothing, so the scan may repeat itself.
+    fn count_existing(&mut self, sublist: &Sublist<Arc<Subscription>>) -> bool {
+        for _ in 0..SCAN_STEPS {
+            let is_short = self.uncounted.len() < COUNT_STEP;
+            let Some(cursor) = self.scan.as_mut().filter(|_| is_short) else { break };
+            let step = sublist.scan_step(cursor, |found| self.uncounted.push(found.clone()));
+            if step == ScanStep::Finished {
+                self.scan = None;
+            }
+        }
+        for _ in 0..COUNT_STEP {
+            let Some(subscription) = self.uncounted.pop() else { break };
+            self.count(&subscription, false);
+        }
+        let more = self.scan.is_some() || !self.uncounted.is_empty();
+        if !more {
+            self.uncounted = Vec::new();
+        }
+        more
+    }
+
     /// Counts a subscription with its current weight, or as zero once it has ended. Returns whether followers have
     /// a change to read.
     fn count(&mut self, subscription: &Arc<Subscription>, ended: bool) -> bool {
@@ -168,7 +201,7 @@ impl Account {
     /// Removes many subscriptions, of which some may have been removed already.
     pub fn unsubscribe_many(&self, subscriptions: &[Arc<Subscription>]) {
         let _ = self.sublist.remove_batch(subscriptions);
-        self.interest.changed(subscriptions, true);
+        subscriptions.chunks(COUNT_STEP).for_each(|some| self.interest.changed(some, true));
         for subscription in subscriptions {
             self.interest_ended(subscription.subject());
         }
@@ -179,14 +212,9 @@ impl Account {
     pub fn follow(&self, wake: Wake) -> Follower {
         let mut state = self.interest.state.lock();
         if !self.interest.is_followed.swap(true, Ordering::AcqRel) {
-            // From now on, subscribers wait for this lock and count whatever this scan misses. The same holds for
-            // removing a subscription that the scan sees.
-            let mut all = self.sublist.scan(Vec::new, |all, s| all.push(s.clone()));
-            // Address order makes counting and sending them more cache friendly.
-            all.sort_unstable_by_key(Arc::as_ptr);
-            for subscription in &all {
-                state.count(subscription, false);
-            }
+            // From now on, subscribers count their own changes, so the scan may miss those.
+            state.scan = Some(ScanCursor::default());
+            state.tally.reserve(usize::try_from(self.sublist.count()).unwrap_or(0));
         }
         let reader = state.tally.add_reader();
         let at = state.followers.insert((reader, wake.clone()));
@@ -213,9 +241,11 @@ impl Account {
         tell: impl FnMut(Change<'_, Arc<Subscription>>) -> bool,
     ) -> bool {
         let mut state = self.interest.state.lock();
-        let State { tally, followers, idle } = &mut *state;
+        // No follower becomes idle before everything is counted, so none has to be woken for it.
+        let is_counting = state.count_existing(&self.sublist);
+        let State { tally, followers, idle, .. } = &mut *state;
         let Some((reader, _)) = followers.get(follower.0) else { return false };
-        let more = tally.read(reader, max, tell);
+        let more = tally.read(reader, max, tell) || is_counting;
         if !more && !idle.contains(&follower.0) {
             idle.push(follower.0);
         }
@@ -225,7 +255,7 @@ impl Account {
     /// Makes the follower read all interest again, after the rules for what its peer is sent have changed.
     pub fn read_interest_again(&self, follower: &Follower) {
         let mut state = self.interest.state.lock();
-        let State { tally, followers, idle } = &mut *state;
+        let State { tally, followers, idle, .. } = &mut *state;
         if let Some((reader, _)) = followers.get(follower.0) {
             tally.read_again(reader);
             idle.retain(|idle| *idle != follower.0);
@@ -280,6 +310,46 @@ mod tests {
         account.unfollow(follower);
         account.unsubscribe(&b);
         assert_eq!(woken.load(Ordering::Relaxed), 2);
+    }
+
+    /// The first follower used to count all subscriptions in one turn: seconds for a million of them.
+    #[test]
+    fn existing_subscriptions_are_counted_in_steps_while_the_sublist_changes() {
+        let account = account();
+        let counted = || account.interest.state.lock().tally.len();
+        let add = |subjects: std::ops::Range<usize>| {
+            let wildcard = |n: usize| if n.is_multiple_of(7) { ".*" } else { "" };
+            let subjects = subjects.map(|n| format!("s.{n}{}", wildcard(n)));
+            let added: Vec<_> = subjects.map(|subject| subscription(&account, &subject)).collect();
+            assert!(account.subscribe_many(&added).is_empty());
+            added
+        };
+        let mut all = add(0..3 * COUNT_STEP);
+        let follower = account.follow(Arc::new(|| {}));
+        assert_eq!(counted(), 0);
+        let mut known = std::collections::BTreeSet::new();
+        let mut read_once = || {
+            let before = counted();
+            let more = account.read_interest(&follower, usize::MAX, |change| {
+                let subject = change.like.subject().to_vec();
+                assert!(change.counts.own <= 1, "counted twice");
+                if change.counts.own == 1 {
+                    known.insert(subject)
+                } else {
+                    known.remove(&subject)
+                };
+                change.counts.own == 1
+            });
+            assert!(counted() <= before + COUNT_STEP);
+            more
+        };
+        assert!(read_once());
+        // Counted and uncounted subscriptions end, and the table grows, which restarts the scan.
+        account.unsubscribe_many(&all.split_off(2 * COUNT_STEP));
+        all.extend(add(3 * COUNT_STEP..7 * COUNT_STEP));
+        while read_once() {}
+        known.retain(|subject| !subject.starts_with(b"_R_."));
+        assert!(known == all.iter().map(|s| s.subject().to_vec()).collect());
     }
 
     #[test]
