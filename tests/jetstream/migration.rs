@@ -108,6 +108,18 @@ fn settings_are_named_with_their_places() {
 }
 
 #[test]
+fn ocsp_stapling_on_routes_is_a_problem_beside_go_servers() {
+    let authority = Authority::new();
+    let tls = format!("tls {{ {}, {} }}", authority.server_config(), authority.ca_config());
+    for (mode, is_problem) in [("always", true), ("must", false)] {
+        let config = format!("ocsp {{ mode: {mode} }}\ncluster {{ name: C, port: -1, {tls} }}");
+        let (code, lines) = checked(&config);
+        assert_eq!(line(&lines, "problem", "no OCSP staple").is_some(), is_problem, "{lines:#?}");
+        assert_eq!(code, Some(i32::from(is_problem)));
+    }
+}
+
+#[test]
 fn what_a_start_refuses_fails_this_check_too() {
     let (code, lines) = checked("max_payload: 9000\nmax_pending: 8000");
     assert_eq!(code, Some(1));

@@ -144,10 +144,14 @@ impl ServerTls {
                     Some(ca) => certificates::authorities(ca)?,
                     None => certificates::system_authorities()?,
                 };
-                let verifier =
-                    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
-                        .build()
-                        .map_err(|e| format!("tls: {e}"))?;
+                let mut verifier =
+                    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
+                if options.ca.is_none() {
+                    // Like the reference, do not list the system's authorities to clients. A Go client would
+                    // withhold a certificate from another issuer, and the log would not say what is wrong with it.
+                    verifier = verifier.clear_root_hint_subjects();
+                }
+                let verifier = verifier.build().map_err(|e| format!("tls: {e}"))?;
                 let trusted = certificates::trusted(options.ca.as_deref());
                 let status = verified.map(|options_of_peer| StatusCheck {
                     ocsp: ocsp.clone(),

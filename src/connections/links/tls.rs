@@ -72,6 +72,12 @@ fn covers(name: &str, host: &str) -> bool {
     (first.0 == Some("*") || first.0 == first.1) && names.eq(hosts)
 }
 
+/// The warning for routes and gateways with OCSP stapling. rustls has no way to put a staple into the Certificate
+/// message of a TLS client: up to 0.24.0-dev.2, `client::tls13` builds it with `None` for the OCSP response.
+pub const NO_STAPLE_WHEN_DIALING: &str = "this server sends no OCSP staple on connections that it dials, so Go \
+    servers that staple refuse them with \"peer missing OCSP Staple\"; set `ocsp { mode: never }` on all servers \
+    while any of them is a Go server";
+
 const NOT_CONFIGURED: &str = "TLS is not configured for this side";
 
 impl LinkTls {
@@ -94,6 +100,7 @@ impl LinkTls {
         let mut accepting = LinkTls::accepting(server, tls, all)?;
         let staples = accepting.staples();
         if staples {
+            server.log.warnf(format_args!("{kind} TLS: {NO_STAPLE_WHEN_DIALING}"));
             let ocsp_peer = Some(OcspPeerOptions { verify: true, ..OcspPeerOptions::default() });
             accepting = LinkTls::accepting(server, &TlsOptions { ocsp_peer, ..tls.clone() }, all)?;
         }

@@ -8,8 +8,11 @@ use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::report::Places;
 use crate::base::logging::Logger;
 use crate::base::ocsp::Ocsp;
+use crate::base::ocsp::certificate::Certificate;
+use crate::base::ocsp::staple::Policy;
 use crate::base::process::limits;
 use crate::base::tls::{ServerTls, certificates, server::expiry};
+use crate::connections::links::tls::NO_STAPLE_WHEN_DIALING;
 use crate::services::jetstream::survey::{Asset, Config, Survey};
 use jetstream::api_level;
 use jetstream::consumers::config::extensions::{DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT};
@@ -164,6 +167,13 @@ fn tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut Notes)
     }
     for pair in &tls.certificates {
         let chain = certificates::chain(&pair.chain);
+        let leaf = chain.first().and_then(|leaf| Certificate::parse(leaf));
+        let policy = Policy::of(options.ocsp.as_ref(), leaf.is_some_and(|leaf| leaf.must_staple));
+        if matches!(policy, Policy::Staple | Policy::StapleOrStop)
+            && matches!(keys, "cluster.tls" | "gateway.tls")
+        {
+            notes.add(Kind::Problem, keys, NO_STAPLE_WHEN_DIALING);
+        }
         let Some(end) = chain.iter().filter_map(|link| expiry(link)).min() else { continue };
         let when = match end.duration_since(SystemTime::now()) {
             Err(_) => "has expired".to_owned(),
