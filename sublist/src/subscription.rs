@@ -194,6 +194,16 @@ impl<S: Subscriber> Matches<S> {
         self.extra_slots = 0;
     }
 
+    /// Removes the subscriptions that `keep` rejects, and the queue groups that have no member left.
+    pub fn retain(&mut self, keep: impl Fn(&S) -> bool) {
+        self.plain.retain(|subscriber| keep(subscriber));
+        self.queues.retain_mut(|group| {
+            group.members.retain(&keep);
+            !group.members.is_empty()
+        });
+        self.by_name = None;
+    }
+
     /// Adds one subscription, to the plain ones or to its queue group.
     pub(crate) fn push(&mut self, subscriber: &S) {
         match subscriber.queue() {

@@ -377,8 +377,7 @@ impl Leafnodes {
             server.hub_event(HubEvent::Down(account, delay));
         }
         let (name, options) = (&due.endpoint.address, server.options());
-        let configured = [remote.options.dial_timeout, options.leafnode.dial_timeout];
-        let timeout = configured.into_iter().find(|time| !time.is_zero()).unwrap_or(DIAL_TIMEOUT);
+        let timeout = dial_timeout(&options, &remote.options);
         server
             .log
             .debugf(format_args!("Trying to connect as leafnode to remote server on \"{name}\""));
@@ -414,6 +413,27 @@ impl Leafnodes {
                 }
                 self.with(|remotes, now| remotes.failed(due.place, now));
             }
+        }
+    }
+}
+
+/// The connect timeout of a remote: its own, else that of the `leafnodes` block, else the default.
+fn dial_timeout(options: &Options, remote: &RemoteLeafOptions) -> Duration {
+    let configured = [remote.dial_timeout, options.leafnode.dial_timeout];
+    configured.into_iter().find(|time| !time.is_zero()).unwrap_or(DIAL_TIMEOUT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_dial_timeout_of_a_remote_overrides_that_of_the_block() {
+        for (block, own, seconds) in [(0, 0, 1), (3, 0, 3), (0, 4, 4), (3, 4, 4)] {
+            let (mut options, mut remote) = (Options::default(), RemoteLeafOptions::default());
+            options.leafnode.dial_timeout = Duration::from_secs(block);
+            remote.dial_timeout = Duration::from_secs(own);
+            assert_eq!(dial_timeout(&options, &remote), Duration::from_secs(seconds));
         }
     }
 }

@@ -8,6 +8,7 @@ use crate::core::message_trace::HOP;
 use crate::core::peers::Link;
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
+use ::sublist::subject::match_literal;
 use cluster::links::forwarding::{Side, Target};
 use eventloop::Stager;
 use parser::headers;
@@ -69,6 +70,8 @@ pub(super) fn member<'m>(
     exports: bool,
 ) -> Target<'m> {
     let denied = subscription.link().is_some_and(|link| match shadow_of(subscription) {
+        // The subscriptions of a closed link may take a moment to go.
+        _ if link.egress.is_closed() => true,
         None => !link.filter.sends(&[], message.routed_by(), subscription.queue()),
         Some(shadow) => {
             let subject = shadow.import.delivered_subject(message.routed_by());
@@ -78,7 +81,40 @@ pub(super) fn member<'m>(
     Target { denied, ..target(subscription) }
 }
 
+/// Whether a subscriber would take a JetStream delivery that shows `subject` for a message published on it.
+fn mistakes_for_publish(subscription: &Subscription, subject: &[u8]) -> bool {
+    match &subscription.to {
+        Destination::Internal(endpoint) if endpoint.stores() => true,
+        Destination::Shadow(shadow) => {
+            match_literal(subject, subscription.subject())
+                || mistakes_for_publish(&shadow.parent, subject)
+        }
+        _ => match_literal(subject, subscription.subject()),
+    }
+}
+
 impl Fanout {
+    /// Delivers a JetStream delivery whose sender may publish on the deliver subject, but not on the subject shown.
+    ///
+    /// That is normal for a stream on a restricted leafnode, so the consumer's subscriber gets the message. But the
+    /// leafnode can make the shown subject up, so streams, and subscriptions that match the shown subject, do not get
+    /// it. The reference delivers to all of them.
+    pub fn deliver_with_forbidden_subject(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) {
+        let mut matches = std::mem::take(&mut self.scratch);
+        account.sublist().match_into(message.routed_by(), &mut matches);
+        matches.retain(|subscription| !mistakes_for_publish(subscription, message.subject));
+        self.deliver_to(stager, account, &matches, origin, message, share);
+        matches.clear();
+        self.scratch = matches;
+    }
+
     /// Sends the message on these connections. Returns whether any of them took it.
     #[inline]
     pub(super) fn forward(

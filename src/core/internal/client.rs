@@ -171,6 +171,11 @@ impl Endpoint {
         self.manner.is_everywhere
     }
 
+    /// Whether a stream stores the subscription's messages.
+    pub(crate) fn stores(&self) -> bool {
+        self.manner.stores
+    }
+
     /// Stages a message for the inbox. Returns whether it was accepted.
     #[inline]
     pub(crate) fn serve(
@@ -183,6 +188,11 @@ impl Endpoint {
     ) -> bool {
         let client = &self.client;
         let own = !origin.echo && origin.id == client.id;
+        // The system account and the JetStream API read the request, and the account it is about, from the subject.
+        // The subject that a JetStream delivery shows has passed neither permissions nor imports.
+        if message.route.is_some() && client.kind == Kind::System {
+            return false;
+        }
         if self.manner.refuses.is_some_and(|refuses| refuses(message.subject)) {
             return false;
         }

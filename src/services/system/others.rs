@@ -85,6 +85,18 @@ impl Others {
         }
     }
 
+    /// Makes the periodic check if it is due: expires latency measurements, and returns the ids of the servers that
+    /// have gone silent, as a killed server does.
+    fn check(&mut self, now: Instant) -> Vec<String> {
+        if now < self.next_check {
+            return Vec::new();
+        }
+        self.next_check = now + CHECK_INTERVAL;
+        self.halves.expire(now);
+        let silent = self.servers.iter().filter(|(_, last)| now - **last > SILENCE);
+        silent.map(|(id, _)| id.clone()).collect()
+    }
+
     /// The next deadline.
     pub fn deadline(&self) -> Instant {
         let counts = self.counts.iter().map(|count| count.deadline);
@@ -225,16 +237,28 @@ impl Speaker<'_> {
         for count in late.collect::<Vec<_>>() {
             self.send(&count.reply, count.found.to_string().as_bytes());
         }
-        if now < self.others.next_check {
-            return;
-        }
-        self.others.next_check = now + CHECK_INTERVAL;
-        self.others.halves.expire(now);
-        let silent = self.others.servers.iter().filter(|(_, last)| now - **last > SILENCE);
-        for id in silent.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+        for id in self.others.check(now) {
             let subject = server_subject(&id, "STATSZ");
             self.server().log.debugf(format_args!("Nothing heard on {subject}: server is gone"));
             self.forget_server(&id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_killed_server_is_found_by_the_first_check_after_its_silence() {
+        let start = Instant::now();
+        let mut others = Others::new(start);
+        others.servers.insert("killed".to_owned(), start);
+        for (seconds, silent) in [(90, &[][..]), (180, &["killed"])] {
+            let now = start + Duration::from_secs(seconds);
+            assert_eq!(others.deadline(), now);
+            others.servers.insert("alive".to_owned(), now - Duration::from_secs(30));
+            assert_eq!(others.check(now), silent);
         }
     }
 }

@@ -74,16 +74,37 @@ pub fn loop_text(account: &str) -> String {
     )
 }
 
-/// The reconnect delay after an `-ERR` whose cause will not go away soon.
-#[must_use]
-pub fn delay_after(error: &str) -> Option<Duration> {
-    const DELAYS: [(&str, u64); 3] = [
-        ("Loop detected", 30),
-        ("remote leafnode has same cluster name", 30),
-        ("connection rejected since minimum version required is", 5),
-    ];
-    let (_, seconds) = DELAYS.iter().find(|(text, _)| error.contains(text))?;
-    Some(Duration::from_secs(*seconds))
+/// A longer pause before the next attempt to connect, after an error that will not go away soon (spec 05 §8.2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Delay {
+    /// The length of the pause.
+    pub time: Duration,
+    /// Completes "Leafnode connection dropped" in the log.
+    pub cause: &'static str,
+}
+
+impl Delay {
+    /// After a loop detection subject came back.
+    pub const LOOP: Delay = Delay::new(30, "due to a loop");
+    /// After a hub that dials has found its peer violating permissions.
+    pub const PERMISSIONS: Delay = Delay::new(30, "due to a permissions violation");
+    const SAME_CLUSTER: Delay = Delay::new(30, "with same cluster name error");
+    const VERSION: Delay = Delay::new(5, "due to minimum version requirement");
+
+    const fn new(seconds: u64, cause: &'static str) -> Delay {
+        Delay { time: Duration::from_secs(seconds), cause }
+    }
+
+    /// The pause that a peer's `-ERR` calls for, if any.
+    #[must_use]
+    pub fn after(error: &str) -> Option<Delay> {
+        let delays = [
+            ("Loop detected", Delay::LOOP),
+            ("remote leafnode has same cluster name", Delay::SAME_CLUSTER),
+            ("connection rejected since minimum version required is", Delay::VERSION),
+        ];
+        delays.into_iter().find(|(text, _)| error.contains(text)).map(|(_, delay)| delay)
+    }
 }
 
 /// Whether `version` is at least `minimum`. False if either cannot be parsed.
@@ -134,7 +155,7 @@ mod tests {
 
     #[test]
     fn some_refusals_are_worth_waiting_after() {
-        assert_eq!(delay_after(&loop_text("A")), Some(Duration::from_secs(30)));
-        assert_eq!(delay_after("Authorization Violation"), None);
+        assert_eq!(Delay::after(&loop_text("A")), Some(Delay::LOOP));
+        assert_eq!(Delay::after("Authorization Violation"), None);
     }
 }

@@ -128,7 +128,7 @@ impl Leaf {
             version: VERSION.to_owned(),
             server_id: own.server_id.clone(),
             name: own.server_name.clone(),
-            domain: own.domain.clone(),
+            domain: server.options().jetstream.domain.clone(),
             cluster: own_cluster(server),
             is_hub: options.hub,
             headers: own.headers && info.headers,

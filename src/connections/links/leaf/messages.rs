@@ -16,7 +16,7 @@ impl Leaf {
         if *what.subject == *in_use.mark {
             // Our own loop detection subject came back: messages would circulate forever.
             let text = loop_text(&in_use.account.name);
-            self.delay = delay_after(&text);
+            self.delay = Some(Delay::LOOP);
             return self.common.refuse(io, &text, ClosedState::ProtocolViolation);
         }
         let allowed = subject_has_wildcard(what.subject)
@@ -31,6 +31,7 @@ impl Leaf {
                     ),
                 );
                 let text = format!("Permissions Violation for Subscription to \"{subject}\"");
+                self.delay = Some(Delay::PERMISSIONS);
                 self.common.refuse(io, &text, ClosedState::ProtocolViolation);
             }
             return;
@@ -74,6 +75,7 @@ impl Leaf {
                         ),
                     );
                     let text = format!("Permissions Violation for Publish to \"{subject}\"");
+                    self.delay = Some(Delay::PERMISSIONS);
                     self.common.refuse(io, &text, ClosedState::ProtocolViolation);
                 }
                 return;
@@ -148,7 +150,11 @@ impl Leaf {
                 }
             }
         }
-        if may_be_traced(&message) {
+        if route.is_some() && !in_use.rules.taken.allow_message(subject) {
+            let account = &in_use.account;
+            fanout
+                .deliver_with_forbidden_subject(io.stager, account, &origin, &message, &mut share);
+        } else if may_be_traced(&message) {
             // The peer's publish permissions apply to the trace destination.
             let may_publish = |to: &[u8]| in_use.rules.taken.allow_message(to);
             self.common.deliver_traced(

@@ -53,7 +53,7 @@ use ::sublist::Subscription as _;
 use ::sublist::subject::subject_has_wildcard;
 use cluster::links::compression::Mode;
 use cluster::links::leafnodes::UNNAMED_ORIGIN;
-use cluster::links::leafnodes::handshake::{delay_after, judge_connect, judge_info, loop_text};
+use cluster::links::leafnodes::handshake::{Delay, judge_connect, judge_info, loop_text};
 use cluster::links::leafnodes::interest::LeafTeller;
 use cluster::links::leafnodes::rules;
 use data_encoding::BASE64URL_NOPAD;
@@ -152,7 +152,7 @@ pub struct Leaf {
     traffic: AccountTraffic,
     in_use: Option<Box<InUse>>,
     /// The reconnect delay, if an error calls for a special one.
-    delay: Option<Duration>,
+    delay: Option<Delay>,
     /// Set if the connection runs over WebSocket.
     websocket: Option<OverWebsocket>,
     /// This side's compression options as last seen, and the negotiated mode.
@@ -389,7 +389,7 @@ impl Leaf {
             ip: acceptor.url(),
             client_id: self.common.id,
             cluster: if named { own.cluster.clone() } else { String::new() },
-            domain: own.domain.clone(),
+            domain: options.jetstream.domain.clone(),
             api_lvl: i64::from(API_LEVEL),
             info_on_connect: true,
             leafnode_urls: self.leafnodes.urls(server),
@@ -717,7 +717,7 @@ impl Leaf {
             Op::Err(text) => {
                 let text = String::from_utf8_lossy(text);
                 self.common.log(Level::Error, format_args!("Leafnode Error {text}"));
-                if let Some(delay) = delay_after(&text) {
+                if let Some(delay) = Delay::after(&text) {
                     self.delay = Some(delay);
                     self.common.close(io, ClosedState::ProtocolViolation);
                 }
@@ -770,7 +770,14 @@ impl Leaf {
             }
         }
         if let Some(dialed) = &self.dialed {
-            let (place, delay) = (dialed.remote.place, self.delay);
+            let (place, delay) = (dialed.remote.place, self.delay.map(|delay| delay.time));
+            if let Some(Delay { time, cause }) = self.delay {
+                let seconds = time.as_secs();
+                let text = format_args!(
+                    "Leafnode connection dropped {cause}. Delaying attempt to reconnect for {seconds}s"
+                );
+                self.common.log(Level::Error, text);
+            }
             self.leafnodes.displace(place, io.egress().token());
             self.leafnodes.with(|remotes, now| match self.stage {
                 Stage::InUse => remotes.ended(place, delay, now),
