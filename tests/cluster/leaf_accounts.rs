@@ -17,6 +17,9 @@ fn imported_streams_cross_a_leafnode_in_both_directions() {
         restart H
         pub H/a foo.bar.baz => c
         reload L %leaf
+        pub H/a foo.bar.baz => c
+        # After a reload, a Go hub sends imported messages to its leafnodes twice.
+        ours H
         reload H %hub
         pub H/a foo.bar.baz => c
         # An import that comes or goes applies to what the leafnode has subscribed to before.
@@ -193,6 +196,8 @@ fn a_hub_checks_what_a_leafnode_publishes_on_the_wire() {
         l~ -ERR 'Permissions Violation for Publish to "pub.no"'
         l.
         log H Publish Violation on "pub.no"
+        # A Go hub does not deliver this response.
+        ours H
         leaf r H {"user":"r","pass":"p"}
         r> LS+ help
         a> PUB help inbox 1|?
@@ -282,4 +287,48 @@ fn the_payload_limit_of_the_account_holds_for_its_leafnodes() {
         l~ -ERR 'Maximum Payload Violation'
         l."#,
     );
+}
+
+/// The subject behind the `@` of a JetStream delivery was never compared with the leafnode's permissions.
+#[test]
+fn a_restricted_leafnode_cannot_publish_by_forging_a_delivery() {
+    run(r#"start H hub jetstream account=X{jetstream: enabled, more: [ \
+            { user: l, password: p, permissions: { publish: [cmd.read, deliver, stored] } }]}
+        ours H
+        request H/x $JS.API.STREAM.CREATE.S {"name":"S","subjects":["stored","secret"]} => config.name=S
+        client a H/x
+        a> SUB cmd.* 1
+        a> SUB deliver 2
+        client q H/x
+        q> SUB cmd.* workers 1
+        leaf l H {"user":"l","pass":"p"}
+        let ack $JS.ACK.S.C.1.1.1.1.0
+        l> LMSG cmd.read + %ack@cmd.delete workers 1|x
+        a=
+        q=
+        l> LMSG stored %ack@secret 1|x
+        l> LMSG stored 1|y
+        request H/x $JS.API.STREAM.MSG.GET.S {"seq":1} => message.subject=stored
+        # Deliveries of a stream on the leafnode still reach their consumers.
+        l> LMSG deliver %ack@orders.new 1|x
+        a< MSG orders.new 2 %ack 1|x
+        l> LMSG cmd.read + %ack@cmd.read workers 1|x
+        q< MSG cmd.read 1 %ack 1|x"#);
+}
+
+/// The JetStream API and the system account took the subject shown by a delivery for the request, so any leafnode
+/// could ask about other accounts.
+#[test]
+fn services_of_the_server_do_not_take_deliveries_for_requests() {
+    run(r#"start H hub jetstream account=X{jetstream: enabled} accounts=Y,SYS
+        ours H
+        client a H/x
+        a> SUB $JS.ACK.> 1
+        leaf l H {"user":"x","pass":"p"}
+        let ack $JS.ACK.S.C.1.1.1.1.0
+        l> LMSG $SYS.REQ.ACCOUNT.PING.CONNZ %ack@$SYS.REQ.ACCOUNT.Y.CONNZ 0|
+        l> LMSG $JS.API.INFO %ack@$JS.API.STREAM.NAMES 0|
+        request H/x $SYS.REQ.ACCOUNT.PING.CONNZ => server.name=H
+        request H/x $JS.API.INFO => streams=0
+        a="#);
 }

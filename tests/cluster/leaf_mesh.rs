@@ -322,7 +322,8 @@ fn isolation_holds_across_the_routes_of_the_hubs() {
         pub H2 eastwest => east
         sub north H1 northsouth
         pub S2 northsouth => north
-        interest S2 eastwest 0",
+        # Go hubs isolate only the leafnodes of one server.
+        ours H1,H2 interest S2 eastwest 0",
     );
 }
 

@@ -228,7 +228,7 @@ fn a_hub_that_says_nothing_is_left_and_tried_again() {
     server.wait_for_log("Leafnode connection closed: Read Error");
 }
 
-/// What a loop, a doubled name or an old version ends does not come back at once (spec 05 §8.2).
+/// After a loop, a duplicate cluster name or an old version, the next attempt is delayed (spec 05 §8.2).
 #[test]
 fn errors_that_will_not_go_away_are_waited_for() {
     for (error, seconds) in [
@@ -240,7 +240,8 @@ fn errors_that_will_not_go_away_are_waited_for() {
         l.say(format!("-ERR '{error}'\r\n"));
         server.wait_for_log(&format!("Leafnode Error '{error}"));
         server.wait_for_log("Leafnode connection closed: ");
-        let _ = seconds;
+        let line = server.wait_for_log("Leafnode connection dropped ");
+        assert!(line.ends_with(&format!("Delaying attempt to reconnect for {seconds}s")), "{line}");
     }
 }
 
@@ -272,4 +273,29 @@ fn a_restricted_leafnode_cannot_divert_a_subject_by_naming_it_as_a_routed_reply(
                   a> PUB cmd 2|go
                   a< MSG cmd 1 2|go";
     play("diverting", &mut [('a', &mut a), ('l', &mut l)], script);
+}
+
+/// A Go peer counts a new queue group as one member until its weight is updated.
+#[test]
+fn a_queue_group_that_begins_with_several_members_is_announced_and_updated() {
+    let server = hub("", "");
+    let mut leaf = Actor::leaf(listening(&server, "leafnode"), "\"name\":\"edge\"");
+    let mut client = server.client("");
+    client.send("SUB first 0\r\n");
+    leaf.skip_to(|line| line == "LS+ first");
+    client.send((1..=9).map(|sid| format!("SUB work q {sid}\r\n")).collect::<String>());
+    leaf.skip_to(|line| line.starts_with("LS+ work q "));
+    leaf.skip_to(|line| line == "LS+ work q 9");
+}
+
+#[test]
+fn many_subscriptions_end_with_their_leafnode() {
+    let server = hub("", "");
+    let count = || server.monitor("/varz")["subscriptions"].as_u64().expect("a number");
+    let before = count();
+    let mut leaf = Actor::leaf(listening(&server, "leafnode"), "\"name\":\"edge\"");
+    leaf.say((0..10_000).map(|n| format!("LS+ s.{n}\r\n")).collect::<String>());
+    crate::support::wait_until("the subscriptions", || (count() >= 10_000).then_some(()));
+    drop(leaf);
+    crate::support::wait_until("their end", || (count() <= before).then_some(()));
 }

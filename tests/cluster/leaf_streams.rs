@@ -1,6 +1,6 @@
 //! JetStream on both sides of leafnodes, without replicas.
 
-use crate::topology::run;
+use crate::topology::{Topology, run};
 
 /// Scenario 48.
 #[test]
@@ -45,7 +45,7 @@ fn a_server_without_streams_passes_requests_to_its_default_domain() {
         request L/x $JS.API.STREAM.CREATE.T {"name":"T"} => config.name=T
         start H hub jetstream %with
         start L remote=x@H{account: X} jetstream %with
-        log L name that in the client
+        ours L log L name that in the client
         request H/x $JS.API.STREAM.CREATE.U {"name":"U"} => *#1
         request L/x $JS.API.INFO => *#1 *.streams=0
         fail F jetstream=own %with {default_js_domain { X: hub }} => default_js_domain contains account name "X" with enabled JetStream"#);
@@ -98,4 +98,47 @@ fn a_source_in_another_domain_ends_with_the_update_that_removes_it() {
         request B Y three => seq=1
         request A $JS.API.STREAM.MSG.GET.S {"seq":2} => message.subject=Y
         request A $JS.API.STREAM.INFO.S => state.messages=2"#);
+}
+
+#[test]
+fn a_leafnode_that_reconnects_leaves_the_sources_of_other_domains_alone() {
+    let mut topology = Topology::default();
+    topology.run(
+        r#"start H hub jetstream=hub
+        start L remote=H jetstream=l
+        start M remote=H jetstream=m
+        request H $JS.l.API.STREAM.CREATE.L {"name":"L"} => config
+        request H $JS.m.API.STREAM.CREATE.M {"name":"M"} => config
+        request H $JS.API.STREAM.CREATE.S {"name":"S","sources":[ \
+            {"name":"L","external":{"api":"$JS.l.API"}},{"name":"M","external":{"api":"$JS.m.API"}}]} => config
+        request L L one => seq
+        request M M one => seq
+        request H $JS.API.STREAM.INFO.S => sources.[name:L].lag=0 sources.[name:L].active>0 state.messages>1"#,
+    );
+    // Creating the source's consumer again would be a request to the API.
+    let requests =
+        |topology: &Topology| topology.server("L").monitor("/jsz")["api"]["total"].as_u64();
+    let before = requests(&topology).expect("a count");
+    topology.run(
+        "reload M leafnodes jetstream=m
+        leafs H=1
+        request M M two => seq
+        reload M remote=H jetstream=m
+        request H $JS.API.STREAM.INFO.S => state.messages>2",
+    );
+    assert_eq!(requests(&topology), Some(before));
+}
+
+#[test]
+fn servers_with_one_name_in_different_domains_both_keep_their_jetstream() {
+    run(r#"let with name=SAME account=X{jetstream: enabled} accounts=SYS
+        start H hub jetstream=hub %with
+        start L remote=x@H{account: X} remote=sys@H{account: SYS} jetstream=edge %with
+        leafs H,L=2
+        sub stats H/sys $SYS.SERVER.*.STATSZ
+        event stats server.id=<L.id> server.name=SAME server.domain=edge
+        request H/sys $SYS.REQ.SERVER.PING => *#2 *.server.name=SAME
+        request H/x $JS.API.STREAM.CREATE.S {"name":"S"} => config
+        request L/x $JS.API.INFO => *#1 *.domain=edge *.streams=0
+        request L/x $JS.hub.API.INFO => streams=1"#);
 }

@@ -48,6 +48,9 @@ fn a_server_that_staples_needs_a_good_status_of_its_peers() {
             start A %1{tls { %good }}
             start B %2{tls { %revoked }}
             log A TLS Handshake Failure
+            ours A log A sends no OCSP staple on connections that it dials
+            # A Go server demands a staple from the server that dials, too.
+            ours A,B
             start B %2{tls { %good }}
             sub s A foo
             pub B foo => s
@@ -56,6 +59,40 @@ fn a_server_that_staples_needs_a_good_status_of_its_peers() {
             pub B foo => s",
         );
     }
+}
+
+#[test]
+fn certificates_of_different_intermediate_authorities_are_stapled_and_accepted() {
+    let (root, mut topology) = (Authority::new(), Topology::default());
+    let mut kept = Vec::new();
+    for name in ["east", "west"] {
+        let authority =
+            root.below(|params| params.distinguished_name.push(DnType::CommonName, name));
+        let responder = Responder::start(Signer { key: authority.key(), certificate: None });
+        let mut pair = authority.issue(|params| {
+            params.distinguished_name.push(DnType::CommonName, "server");
+            params.subject_alt_names = vec![SanType::IpAddress([127, 0, 0, 1].into())];
+            params.extended_key_usages = vec![ServerAuth, ClientAuth];
+            with_responder(params, &responder.url());
+        });
+        responder.knows(&pair.serial(), Known::Good);
+        pair.chain += &authority.pem();
+        let ((cert, key), ca) = (root.write(name, &pair), root.ca_config());
+        topology.set(name, format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, {ca} }}"));
+        kept.push(responder);
+    }
+    topology.run(
+        "start A B cluster=E:A{%east} gateway=E{%east} {ocsp { mode: always }}
+        start C gateway=W:A{%west} {ocsp { mode: always }}
+        ours A,B,C
+        gateways A,B=1 C=1/2
+        sub a A foo
+        sub b B foo
+        sub c C foo
+        pub C foo => a b c
+        pub B foo => a b c",
+    );
+    assert!(kept.iter().all(|responder| !responder.asked().is_empty()));
 }
 
 #[test]

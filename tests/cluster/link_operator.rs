@@ -163,7 +163,8 @@ fn limits_of_leafnodes_and_clients_hold_for_the_whole_cluster() {
         log L3 maximum account active connections exceeded
         kill L3
         request A/%sys $SYS.REQ.ACCOUNT.%X.CLAIMS.UPDATE %lower => *#2 *.data.code=200
-        leafs A=1 B=0
+        # A Go server closes both leafnodes, and does not let one back in.
+        ours A leafs A=1 B=0
         b.
         a=",
     );

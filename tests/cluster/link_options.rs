@@ -65,3 +65,15 @@ fn a_proxy_is_asked_for_a_tunnel_with_the_configured_password() {
         p~ GET /leafnode
         p~ permessage-deflate"#);
 }
+
+#[test]
+fn pings_and_advertising_of_routes_change_by_a_reload() {
+    run(r#"start A cluster=C
+        open r A.route
+        r? connect_urls#1
+        reload A cluster=C{no_advertise: true, ping_interval: "50ms", ping_max: 2}
+        open r A.route
+        r? connect_urls#0
+        r: CONNECT {"name":"R","cluster":"C"}~INFO {"server_id":"R","cluster":"C"}~
+        r~ Stale Connection"#);
+}

@@ -72,6 +72,8 @@ fn route_permissions_change_without_closing_routes() {
         interest A bar 0
         pub A/x foo => a b w
         pub A/x bar => a
+        # A Go server does not get the denied interest back when all its permissions are removed.
+        ours A
         reload A cluster=C{%1} accounts=X
         pub A/x bar => a b w
         pub B/x bar => a b w
@@ -149,7 +151,8 @@ fn accounts_are_pinned_and_pools_resized_server_by_server() {
         sub o O/x foo
         sub y B/y foo
         reload A cluster=C{accounts: [X]} %rest
-        routes A,B=5
+        # A Go server that has accepted the routes does not dial the new one.
+        ours A routes A,B=5
         pub A/x foo => a b o
         pub B/x foo => a b o
         remember B

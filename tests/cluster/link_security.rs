@@ -44,13 +44,15 @@ fn certificates_authorize_routes_and_gateways_by_known_url_or_user() {
 fn a_reload_closes_links_whose_certificate_is_not_pinned_any_more() {
     for_each(
         &[
-            "cluster=C | cluster=C:A{%tls} | routes A=4 | routes A,B=0",
-            "gateway=X | gateway=Y:A{%tls} | gateways A=1/1 | gateways A=0/0",
-            "hub | remote=A{%tls} | leafs A=1 | leafs A=0",
+            "cluster=C | cluster=C:A{%tls} | routes A=4 | routes A,B=0 |",
+            "gateway=X | gateway=Y:A{%tls} | gateways A=1/1 | gateways A=0/0 |",
+            // A Go server refuses to reload the pins of leafnodes.
+            "hub | remote=A{%tls} | leafs A=1 | leafs A=0 | ours A",
         ],
         r#"start A %1{tls { %cert, %ca, verify: true, pinned_certs: [%pin] }}
         start B %2
         %3
+        %5
         reload A %1{tls { %cert, %ca, verify: true, pinned_certs: ["aaaaaaaa09fde09451411ba3b42c0f74727d61a974c69fd3cf5257f39c75f0e9"] }}
         %4
         reload A %1{tls { %cert, %ca, verify: true }}

@@ -99,12 +99,15 @@ fn links_are_counted_in_statistics_and_leafnodes_are_announced() {
 #[test]
 fn subscribers_of_leafnodes_are_counted_if_these_share_the_system_account() {
     for_each(
-        &["remote=sys@A{account: SYS} | 8", " | 5"],
+        &["remote=sys@A{account: SYS} | 8 | 3", " | 5 | 2"],
         r#"let accounts account=SYS{exports: [{ service: "$SYS.DEBUG.SUBSCRIBERS" }]} \
             account=X{imports: [{ service: { account: SYS, subject: "$SYS.DEBUG.SUBSCRIBERS" }, to: count }]}
         start A gateway=A hub %accounts
         start B gateway=B:A %accounts
         start L remote=x@A{account: X} %1 %accounts
+        # A Go server reports connections from before its links only with its next heartbeat.
+        request B/sys $SYS.REQ.SERVER.PING => *#%3
+        request A/sys $SYS.REQ.SERVER.PING => *#%3
         sub a A/x foo.* *2
         sub b B/x foo.bar q *2
         sub l L/x foo.bar *3

@@ -44,14 +44,16 @@ fn a_server_that_knows_no_traces_gets_only_what_is_to_be_delivered() {
     let old = r#""server_id":"OLD","server_name":"OLD","headers":true"#;
     for_each(
         &[
-            r#"cluster=C{pool_size: -1} | route o A {"server_name":"OLD"} | | RS+ $G foo"#,
-            r#"hub | leaf o A {"name":"OLD","headers":true} | | LS+ foo"#,
+            r#"cluster=C{pool_size: -1} | route o A {"server_name":"OLD"} | | RS+ $G foo |"#,
+            r#"hub | leaf o A {"name":"OLD","headers":true} | | LS+ foo |"#,
+            // A Go server does not report the gateway in the trace.
             &format!(
-                r#"gateway=A:B/P | accept o P {{{old},"gateway":"B","gateway_iom":true}} | o~ INFO | RS+ $G foo"#
+                r#"gateway=A:B/P | accept o P {{{old},"gateway":"B","gateway_iom":true}} | o~ INFO | RS+ $G foo | ours A"#
             ),
         ],
         r"listen P
         start A %1
+        %5
         %2
         %3
         o> %4
@@ -129,4 +131,23 @@ fn every_server_behind_a_chain_of_imports_reports_to_the_account_that_asks() {
         pub A/z z.1 => b g l
         trace A/z z.1 => A <A >gateway:G >leaf:L1 >route:B service:X:x.1 service:Y:y.1; B#1 <route:A >b; \
             G#1 <gateway:A >g; L1#1 <leaf:A >leaf:L2; L2#2 <leaf:L1 >l"#);
+}
+
+#[test]
+fn a_route_takes_the_trace_of_an_imported_service_only_if_it_may_import_responses() {
+    run(r#"let accounts accounts=SYS account=X{exports: [{ service: "x.>", allow_trace: true }]} \
+            account=Y{imports: [{ service: { account: X, subject: "x.>" }, to: "y.>" }]}
+        let subjects "x.>", "y.>", "traces.>", "_INBOX.>"
+        start A B cluster=C:A{permissions { import: [%subjects, "_R_.>"] }} %accounts
+        sub service B/x x.>
+        ask A/y y.1 => service
+        trace A/y y.1 => A <A >route:B service:X:x.1; B#1 <route:A >service
+        reload A B cluster=C:A{permissions { import: [%subjects] }} %accounts
+        pub A/y y.1 => service
+        client a A/y
+        client b B/x
+        b> SUB x.2 1
+        a> HPUB y.2 40 40|NATS/1.0~Nats-Trace-Dest: traces.no~~
+        log B Publish Violation
+        b="#);
 }

@@ -254,3 +254,20 @@ fn features_that_are_missing_cannot_be_reloaded_into_being() {
     assert_eq!(server.reload("cluster { name: a, port: -1 }"), Err(text.to_owned()));
     server.client("").expect_nothing();
 }
+
+#[test]
+fn a_reload_moves_the_log_to_a_remote_syslog() {
+    let daemon = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
+    daemon.set_read_timeout(Some(crate::support::DEADLINE)).expect("a timeout");
+    let server = Server::start("");
+    let address = daemon.local_addr().expect("an address");
+    server.rewrite_config(&format!("remote_syslog: \"udp://{address}\""));
+    server.signal("HUP");
+    let mut datagram = [0; 2048];
+    loop {
+        let len = daemon.recv(&mut datagram).expect("a line of the log");
+        if String::from_utf8_lossy(&datagram[..len]).contains("Reloaded server configuration") {
+            break;
+        }
+    }
+}

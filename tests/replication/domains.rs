@@ -1,7 +1,9 @@
 //! One JetStream over gateways and leafnodes, and several side by side (spec 08b §18).
 
-use crate::harness::{Cluster, Layout, Port, error_code, eventually};
+use crate::harness::{Client, Cluster, Layout, Port, error_code, eventually};
+use crate::support::DEADLINE;
 use serde_json::{Value, json};
+use std::time::Duration;
 
 fn in_cluster(name: &str, replicas: usize, cluster: &str) -> Value {
     json!({ "name": name, "num_replicas": replicas, "placement": { "cluster": cluster } })
@@ -57,6 +59,43 @@ fn clusters_behind_gateways_share_one_meta_group() {
     assert!(["S3", "S4", "S5"].iter().all(|name| line.contains(name)), "{line}");
     assert_eq!(near.publish("S", "4"), 4);
     assert_eq!(near.fetch("S", "c").text(), "2");
+}
+
+#[test]
+fn a_trace_follows_a_publish_over_a_gateway_into_a_replicated_stream() {
+    let cluster = Cluster::start_with(Layout { sizes: vec![2, 2], ..Layout::of(0) });
+    cluster.client(0).create_stream(in_cluster("S", 2, "C0"));
+    let leader = cluster.stream_leader("S");
+    let mut stored = 0;
+    for n in [leader, 1 - leader, 2] {
+        let mut client = cluster.client(n);
+        client.subscribe(&format!("traces.{n}.*"));
+        stored = client.publish("S", "before");
+        let mut trace = |only: &str, patience| {
+            let to = format!("traces.{n}.{only}");
+            client.send("S", "", &[("Nats-Trace-Dest", &to), ("Nats-Trace-Only", only)], b"m");
+            let traces = std::iter::from_fn(|| client.try_next_message(patience));
+            traces.filter(|message| message.subject == to).find_map(|message| {
+                let trace = message.json();
+                let event = trace["events"].as_array()?.iter().find(|e| e["type"] == "js")?;
+                Some(json!([trace["server"]["name"], event["stream"], event["error"]]))
+            })
+        };
+        let expected = json!([format!("S{leader}"), "S", null]);
+        // Repeated until the interest in traces has reached the leader.
+        let event = eventually("a trace", || {
+            trace("true", Duration::from_millis(500)).ok_or(String::new())
+        });
+        assert_eq!(event, expected);
+        assert_eq!(trace("false", DEADLINE), Some(expected));
+        stored += 1;
+        client.api_until("STREAM.INFO.S", |info| info["state"]["last_seq"] == stored);
+    }
+    let message = cluster.client(0).api_ok("STREAM.MSG.GET.S", json!({ "seq": stored }));
+    let header = message["message"]["hdrs"].as_str().expect("a header").as_bytes();
+    let header = data_encoding::BASE64.decode(header).expect("base64");
+    let header = String::from_utf8_lossy(&header);
+    assert!(!header.contains("\nNats-Trace-Dest: traces"), "a delivery would be traced: {header}");
 }
 
 #[test]
@@ -217,6 +256,52 @@ fn a_default_domain_sends_an_accounts_requests_to_the_hub() {
 }
 
 #[test]
+fn a_default_domain_sends_requests_from_a_leaf_cluster_with_its_own_jetstream_to_the_hub() {
+    let (_hub, port) = hub("domain: hub");
+    let remote = format!("{{ url: \"nats://a:p@{}\", account: B }}", port.address);
+    let extra = format!("default_js_domain: {{ B: hub }}\nleafnodes {{ remotes: [{remote}] }}");
+    let mut leaves = leaves(2, "domain: edge", extra);
+    let with_b = "accounts {\n B { users: [{ user: b, password: p }] }";
+    leaves.layout.accounts = leaves.layout.accounts.replace("accounts {", with_b);
+    leaves.start_all();
+    let mut client = leaves.client_as(0, "b");
+    assert_eq!(client.create_stream(json!({ "name": "S" }))["cluster"]["name"], "C0");
+    let created = client.request("$JS.hub.API.STREAM.CREATE.T", r#"{"name":"T"}"#).json();
+    assert_eq!(created["cluster"]["name"], "C0", "{created}");
+    assert_eq!(leaves.client(0).create_stream(json!({ "name": "S" }))["cluster"]["name"], "LEAF");
+}
+
+#[test]
+fn a_leafnode_extends_the_domain_through_a_server_without_jetstream() {
+    let port = Port::reserve();
+    let mut hub = Cluster::plan(Layout { jetstream: "domain: one".to_owned(), ..Layout::of(3) });
+    hub.nodes[2].has_jetstream = false;
+    hub.nodes[2].extra = format!(
+        "jetstream {{ enabled: false, domain: one }}\nleafnodes {{ listen: \"{}\" }}",
+        port.address
+    );
+    hub.start_all();
+    let hint = "domain: one, extension_hint: will_extend";
+    let mut leaf = leaves(1, hint, remotes(&port, &BOTH_ACCOUNTS, ""));
+    leaf.nodes[0].is_clustered = false;
+    leaf.start_all();
+    for (n, mut client) in [hub.client(0), hub.client(2), leaf.client(0)].into_iter().enumerate() {
+        for cluster in ["L0", "C0"] {
+            let name = format!("S{n}{cluster}");
+            eventually("a place", || {
+                let call = format!("STREAM.CREATE.{name}");
+                let created = client.try_api(&call, &in_cluster(&name, 1, cluster))?;
+                if created["cluster"]["name"] == cluster {
+                    Ok(())
+                } else {
+                    Err(created.to_string())
+                }
+            });
+        }
+    }
+}
+
+#[test]
 fn leaders_leave_a_leafnode_whose_connection_is_down() {
     let (_hub, port) = hub("domain: hub");
     let link = crate::harness::Proxy::to(port.address);
@@ -232,7 +317,7 @@ fn leaders_leave_a_leafnode_whose_connection_is_down() {
     let mut client = leaves.client(1);
     client.create_stream(json!({ "name": "S", "num_replicas": 3 }));
     client.create_consumer("S", json!({ "durable_name": "c" }));
-    let mut lead_on_first = || {
+    let lead_on_first = |client: &mut Client| {
         for (asset, call) in [
             ("STREAM.INFO.S", "STREAM.LEADER.STEPDOWN.S"),
             ("CONSUMER.INFO.S.c", "CONSUMER.LEADER.STEPDOWN.S.c"),
@@ -244,14 +329,22 @@ fn leaders_leave_a_leafnode_whose_connection_is_down() {
             });
         }
     };
-    lead_on_first();
-    link.cut();
-    eventually("other leaders", || {
-        let leaders = [leaves.stream_leader("S"), leaves.consumer_leader("S", "c")];
-        if leaders.contains(&0) { Err(format!("{leaders:?}")) } else { Ok(()) }
-    });
+    let cut = |leaves: &Cluster| {
+        link.cut();
+        eventually("other leaders", || {
+            let leaders = [leaves.stream_leader("S"), leaves.consumer_leader("S", "c")];
+            if leaders.contains(&0) { Err(format!("{leaders:?}")) } else { Ok(()) }
+        });
+    };
+    lead_on_first(&mut client);
+    cut(&leaves);
     link.heal();
-    lead_on_first();
+    lead_on_first(&mut client);
+    // A remote that a reload removes is not waited for.
+    cut(&leaves);
+    leaves.nodes[0].extra = "leafnodes { reconnect: \"100ms\" }".to_owned();
+    leaves.reload(0);
+    lead_on_first(&mut client);
 }
 
 #[test]

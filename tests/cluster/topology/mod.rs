@@ -18,8 +18,11 @@
 //! | `a> …`, `a< …`, `a=`, `a!` | what actors say and hear, see [`crate::script`] |
 //! | `answer a text` | the client or leafnode `a` answers the next request |
 //! | `a: bytes`, `a~ text`, `a? checks`, `a.` | sends (`~` ends lines); reads up to a text, such JSON, or the end |
+//! | `ours A,B command` | marks what Go servers do differently: skips the command if one of these is the peer program |
+//! | `ours A,B` | the same for the rest of the script |
 //!
-//! With `NATS_PEER_BIN`, every second server is that program; `NATS_PEER_FIRST` makes it begin with the first.
+//! With `NATS_PEER_BIN`, every second server is that program; `NATS_PEER_FIRST` makes it begin with the first, and
+//! `NATS_PEER_ALL` uses it for all servers.
 
 mod config;
 mod json;
@@ -110,6 +113,15 @@ impl Topology {
         while let Some(line) = lines.next() {
             println!("{line}");
             let mut line = self.expand(line);
+            if let ("ours", rest) = split(&line) {
+                let (names, command) = split(rest);
+                let is_skipped = names.split(',').any(|name| self.peer_program(name).is_some());
+                match (is_skipped, command) {
+                    (true, "") => break,
+                    (true, _) => continue,
+                    (false, _) => line = command.to_owned(),
+                }
+            }
             // What one actor hears in several lines may come in any order.
             while line.get(1..2) == Some("<")
                 && let Some(more) = lines.next_if(|next| next.starts_with(&line[..2]))
@@ -222,14 +234,26 @@ impl Topology {
         }
     }
 
+    /// The other server binary, if the server of that name runs it or will run it.
+    fn peer_program(&self, name: &str) -> Option<std::path::PathBuf> {
+        let known = self.configs.iter().position(|(known, _)| known == name);
+        let is_set = |variable| std::env::var_os(variable).is_some();
+        let is_even = known.unwrap_or(self.configs.len()).is_multiple_of(2);
+        let is_peer = is_even == is_set("NATS_PEER_FIRST") || is_set("NATS_PEER_ALL");
+        std::env::var_os("NATS_PEER_BIN").filter(|_| is_peer).map(Into::into)
+    }
+
     fn start(&mut self, name: &str, config: String) {
         let known = self.configs.iter().position(|(known, _)| known == name);
         let at = known.unwrap_or(self.configs.len());
-        let is_peer = (at % 2 == 0) == std::env::var_os("NATS_PEER_FIRST").is_some();
-        let program =
-            std::env::var_os("NATS_PEER_BIN").filter(|_| is_peer).map(std::path::PathBuf::from);
+        let program = self.peer_program(name);
         self.kill(name);
-        self.servers.insert(name.to_owned(), Server::start_program(program.as_deref(), &config));
+        let server = Server::start_program(program.as_deref(), &config);
+        if program.is_some() && config.contains("\ncluster {") {
+            // A Go server says that it is ready before it listens for routes.
+            server.wait_for_log("Listening for route connections");
+        }
+        self.servers.insert(name.to_owned(), server);
         self.configs.splice(at..at + usize::from(known.is_some()), [(name.to_owned(), config)]);
     }
 

@@ -258,16 +258,7 @@ fn a_source_that_does_not_answer_keeps_nobody_waiting_for_ever() {
 
 #[test]
 fn an_exporter_that_could_not_be_fetched_first_is_imported_from_when_it_comes() {
-    let realm = Realm::new();
-    let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
-    a.claims.account.exports =
-        vec![Export { subject: "test".to_owned(), share: Share::Stream, ..Export::default() }];
-    b.claims.account.imports = vec![Import {
-        account: a.id(),
-        subject: "test".to_owned(),
-        share: Share::Stream,
-        ..Import::default()
-    }];
+    let (realm, (a, b)) = (Realm::new(), exporter_and_importer());
     let source = Source::start(&realm, &[&a, &b]);
     source.forget(&a.id());
     let server = Server::start(&source.config(&realm));
@@ -283,6 +274,68 @@ fn an_exporter_that_could_not_be_fetched_first_is_imported_from_when_it_comes() 
         exporter.expect_nothing();
         (!importer.sync().is_empty()).then_some(())
     });
+}
+
+/// An account that exports the stream `test`, and one that imports it.
+fn exporter_and_importer() -> (Tenant, Tenant) {
+    let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
+    a.claims.account.exports =
+        vec![Export { subject: "test".to_owned(), share: Share::Stream, ..Export::default() }];
+    b.claims.account.imports = vec![Import {
+        account: a.id(),
+        subject: "test".to_owned(),
+        share: Share::Stream,
+        ..Import::default()
+    }];
+    (a, b)
+}
+
+#[test]
+fn an_import_starts_when_the_export_that_the_source_lacks_is_pushed() {
+    let (realm, (mut a, b)) = (Realm::new(), exporter_and_importer());
+    let exports = std::mem::take(&mut a.claims.account.exports);
+    let source = Source::start(&realm, &[&a, &b]);
+    let server = Server::start(&source.config(&realm));
+    let (mut importer, mut exporter) = (b.user().accepted(&server), a.user().accepted(&server));
+    importer.send("SUB test 1\r\n");
+    importer.expect_nothing();
+    let mut arrives = || {
+        exporter.send("PUB test 0\r\n\r\n");
+        exporter.expect_nothing();
+        !importer.sync().is_empty()
+    };
+    assert!(!arrives());
+    a.claims.account.exports = exports;
+    let update = format!("$SYS.REQ.ACCOUNT.{}.CLAIMS.UPDATE", a.id());
+    realm.admin(&server).ask_json(&update, &realm.token(&a));
+    wait_until("the import is made", || arrives().then_some(()));
+}
+
+#[test]
+fn interest_from_a_route_counts_once_its_accounts_are_fetched() {
+    let (realm, (a, b)) = (Realm::new(), exporter_and_importer());
+    let source = Source::start(&realm, &[&a, &b]);
+    let member = |routes: &str| {
+        let cluster = format!("cluster {{ name: C, listen: '127.0.0.1:-1', routes: [{routes}] }}");
+        Server::start(&format!("{}http: '127.0.0.1:-1'\n{cluster}", source.config(&realm)))
+    };
+    let first = member("");
+    let line = first.wait_for_log("Listening for route connections on ");
+    let second = member(&format!("'nats://{}'", line.rsplit(' ').next().expect("an address")));
+    second.wait_for_monitor("/varz", |varz| varz["routes"] == 4);
+    let mut subscriber = b.user().accepted(&first);
+    subscriber.send("SUB test 1\r\n");
+    subscriber.expect_nothing();
+    for tenant in [&b, &a] {
+        let mut publisher = tenant.user().accepted(&second);
+        let message = format!("PUB test {}\r\n{}\r\n", tenant.id().len(), tenant.id());
+        wait_until("a message over the route", || {
+            publisher.send(&message);
+            publisher.expect_nothing();
+            subscriber.sync().iter().any(|line| line.contains(&tenant.id())).then_some(())
+        });
+    }
+    assert_eq!((source.asked(&a.id()), source.asked(&b.id())), (2, 2), "once by each server");
 }
 
 #[test]

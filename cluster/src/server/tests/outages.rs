@@ -612,6 +612,37 @@ fn messages_whose_log_a_snapshot_has_replaced_survive_a_power_loss() {
 }
 
 #[test]
+fn a_stream_has_no_leader_while_all_leafnode_connections_are_down_and_gets_one_afterwards() {
+    for delay in [0, 5] {
+        let mut net = Net::with_stream(json!({}));
+        net.fill(0..1);
+        let observe = |net: &mut Net, delay| {
+            for n in 0..3 {
+                net.inside(n, |cluster, turn| cluster.observe_account("A", delay, turn));
+            }
+        };
+        let leads = |net: &Net| {
+            let mut members = (0..3).map(|n| net.running(n));
+            members.any(|member| member.hosted("A", "S").is_some_and(|id| member.leads_stream(id)))
+        };
+        observe(&mut net, Some(Duration::from_secs(delay)));
+        if delay > 0 {
+            net.seconds(delay - 1);
+            assert!(leads(&net));
+        }
+        net.seconds(20);
+        assert!(!leads(&net));
+        // The meta group keeps its leader.
+        net.api(net.any(), "STREAM.NAMES", "");
+        observe(&mut net, None);
+        net.settled("S");
+        net.seconds(delay + 1);
+        net.fill(1..2);
+        assert_eq!(net.content("S"), numbers(0..2));
+    }
+}
+
+#[test]
 fn a_server_whose_leafnode_connection_is_down_hands_over_after_the_delay() {
     let mut net = Net::with_stream(json!({ "num_replicas": 2 }));
     net.add_consumer(json!({}));
