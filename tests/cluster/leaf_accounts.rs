@@ -82,6 +82,8 @@ fn queue_groups_behind_several_remotes_share_by_weight_also_through_imports() {
         start C2 cluster=C:C1 gateway=C hub %accounts
         start D gateway=D:C1 hub %accounts
         start L remote=ksc@C1 remote=stl@D
+        # A Go server can miss the weights in the interest that a new link begins with, also from a Go hub.
+        leafs C1,D=1
         sub one C2/ksc own q
         sub nine D/stl own q *9
         pub L own => one+nine@90

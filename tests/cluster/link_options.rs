@@ -1,6 +1,7 @@
 //! Options of links, as the server reads and shows them.
 
-use crate::topology::{for_each, run};
+use crate::support::Wire;
+use crate::topology::{Topology, for_each, run};
 
 #[test]
 fn compression_has_many_spellings() {
@@ -68,12 +69,17 @@ fn a_proxy_is_asked_for_a_tunnel_with_the_configured_password() {
 
 #[test]
 fn pings_and_advertising_of_routes_change_by_a_reload() {
-    run(r#"start A cluster=C
+    let mut topology = Topology::default();
+    topology.run(
+        r#"start A cluster=C
         open r A.route
         r? connect_urls#1
         reload A cluster=C{no_advertise: true, ping_interval: "50ms", ping_max: 2}
         open r A.route
-        r? connect_urls#0
-        r: CONNECT {"name":"R","cluster":"C"}~INFO {"server_id":"R","cluster":"C"}~
-        r~ Stale Connection"#);
+        r? connect_urls#0"#,
+    );
+    let mut wire = Wire::open(topology.address("A.route"));
+    wire.send("CONNECT {\"cluster\":\"C\"}\r\nINFO {\"server_id\":\"R\"}\r\n");
+    let lines: Vec<String> = std::iter::from_fn(|| wire.try_line()).collect();
+    assert!(lines.iter().any(|line| line == "-ERR 'Stale Connection'"), "{lines:?}");
 }

@@ -183,7 +183,8 @@ fn leafnode_remotes_are_read() {
         "leafnodes { remotes = [
            { url: 'nats-leaf://127.0.0.1:2222', account: f, credentials: './my.creds', hub: true
              deny_imports: [a, 'b.*'], deny_exports: c, no_randomize: true, first_info_timeout: 3s
-             jetstream_cluster_migrate { leader_migrate_delay: 2s }, compression: best, disabled: true }
+             jetstream_cluster_migrate { leader_migrate_delay: 2s }, compression: best, disabled: true
+             dial_timeout: 15s }
            { urls: ['wss://a:1', 'wss://b:2'], tls {}, ws_compression: true, ws_no_masking: true
              proxy { url: 'http://p:1', username: u, password: w, timeout: 5s } }
          ] }",
@@ -193,6 +194,7 @@ fn leafnode_remotes_are_read() {
     assert_eq!((a.deny_imports.len(), a.deny_exports.len(), a.urls.len()), (2, 1, 1));
     assert!(a.hub && a.no_randomize && a.disabled && a.jetstream_cluster_migrate);
     assert_eq!(a.jetstream_cluster_migrate_delay, 2 * SECOND);
+    assert_eq!(a.dial_timeout, 15 * SECOND);
     assert_eq!((a.first_info_timeout, a.tls_timeout), (3 * SECOND, Duration::ZERO));
     assert!(b.websocket_compression && b.websocket_no_masking);
     assert_eq!((b.tls_timeout, b.proxy.timeout), (2 * SECOND, SignedDuration::from_secs(5)));
