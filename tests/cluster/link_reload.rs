@@ -151,16 +151,16 @@ fn accounts_are_pinned_and_pools_resized_server_by_server() {
         sub o O/x foo
         sub y B/y foo
         reload A cluster=C{accounts: [X]} %rest
-        # A Go server that has accepted the routes does not dial the new one.
+        # A Go server that has accepted the routes does not dial the new one: X is cut off until B pins it too.
         ours A routes A,B=5
-        pub A/x foo => a b o
-        pub B/x foo => a b o
+        ours A pub A/x foo => a b o
+        ours A pub B/x foo => a b o
         remember B
         reload B cluster=C:A{accounts: [X]} %rest
         pub A/x foo => a b o
         pub B/x foo => a b o
         interest A foo 3
-        same B
+        ours A same B
         reload A cluster=C{accounts: [X], pool_size: 5} %rest
         reload B cluster=C:A{accounts: [X], pool_size: 5} %rest
         routes A,B=7

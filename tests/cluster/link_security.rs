@@ -232,6 +232,7 @@ fn the_login_of_a_leafnode_decides_its_account_on_every_hub() {
         sub x I/x foo
         sub y I/y foo
         pub L/p foo => x
+        pub L/q foo => y
         kill H
         leafs I=2
         pub L/q foo => y
