@@ -17,11 +17,11 @@ mod timer;
 mod tls;
 
 pub use egress::{
-    Chunk, DeadlineCheck, Egress, HOLD_ABOVE_BYTES, HOLD_UNTIL_BYTES, HandOver, Limits, Recovery,
-    SHORT_BYTES, Staged, WriteMode,
+    Chunk, DeadlineCheck, Egress, Framer, HOLD_ABOVE_BYTES, HOLD_UNTIL_BYTES, HandOver, Limits,
+    Recovery, SHORT_BYTES, Staged, WriteMode,
 };
 pub use intake::{Intake, Parcel, Waiter};
-pub use layer::{Decoded, Farewell, Layer, SharedEncoder};
+pub use layer::{Decoded, Farewell, Layer};
 pub use mailbox::{Mailbox, Note, Sender};
 pub use mio::net::{TcpListener, TcpStream};
 pub use pool::{BLOCK_BYTES, Block, Pool};

@@ -7,11 +7,9 @@
 use crate::core::peers::compression::Level;
 use bytes::Bytes;
 use cluster::links::compression::Mode;
-use eventloop::{Chunk, Decoded, Farewell, Layer, SharedEncoder, Staged};
+use eventloop::{Chunk, Decoded, Farewell, Framer, Layer, Staged};
 use minlz::s2::{Encoder, decode_into, decode_len};
-use std::borrow::Cow;
 use std::cell::RefCell;
-use std::sync::Arc;
 
 /// The largest uncompressed size of a sent block.
 const BLOCK_BYTES: usize = 256 * 1024;
@@ -176,42 +174,39 @@ impl Layer for Compression {
             }
             return;
         }
-        chunks.push(Chunk::Owned(encode_blocks(&plain, mode)));
-        plain.into_iter().for_each(|chunk| chunk.recycle(recycle));
+        let mut content = Vec::with_capacity(plain.iter().map(Chunk::len).sum());
+        for chunk in plain {
+            content.extend_from_slice(chunk.bytes());
+            chunk.recycle(recycle);
+        }
+        let mut out = Vec::new();
+        for block in content.chunks(BLOCK_BYTES) {
+            let packed = pack(block, mode);
+            let (kind, body) = match &packed {
+                Some(packed) => (COMPRESSED, &packed[..]),
+                None => (PLAIN, block),
+            };
+            out.extend_from_slice(&header(kind, body.len(), block));
+            out.extend_from_slice(body);
+        }
+        chunks.push(Chunk::Owned(out));
     }
 
-    fn shared_encoder(&self) -> Option<SharedEncoder> {
-        // After the stream identifier, every block stands alone.
-        let level = self.begun.then(|| self.level.clone())?;
-        Some(Arc::new(move |plain| encode_blocks(plain, level.get())))
+    /// Leafnodes that are near their hub send uncompressed blocks by default. After the stream identifier each of
+    /// those stands alone, so a request need not wake the link's reactor.
+    fn framer(&self) -> Option<Framer> {
+        let frame: Framer = |chunks, _| {
+            std::mem::take(chunks).into_iter().for_each(|chunk| send_plain(chunk, chunks));
+        };
+        (self.begun && self.level.get() == Mode::Uncompressed).then_some(frame)
     }
 
     fn close(&mut self, _farewell: &Farewell, _chunks: &mut Staged) {}
 }
 
-/// Encodes output as complete blocks with their headers.
-fn encode_blocks(plain: &[Chunk], mode: Mode) -> Vec<u8> {
-    let content = match plain {
-        [only] => Cow::Borrowed(only.bytes()),
-        _ => Cow::Owned(plain.iter().map(Chunk::bytes).collect::<Vec<_>>().concat()),
-    };
-    let mut out = Vec::new();
-    for block in content.chunks(BLOCK_BYTES) {
-        let packed = pack(block, mode);
-        let (kind, body) = match &packed {
-            Some(packed) => (COMPRESSED, &packed[..]),
-            None => (PLAIN, block),
-        };
-        out.reserve(HEADER_BYTES + body.len());
-        out.extend_from_slice(&header(kind, body.len(), block));
-        out.extend_from_slice(body);
-    }
-    out
-}
-
 /// Compresses a block, if that makes it shorter.
 fn pack(block: &[u8], mode: Mode) -> Option<Vec<u8>> {
-    if block.len() < PLAIN_BYTES || mode == Mode::Uncompressed {
+    if block.len() < PLAIN_BYTES {
         return None;
     }
     let packed = ENCODER.with_borrow_mut(|encoder| match mode {
@@ -296,15 +291,18 @@ mod tests {
 
     #[test]
     fn blocks_of_other_threads_fit_between_those_of_the_layer() {
-        for mode in [Mode::Uncompressed, Mode::Fast] {
-            let mut layer = Compression::new(Level::new(mode), Vec::new());
-            assert!(layer.shared_encoder().is_none(), "the identifier comes first");
-            let mut bytes = encoded(&mut layer, b"one");
-            let encoder = layer.shared_encoder().expect("an encoder");
-            bytes.extend(encoder(&[Chunk::Owned(vec![b'2'; 99]), Chunk::copied(b"2")]));
-            bytes.extend(encoded(&mut layer, b"three"));
-            assert_eq!(decoded(&bytes, 7), Ok([&b"one"[..], &[b'2'; 100], b"three"].concat()));
-        }
+        let level = Level::new(Mode::Uncompressed);
+        let mut layer = Compression::new(level.clone(), Vec::new());
+        assert!(layer.framer().is_none(), "the identifier comes first");
+        let mut bytes = encoded(&mut layer, b"one");
+        let mut chunks: Staged =
+            [Chunk::copied(b" t"), Chunk::copied(b"wo ")].into_iter().collect();
+        layer.framer().expect("a framer")(&mut chunks, &mut drop);
+        bytes.extend(chunks.iter().flat_map(Chunk::bytes));
+        level.set(Mode::Fast);
+        assert!(layer.framer().is_none());
+        bytes.extend(encoded(&mut layer, b"three"));
+        assert_eq!(decoded(&bytes, 7), Ok(b"one two three".to_vec()));
     }
 
     #[test]
