@@ -374,6 +374,7 @@ fn main() -> Fallible<()> {
         run(&format!("{way}/size=1024"), &|| messages(way, 1024, share(1_000_000)))?;
         run(&format!("{way}/requests"), &|| requests(way, share(40_000)))?;
     }
+    run("leafnode+s2_auto/requests", &|| requests("leafnode+s2_auto", share(40_000)))?;
     for way in ["route+s2_fast", "route+s2_better", "route+s2_best", "leafnode+s2_fast"] {
         run(&format!("{way}/size=1024"), &|| messages(way, 1024, share(400_000)))?;
     }
