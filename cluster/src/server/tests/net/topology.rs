@@ -97,6 +97,15 @@ impl Net {
         self.router.dropped.push((part.to_owned(), to));
     }
 
+    /// Runs `steps` without the present subscriptions whose subjects begin with `prefix`.
+    pub fn without_subscriptions(&mut self, prefix: &str, steps: impl FnOnce(&mut Net)) {
+        let all = &mut self.router.subscriptions;
+        let hidden: Vec<_> =
+            all.extract_if(.., |found| found.subject.starts_with(prefix)).collect();
+        steps(self);
+        self.router.subscriptions.extend(hidden);
+    }
+
     /// Ends all losses of [`Net::drop_messages`].
     pub fn drop_nothing(&mut self) {
         self.router.dropped.clear();
