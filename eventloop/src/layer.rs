@@ -64,6 +64,11 @@ pub trait Layer: Send {
     /// needed go to `recycle`.
     fn encode(&mut self, chunks: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>));
 
+    /// A [`Framer`] that can stand in for `encode` until the next flush, for a layer that needs no state at times.
+    fn framer(&self) -> Option<Framer> {
+        None
+    }
+
     /// Appends the layer's closing bytes, after everything else is encoded. Later chunks must be dropped.
     fn close(&mut self, farewell: &Farewell, chunks: &mut Staged);
 }
@@ -108,6 +113,8 @@ pub(crate) struct Layers {
     head: usize,
     /// Lets other threads write while the layers have no output.
     framer: Option<Framer>,
+    /// Direct writes have been allowed at some time.
+    has_direct_writes: bool,
     /// The connection is closing, so other threads must not write again.
     is_closing: bool,
     /// The last flush was put off because another thread was writing.
@@ -243,8 +250,11 @@ impl Layers {
         socket: &TcpStream,
         recycle: &mut dyn FnMut(Vec<u8>),
     ) -> Flushed {
-        let Some(framer) = self.framer else { return self.write(egress, socket, recycle) };
-        let unwritten = egress.stop_direct_writes();
+        let unwritten = if self.has_direct_writes {
+            egress.stop_direct_writes()
+        } else {
+            Some(Default::default())
+        };
         self.awaits_writer = unwritten.is_none();
         let Some(mut unwritten) = unwritten else { return Flushed::Done };
         if !unwritten.chunks.is_empty() {
@@ -254,8 +264,13 @@ impl Layers {
             (self.waiting, self.head) = (unwritten.chunks, head);
         }
         let flushed = self.write(egress, socket, recycle);
-        if matches!(flushed, Flushed::Done) && !self.is_closing {
+        let of_layer = || if let [only] = &self.stack[..] { only.framer() } else { None };
+        if matches!(flushed, Flushed::Done)
+            && !self.is_closing
+            && let Some(framer) = self.framer.or_else(of_layer)
+        {
             egress.allow_direct_writes(framer);
+            self.has_direct_writes = true;
         }
         flushed
     }

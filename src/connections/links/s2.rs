@@ -7,7 +7,7 @@
 use crate::core::peers::compression::Level;
 use bytes::Bytes;
 use cluster::links::compression::Mode;
-use eventloop::{Chunk, Decoded, Farewell, Layer, Staged};
+use eventloop::{Chunk, Decoded, Farewell, Framer, Layer, Staged};
 use minlz::s2::{Encoder, decode_into, decode_len};
 use std::cell::RefCell;
 
@@ -192,6 +192,15 @@ impl Layer for Compression {
         chunks.push(Chunk::Owned(out));
     }
 
+    /// Leafnodes that are near their hub send uncompressed blocks by default. After the stream identifier each of
+    /// those stands alone, so a request need not wake the link's reactor.
+    fn framer(&self) -> Option<Framer> {
+        let frame: Framer = |chunks, _| {
+            std::mem::take(chunks).into_iter().for_each(|chunk| send_plain(chunk, chunks));
+        };
+        (self.begun && self.level.get() == Mode::Uncompressed).then_some(frame)
+    }
+
     fn close(&mut self, _farewell: &Farewell, _chunks: &mut Staged) {}
 }
 
@@ -278,6 +287,22 @@ mod tests {
                 assert!(decoded(&bytes, size) == Ok(all), "{mode:?} in pieces of {size}");
             }
         }
+    }
+
+    #[test]
+    fn blocks_of_other_threads_fit_between_those_of_the_layer() {
+        let level = Level::new(Mode::Uncompressed);
+        let mut layer = Compression::new(level.clone(), Vec::new());
+        assert!(layer.framer().is_none(), "the identifier comes first");
+        let mut bytes = encoded(&mut layer, b"one");
+        let mut chunks: Staged =
+            [Chunk::copied(b" t"), Chunk::copied(b"wo ")].into_iter().collect();
+        layer.framer().expect("a framer")(&mut chunks, &mut drop);
+        bytes.extend(chunks.iter().flat_map(Chunk::bytes));
+        level.set(Mode::Fast);
+        assert!(layer.framer().is_none());
+        bytes.extend(encoded(&mut layer, b"three"));
+        assert_eq!(decoded(&bytes, 7), Ok(b"one two three".to_vec()));
     }
 
     #[test]
