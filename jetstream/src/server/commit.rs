@@ -191,6 +191,7 @@ impl JetStream {
 
     /// Handles the result of a job that has run.
     pub fn finish(&mut self, job: &Job, now: Timestamp, out: &mut dyn Outside) {
+        self.debug_check();
         match job.owner {
             Owner::Stream(id) => {
                 if !self.put_off(id, |meanwhile| meanwhile.note_end(job.owner)) {

@@ -193,7 +193,7 @@ impl JetStream {
                 }
                 StreamEffect::MirrorCaughtUp => follow.caught_up = true,
                 StreamEffect::StoreFailed(error) => follow.failed = Some(error),
-                StreamEffect::Warn(text) => out.log(Level::Warn, &text),
+                StreamEffect::Warn(text) => out.warn_seldom(&text),
             }
         }
         if entry.stream.proposed_bytes().is_some() {
@@ -393,7 +393,11 @@ impl JetStream {
 
     /// Does a bounded amount of pending delivery work. To be called while [`JetStream::has_work`].
     pub fn work(&mut self, now: Timestamp, out: &mut dyn Outside) {
-        for _ in 0..self.ready.len() {
+        self.debug_check();
+        for served in 0..self.ready.len() {
+            if served > 0 && out.is_turn_over() {
+                return;
+            }
             let Some(id) = self.ready.pop_front() else { return };
             if self.snapshots.contains_key(&id) {
                 self.send_snapshot(id, now, out);
@@ -442,6 +446,7 @@ impl JetStream {
 
     /// Runs a bounded number of due timers; the rest stay due.
     pub fn tick(&mut self, now: Timestamp, out: &mut dyn Outside) {
+        self.debug_check();
         self.sync_late(now);
         self.send_delayed(now, out);
         self.tell_drops(now, out);
