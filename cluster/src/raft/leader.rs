@@ -125,7 +125,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Removes a member.
+    /// Removes a member. In `_meta_`, this is refused while the rest would have no quorum of working members.
     pub fn remove_peer(
         &mut self,
         peer: PeerId,
@@ -139,8 +139,22 @@ impl Raft {
         if self.members.current().peers.len() <= 1 {
             return Err(Refused::LastPeer);
         }
+        if !self.managed && self.rescue.is_none() && !self.has_quorum_without(peer) {
+            return Err(Refused::MembershipChange);
+        }
         self.append(vec![about(EntryKind::RemovePeer, peer)], now, effects);
         Ok(())
+    }
+
+    /// Whether a majority of the other members has confirmed an entry of this term. A server that is new to `_meta_`
+    /// votes only once it has the log, so a group that needs its vote earlier could never elect another leader.
+    fn has_quorum_without(&self, removed: PeerId) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        let has_confirmed = |peer: &&PeerId| {
+            **peer == self.id || leader.peers.get(peer).is_some_and(|it| it.matched >= leader.first)
+        };
+        let others = self.members.current().peers.iter().filter(|peer| **peer != removed);
+        others.clone().filter(has_confirmed).count() > others.count() / 2
     }
 
     /// Transfers leadership to one of the recently heard members: `preferred` if possible, else the one with the

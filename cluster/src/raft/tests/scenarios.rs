@@ -431,6 +431,25 @@ fn whoever_answers_joins_the_meta_group() {
 
 /// A new server is to take the place of a dead one. It cannot know that it is new, and the dead one
 /// will not tell it.
+/// Seeds 40021 and 88829 of the simulator.
+#[test]
+fn the_meta_group_keeps_a_member_until_its_replacement_has_the_log() {
+    let mut group = Group::of(false);
+    for at in 0..2 {
+        group.add(at, &Recovered::nothing(peers(2), false), |config| config.initializing = true);
+    }
+    let leader = group.wait_for_leader();
+    let remove = |group: &mut Group| {
+        group.run(2 * SECOND);
+        group.with(leader, |raft, now, effects| raft.remove_peer(id(1 - leader), now, effects))
+    };
+    group.with(leader, |raft, now, effects| raft.add_peer(id(2), now, effects).unwrap());
+    assert_eq!(remove(&mut group), Err(Refused::MembershipChange));
+    assert!(!group.raft(leader).membership_change_in_progress());
+    join(&mut group, &[0, 1]);
+    assert_eq!(remove(&mut group), Ok(()));
+}
+
 #[test]
 fn a_new_server_joins_the_meta_group_while_another_one_is_dead() {
     let mut group = Group::of(false);
