@@ -398,3 +398,57 @@ fn the_owner_who_looks_after_the_time_wakes_at_the_earliest_deadline() {
     inbox.close();
     assert!(!inbox.wait_for_deadline());
 }
+
+/// Every reply used to take the sublist's read lock, whose cache line all shards then wrote.
+#[test]
+fn replies_to_one_inbox_are_matched_once_until_subscriptions_change() {
+    let server = server();
+    let (from, to) = (client(&server, Kind::JetStream), client(&server, Kind::System));
+    let wildcard = to.subscribe(b"_INBOX.a.*", None, 1).expect("subscribes");
+    let mut publisher = Publisher::new(server.clone());
+    let mut reply_to_all = || {
+        for number in 0..100 {
+            publisher.publish(&from, &outgoing(&format!("_INBOX.a.{number}"), ""));
+        }
+        publisher.hand_over();
+        received(to.inbox()).len()
+    };
+    let matches = || server.global_account().sublist().stats().num_matches;
+    let before = matches();
+    assert_eq!((reply_to_all(), matches() - before), (100, 1));
+    let _literal = to.subscribe(b"_INBOX.a.7", None, 2).expect("subscribes");
+    assert_eq!(reply_to_all(), 101);
+    wildcard.end();
+    assert_eq!(reply_to_all(), 1);
+}
+
+/// While 65,536 answers waited for the disk, a shard read nothing: not even the heartbeats of its RAFT groups.
+#[test]
+fn priority_messages_are_read_while_the_others_are_deferred() {
+    let server = server();
+    let (from, inbox) = (client(&server, Kind::System), Inbox::with_priority());
+    let to = Client::new(&server, Kind::JetStream, server.global_account(), &inbox);
+    let priority = SubscribeOptions { has_priority: true, ..SubscribeOptions::default() };
+    to.subscribe(b"orders", None, 1).expect("subscribes");
+    to.subscribe_as(b"raft", None, 2, priority).expect("subscribes");
+    let mut publisher = Publisher::new(server);
+    let mut send = |subject: &str| {
+        assert!(publisher.publish(&from, &outgoing(subject, "")));
+        publisher.hand_over();
+    };
+    inbox.defer();
+    send("orders");
+    assert!(inbox.leave(), "deferred messages are no work");
+    let pending = inbox.pending_bytes();
+    send("raft");
+    assert_eq!(inbox.pending_bytes(), pending, "each inbox has its own bounds");
+    assert!(!inbox.leave(), "a priority message is work");
+    inbox.defer();
+    assert_eq!(received(inbox.priority())[0].0, "raft");
+    assert!(inbox.leave());
+    let mut batches = VecDeque::new();
+    inbox.take(&mut batches);
+    assert_eq!(batches.len(), 1, "what was deferred is still there");
+    inbox.close();
+    assert!(inbox.priority().is_closed());
+}
