@@ -51,8 +51,10 @@ impl LiteralInboxes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::notify::InterestListener;
     use crate::{Matches, Sublist, Subscription};
-    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::sync::{Arc, Weak};
 
     struct Plain(&'static str);
 
@@ -72,6 +74,24 @@ mod tests {
         for subject in ["", "_INBOX", "_INBOX.a.", "orders.1"] {
             assert_eq!(inbox_of(subject.as_bytes()), None, "{subject}");
         }
+    }
+
+    /// The first chunk of a backup went to the client's wildcard subscription alone, by a cached result.
+    #[test]
+    fn cached_results_are_stale_before_a_listener_hears_of_new_interest() {
+        struct Listener(Weak<Sublist<Arc<Plain>>>, AtomicU64);
+        impl InterestListener for Listener {
+            fn interest_changed(&self, _: bool) {
+                let generation = self.0.upgrade().expect("a list").generation();
+                self.1.store(generation, Ordering::Relaxed);
+            }
+        }
+        let list = Arc::new(Sublist::with_cache());
+        let listener = Arc::new(Listener(Arc::downgrade(&list), AtomicU64::new(0)));
+        list.register_notification(b"_I.a.1", listener.clone()).expect("literal");
+        let before = list.generation();
+        list.insert(Arc::new(Plain("_I.a.1"))).expect("valid");
+        assert!(listener.1.load(Ordering::Relaxed) > before);
     }
 
     #[test]

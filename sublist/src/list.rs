@@ -519,6 +519,8 @@ impl<S: Subscriber> Sublist<S> {
                 index.literal_inboxes.add(self.hash(inbox));
             }
             if literal && added == Added::First {
+                // A listener may make another thread send at once, which must not use a result from before.
+                self.generation.fetch_add(1, Ordering::Release);
                 index.watches.changed(subscriber.subject(), subscriber.queue(), true);
             }
         }
