@@ -27,6 +27,17 @@ fn free() -> Fallible<SocketAddr> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }
 
+fn wait_for_listener(address: SocketAddr) -> Fallible<()> {
+    let until = Instant::now() + Duration::from_secs(10);
+    while TcpStream::connect(address).is_err() {
+        if Instant::now() > until {
+            return Err("the server does not listen".into());
+        }
+        thread::sleep(Duration::from_millis(5));
+    }
+    Ok(())
+}
+
 impl Server {
     fn start(config: &str) -> Fallible<Server> {
         let binary = std::env::var("NATS_SERVER_BIN")
@@ -38,13 +49,7 @@ impl Server {
         command.arg("-c").arg(path).stdin(Stdio::null()).stdout(Stdio::null());
         let child = command.stderr(Stdio::null()).spawn()?;
         let server = Server { child, address, _dir: dir };
-        let until = Instant::now() + Duration::from_secs(10);
-        while TcpStream::connect(address).is_err() {
-            if Instant::now() > until {
-                return Err("the server does not listen".into());
-            }
-            thread::sleep(Duration::from_millis(5));
-        }
+        wait_for_listener(address)?;
         Ok(server)
     }
 
@@ -337,6 +342,8 @@ fn interest(count: usize) -> Fallible<String> {
 fn leafnodes(count: usize) -> Fallible<String> {
     let at = free()?;
     let hub = Server::start(&format!("leafnodes {{ listen: \"{at}\" }}"))?;
+    // The port for clients is opened first.
+    wait_for_listener(at)?;
     let connect = |n: usize| -> Fallible<TcpStream> {
         let mut socket = TcpStream::connect(at)?;
         socket.write_all(format!("CONNECT {{\"name\":\"edge{n}\"}}\r\nPING\r\n").as_bytes())?;
