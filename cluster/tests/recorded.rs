@@ -172,8 +172,7 @@ fn assignments_of_a_meta_group_are_understood_and_written_back_alike() {
         let disk = SimDisk::new(1);
         load(&disk, &path, &Path::new("/_js_").join(&group));
         let (mut log, found) = GroupLog::open(options(&disk, &group, key), now()).expect(&name);
-        let mut state = Assignments::default();
-        state.recover();
+        let mut state = Assignments::recovering();
         if found.snapshot != Position::START {
             let snapshot = last_snapshot(&path, &found);
             state.restore(&snapshot.data).expect(&name);

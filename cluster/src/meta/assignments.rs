@@ -70,6 +70,20 @@ pub enum Change {
     NoConsumer(Arc<ConsumerAssignment>, String),
 }
 
+impl Change {
+    /// The account and the name of the stream that the change belongs to.
+    pub fn stream(&self) -> (&str, &str) {
+        match self {
+            Change::Stream(stream, _) | Change::NoStream(stream, _) => {
+                (stream.account(), stream.name())
+            }
+            Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _) => {
+                (consumer.account(), &consumer.stream)
+            }
+        }
+    }
+}
+
 /// All assignments. A copy shares them, and costs little.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Assignments {
@@ -79,9 +93,9 @@ pub struct Assignments {
 }
 
 impl Assignments {
-    /// Starts log replay.
-    pub fn recover(&mut self) {
-        self.recovering = Some(BTreeMap::new());
+    /// No assignments, at the start of log replay.
+    pub fn recovering() -> Assignments {
+        Assignments { accounts: BTreeMap::new(), recovering: Some(BTreeMap::new()) }
     }
 
     /// Whether log replay is in progress.
@@ -183,6 +197,17 @@ impl Assignments {
             }
         }
         if self.is_recovering() { Vec::new() } else { changes }
+    }
+
+    /// Repeats a change that other assignments have returned.
+    pub fn follow(&mut self, change: &Change) {
+        let same = &mut Vec::new();
+        match change {
+            Change::Stream(new, _) => self.set_stream(new.clone(), same),
+            Change::NoStream(gone, _) => self.remove_stream(gone.clone(), String::new(), same),
+            Change::Consumer(new, _) => self.set_consumer(new.clone(), same),
+            Change::NoConsumer(gone, _) => self.remove_consumer(gone, String::new(), same),
+        }
     }
 
     fn set_stream(&mut self, new: Arc<StreamAssignment>, changes: &mut Vec<Change>) {

@@ -127,7 +127,7 @@ impl Node {
 }
 
 /// The servers that are known, with this one.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Nodes {
     nodes: BTreeMap<PeerId, Node>,
 }

@@ -100,8 +100,7 @@ fn each_change_is_told_once_it_is_committed() {
 
 #[test]
 fn after_a_start_only_the_outcome_is_told_and_nobody_is_answered() {
-    let mut state = Assignments::default();
-    state.recover();
+    let mut state = Assignments::recovering();
     for op in [
         Op::AssignStream(stream("GONE", "G1")),
         Op::AssignStream(stream("S", "G2")),

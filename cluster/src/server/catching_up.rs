@@ -357,6 +357,7 @@ impl Cluster {
             heard: turn.time,
         };
         self.replication.served.insert(acks, served);
+        self.shards.shared.catch_ups.set(self.shard.index, self.replication.served.len());
     }
 
     fn catch_up_acknowledged(&mut self, subject: &str, message: &Incoming, turn: &mut Turn<'_>) {
@@ -386,6 +387,7 @@ impl Cluster {
             }
             !is_over(served)
         });
+        self.shards.shared.catch_ups.set(self.shard.index, self.replication.served.len());
     }
 
     /// The bytes that may be in flight to each replica.
@@ -394,11 +396,14 @@ impl Cluster {
             0 => ALL_WINDOWS_BYTES,
             configured => configured,
         };
-        WINDOW_BYTES.min(all / self.replication.served.len().max(1))
+        WINDOW_BYTES.min(all / self.shards.shared.catch_ups.get().max(1))
     }
 
     /// Whether [`Cluster::send_catch_ups`] has something to send.
     pub(super) fn can_send_catch_ups(&self, engine: &jetstream::server::JetStream) -> bool {
+        if self.replication.served.is_empty() {
+            return false;
+        }
         let window = self.catch_up_window();
         self.replication.served.values().any(|served| {
             let copy = self.copies.get(&served.group);

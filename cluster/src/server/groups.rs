@@ -678,6 +678,7 @@ impl Groups {
         let last = groups.filter_map(|(id, group)| Some((*id, group.log.begin_last(now)?)));
         let last: Vec<_> = last.collect();
         self.run_at_once(last, spread);
+        self.journal.close();
     }
 
     /// Runs jobs on several threads, and gives the logs their files back. Nobody is told of their events.

@@ -205,12 +205,12 @@ impl Cluster {
                 list.found.insert(name.clone(), None);
                 continue;
             }
-            let mut own = self.info_of(&asset, turn).map(Bytes::from);
-            if own.is_none() && self.check_available(&asset).is_err() {
+            let mut known = None;
+            if self.check_available(&asset).is_err() {
                 list.unreachable.push(name.clone());
-                own = self.assigned_info(&asset, turn.now).map(Bytes::from);
+                known = self.assigned_info(&asset, turn.now).map(Bytes::from);
             }
-            if own.is_none() {
+            if known.is_none() {
                 list.missing += 1;
                 let Asset { account, stream, consumer } = &asset;
                 let subject = match consumer {
@@ -223,7 +223,7 @@ impl Cluster {
                 };
                 turn.out.send(&system, ClientId::API, message);
             }
-            list.found.insert(name.clone(), own);
+            list.found.insert(name.clone(), known);
         }
         if list.missing == 0 || self.lists.pending.len() >= MAX_LISTS {
             return self.end_list(list, turn);

@@ -7,7 +7,7 @@
 use super::control::Origin;
 use super::groups::{Groups, News};
 use super::work::Opening;
-use super::{Cluster, Member, Settings, Turn};
+use super::{Cluster, Member, Turn};
 use crate::meta::Assignments;
 use crate::meta::op::Op;
 use crate::raft::storage::LogOptions;
@@ -16,11 +16,9 @@ use crate::raft::{Config, Time};
 use bytes::Bytes;
 use jetstream::config::StorageType;
 use jetstream::metadata::Metadata;
-use jetstream::random::Random;
-use jetstream::server::{ClientId, JetStream, Level, Target};
+use jetstream::server::{ClientId, Level, Target};
 use jetstream::time::Timestamp;
 use std::collections::VecDeque;
-use std::path::PathBuf;
 use std::sync::Arc;
 use xxhash_rust::xxh64::xxh64;
 
@@ -56,7 +54,7 @@ impl MetaCompaction {
 }
 
 impl Member {
-    /// Sets the thresholds of the meta log after a reload. A single server has no such log.
+    /// Sets the thresholds of the meta log after a reload, on the meta shard. A single server has no such log.
     pub fn set_meta_compaction(&mut self, thresholds: MetaCompaction) {
         if let Some(cluster) = &mut self.cluster {
             cluster.settings.meta_compaction = thresholds;
@@ -65,9 +63,9 @@ impl Member {
     }
 }
 
-/// The meta group as this server sees it.
+/// The meta group as this server sees it. A stream shard uses only `assignments` and `is_starting`.
 pub(super) struct Meta {
-    /// The id of its RAFT group.
+    /// The id of its RAFT group; on a stream shard 0, which no group has.
     pub id: u64,
     assignments: Assignments,
     /// The assignments with the proposals in flight; only the leader has them.
@@ -96,38 +94,11 @@ pub(super) struct Meta {
     pub failure: Option<String>,
 }
 
-impl Meta {
-    pub fn start(
-        engine: &mut JetStream,
-        groups: &mut Groups,
-        settings: &Settings,
-        dir: PathBuf,
-        random: &mut Random,
-        now: Timestamp,
-    ) -> Meta {
-        let id = engine.next_id();
-        let own = crate::meta::nodes::peer_id(&settings.server_name);
-        let options = LogOptions {
-            disk: engine.disk().clone(),
-            dir: dir.join(NAME),
-            group: NAME.to_owned(),
-            storage: StorageType::File,
-            keys: engine.settings().keys.clone(),
-            metadata: Metadata::default(),
-            secrets: engine.secrets().clone(),
-            bootstrap: Some(settings.first_members(own)),
-            // An empty directory may be a new server or a lost disk.
-            was_member: true,
-        };
-        let mut config = Config::new(own, xxh64(NAME.as_bytes(), 0), random.next());
-        config.parameters = settings.raft.clone();
-        config.managed = false;
-        groups.open(id, config, Opening::new(id, options, now));
-        let mut assignments = Assignments::default();
-        assignments.recover();
+impl Default for Meta {
+    fn default() -> Meta {
         Meta {
-            id,
-            assignments,
+            id: 0,
+            assignments: Assignments::recovering(),
             proposed: None,
             in_flight: VecDeque::new(),
             is_proposed_stale: false,
@@ -143,6 +114,13 @@ impl Meta {
             is_starting: false,
             failure: None,
         }
+    }
+}
+
+impl Meta {
+    /// For a stream shard, which keeps its copy of the assignments current.
+    pub fn assignments_mut(&mut self) -> &mut Assignments {
+        &mut self.assignments
     }
 
     /// The committed assignments.
@@ -168,6 +146,28 @@ impl Meta {
 }
 
 impl Cluster {
+    /// Opens the meta group, and forgets all assignments until its log is replayed.
+    pub(super) fn start_meta(&mut self, turn: &mut Turn<'_>) {
+        let id = turn.engine.next_id();
+        let options = LogOptions {
+            disk: turn.engine.disk().clone(),
+            dir: self.logs_dir(turn).join(NAME),
+            group: NAME.to_owned(),
+            storage: StorageType::File,
+            keys: turn.engine.settings().keys.clone(),
+            metadata: Metadata::default(),
+            secrets: turn.engine.secrets().clone(),
+            bootstrap: Some(self.settings.first_members(self.own)),
+            // An empty directory may be a new server or a lost disk.
+            was_member: true,
+        };
+        let mut config = Config::new(self.own, xxh64(NAME.as_bytes(), 0), self.random.next());
+        config.parameters = self.settings.raft.clone();
+        config.managed = false;
+        self.groups.open(id, config, Opening::new(id, options, turn.now));
+        self.meta = Meta { id, ..Meta::default() };
+    }
+
     /// Proposes a change to the assignments. On a follower it does nothing, and the client gets no answer.
     pub(super) fn propose(&mut self, op: Op, turn: &mut Turn<'_>) {
         self.propose_ops(vec![op], turn);
@@ -278,7 +278,7 @@ impl Cluster {
     fn restore(&mut self, snapshot: &[u8], turn: &mut Turn<'_>) {
         self.meta.snapshot_bytes = snapshot.len();
         match self.meta.assignments.restore(snapshot) {
-            Ok(changes) => self.queue_changes(changes, Origin::Log),
+            Ok(changes) => self.distribute(&changes, Origin::Log, turn),
             Err(error) => {
                 let text = format!("Error applying JetStream cluster entries: {error}");
                 turn.out.log(Level::Error, &text);
@@ -317,7 +317,7 @@ impl Cluster {
                         if is_own {
                             Self::audit_deletion(&op, turn);
                         }
-                        self.apply_op(op, is_own);
+                        self.apply_op(op, is_own, turn);
                     }
                     Err(error) => return self.fail_meta(error.to_string(), turn),
                 },
@@ -338,13 +338,13 @@ impl Cluster {
         self.meta.note_change(turn.time);
     }
 
-    fn apply_op(&mut self, op: Op, is_own: bool) {
+    fn apply_op(&mut self, op: Op, is_own: bool, turn: &Turn<'_>) {
         if let Some(planned) = self.meta.proposed.as_mut().filter(|_| !is_own) {
             planned.apply(op.clone());
             self.meta.is_proposed_stale |= !self.meta.in_flight.is_empty();
         }
         let changes = self.meta.assignments.apply(op);
-        self.queue_changes(changes, Origin::Log);
+        self.distribute(&changes, Origin::Log, turn);
     }
 
     /// Ends the recovery once this server has applied an entry of the current leader's own term: everything that
@@ -362,16 +362,17 @@ impl Cluster {
             let (_, index) = *meta.recovered_at.get_or_insert((term, last.index));
             if raft.progress().1 >= index {
                 let changes = meta.assignments.recovered(self.since);
-                self.queue_changes(changes, Origin::Recovery);
-                return self.check_orphans(turn);
+                self.distribute(&changes, Origin::Recovery, turn);
+                return self.start_orphan_check(turn);
             }
         }
         if meta.leader.is_none()
             && opened + START_WITHOUT_LEADER <= turn.time
             && !std::mem::replace(&mut meta.has_started_alone, true)
         {
-            let changes = meta.assignments.all().flat_map(|stream| stream.as_changes()).collect();
-            self.queue_changes(changes, Origin::Unconfirmed);
+            let changes: Vec<_> =
+                meta.assignments.all().flat_map(|stream| stream.as_changes()).collect();
+            self.distribute(&changes, Origin::Unconfirmed, turn);
         }
     }
 

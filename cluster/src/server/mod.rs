@@ -1,9 +1,10 @@
 //! JetStream of one server, alone or in a cluster (spec 08b, spec 10a; CLUSTER.md).
 //!
-//! [`Member`] wraps [`JetStream`], the engine of the server's own streams, and is driven the same way. In a cluster it
-//! connects that engine to the other servers: the meta group decides which streams and consumers exist and which
-//! servers host them, and this server runs those assigned to it.
+//! [`Member`] wraps one shard's [`JetStream`] engine, and is driven the same way. In a cluster it connects that engine
+//! to the other servers: the meta group decides which streams and consumers exist and which servers host them, and
+//! this server runs those assigned to it.
 //!
+//! - [`shards`]: one shard runs the meta group, the others the streams;
 //! - [`groups`]: the RAFT groups that the server is in;
 //! - [`meta`]: the meta group, which agrees on the assignments;
 //! - [`control`]: requests that change assignments, and how each server carries out the changes;
@@ -36,6 +37,7 @@ mod relay;
 mod repair;
 mod requests;
 mod settings;
+mod shards;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -48,23 +50,23 @@ pub use control::{DegradedStream, GroupReport, MetaReport, PeerReport};
 pub use meta::MetaCompaction;
 pub use repair::{RepairCounts, Scrub};
 pub use settings::Settings;
+pub use shards::{Order, Shared};
 pub use work::Work;
 
 use crate::meta::nodes::{Nodes, peer_id};
 use crate::raft::Time;
-use crate::raft::storage::{Journal, JournalOptions};
 use crate::raft::types::PeerId;
 use consumers::ConsumerCopy;
 use control::Control;
 use groups::Groups;
 use jetstream::clock::ClockStep;
-use jetstream::error::StoreResult;
 use jetstream::random::Random;
-use jetstream::server::{ClientId, Incoming, JetStream, Level, Outside, Requester, Target};
+use jetstream::server::{ClientId, Incoming, JetStream, Outside, Requester, Shard, Target};
 use jetstream::time::Timestamp;
 use lists::Lists;
 use meta::Meta;
 use relay::Relay;
+use shards::Shards;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -72,15 +74,17 @@ use streams::Copy;
 use watching::Replication;
 use work::Kind;
 
-/// JetStream of one server. See the module.
+/// One shard of a server's JetStream. See the module.
 pub struct Member {
     engine: JetStream,
     cluster: Option<Box<Cluster>>,
 }
 
-/// The state that a clustered server keeps besides its engine.
+/// The state that a shard of a clustered server keeps besides its engine.
 struct Cluster {
     settings: Settings,
+    shard: Shard,
+    shards: Shards,
     own: PeerId,
     /// The wall-clock time at which the monotonic clock was zero.
     since: Timestamp,
@@ -134,60 +138,33 @@ impl Member {
         Member { engine, cluster: None }
     }
 
-    /// Makes this server a cluster member, as the engine's settings say. The engine must already know its accounts.
-    ///
-    /// # Errors
-    /// When its files cannot be read.
+    /// Makes this shard part of a cluster member. The engine must already know its accounts, and the meta shard must
+    /// join first.
     pub fn join_cluster(
         &mut self,
         settings: Settings,
+        shared: Arc<Shared>,
         seed: u64,
         now: Timestamp,
         out: &mut dyn Outside,
-    ) -> StoreResult<()> {
-        let engine = &mut self.engine;
-        let own = peer_id(&settings.server_name);
-        let dir = engine.settings().store_dir.join(&settings.system_account).join("_js_");
-        let options = JournalOptions {
-            disk: engine.disk().clone(),
-            dir: dir.clone(),
-            keys: engine.settings().keys.clone(),
-            secrets: engine.secrets().clone(),
-            spread: engine.spread(),
-        };
-        let (journal, warnings) = Journal::open(options, now)?;
-        for warning in warnings {
-            out.log(Level::Warn, &warning);
-        }
+    ) {
+        let (own, shard) = (peer_id(&settings.server_name), self.engine.shard());
         let mut random = Random::new(seed);
-        let mut groups = Groups::new(&settings.system_account, Arc::new(journal));
-        let meta = Meta::start(engine, &mut groups, &settings, dir, &mut random, now);
+        let groups = Groups::new(&settings.system_account, shared.journal.clone());
         let relay = Relay::new(&settings, &mut random);
         let lists = Lists::new(&mut random);
         let control = Control::new(&settings, &mut random);
         let mut nodes = Nodes::default();
         nodes.insert(settings.own_node());
-        let system = &settings.system_account;
-        let subjects = [
-            "$JSC.SI.>",
-            "$JSC.CI.>",
-            relay.subject(),
-            lists.subject(),
-            &pull_requests::subject(own),
-            &repair::subject(own),
-        ];
-        // A client never receives its own messages, yet this server answers its own clients: use a separate client id.
-        let client = ClientId(engine.next_id());
-        for subject in control.subjects(own).iter().map(String::as_str).chain(subjects) {
-            out.subscribe(system, client, subject, None, Target::Cluster);
-        }
         let cluster = Cluster {
+            shard,
+            shards: Shards::new(shared, &settings),
             settings,
             own,
             since: now,
             random,
             groups,
-            meta,
+            meta: Meta::default(),
             control,
             nodes,
             relay,
@@ -200,9 +177,8 @@ impl Member {
         };
         self.cluster = Some(Box::new(cluster));
         if let Some((cluster, mut turn)) = self.split(now, out) {
-            cluster.start_control(&mut turn);
+            cluster.start(&mut turn);
         }
-        Ok(())
     }
 
     /// Call after each change to the engine's accounts. Otherwise an account that is removed and added again between
@@ -221,6 +197,7 @@ impl Member {
     }
 
     /// Sets whether this server extends its hub's domain, as a leafnode connection of the system account has shown.
+    /// For the meta shard.
     pub fn set_extends_domain(&mut self, extends: bool, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
             cluster.observe_meta(extends, &mut turn);
@@ -246,10 +223,9 @@ impl Member {
         self.cluster.as_ref()?.disabled_reason()
     }
 
-    /// Which members of the meta group are missing and what to do about it, while there is no meta leader.
-    pub fn quorum_report(&self) -> Option<String> {
-        let cluster = self.cluster.as_ref().filter(|cluster| cluster.meta.leader.is_none())?;
-        Some(cluster.quorum_report())
+    /// The cluster's state, if this is the meta shard.
+    fn meta_shard(&self) -> Option<&Cluster> {
+        self.cluster.as_deref().filter(|cluster| cluster.is_meta_shard())
     }
 
     fn split<'a>(
@@ -284,6 +260,7 @@ impl Member {
             }
             Target::Cluster => cluster.heard(&message, &mut turn),
             Target::Api => cluster.request(account, message, requester, &mut turn),
+            Target::Forwarded => cluster.forwarded(&message, &mut turn),
             // Changes caused by these messages are proposed at the end of the turn.
             _ => return turn.engine.received(target, account, message, requester, now, turn.out),
         }
@@ -400,6 +377,32 @@ impl Member {
 }
 
 impl Cluster {
+    fn start(&mut self, turn: &mut Turn<'_>) {
+        let mut subjects = self.control.subjects(self.is_meta_shard(), self.own);
+        if self.is_meta_shard() {
+            subjects.extend([self.relay.subject(), self.lists.subject()].map(str::to_owned));
+        } else {
+            subjects.extend(["$JSC.SI.>", "$JSC.CI.>"].map(str::to_owned));
+            subjects.extend([pull_requests::subject(self.own), repair::subject(self.own)]);
+        }
+        // A client never receives its own messages, yet this server answers its own clients: use a separate client id.
+        let (system, client) = (&self.settings.system_account, ClientId(turn.engine.next_id()));
+        for subject in &subjects {
+            turn.out.subscribe(system, client, subject, None, Target::Cluster);
+        }
+        turn.out.subscribe(
+            system,
+            client,
+            &self.shards.subject(self.shard.index),
+            None,
+            Target::Forwarded,
+        );
+        if self.is_meta_shard() {
+            self.start_meta(turn);
+            self.start_control(turn);
+        }
+    }
+
     /// Handles the groups' events, and applies a bounded number of committed entries.
     fn go_on(&mut self, turn: &mut Turn<'_>) {
         let mut left = APPLIED_AT_ONCE;
@@ -432,6 +435,10 @@ impl Cluster {
         self.resume_stalled(turn);
         self.run_control(turn);
         self.propose_changes(turn);
+        self.shards.shared.groups.set(self.shard.index, self.copies.len() + self.consumers.len());
+        if self.is_meta_shard() {
+            self.share_meta_state(turn);
+        }
     }
 
     fn next_ready(&self, engine: &JetStream) -> Option<u64> {
@@ -454,7 +461,7 @@ impl Cluster {
             Some(self.control.deadline()),
             self.relay.deadline(),
             self.lists.deadline(),
-            Some(self.replication.deadline()),
+            (!self.is_meta_shard()).then(|| self.replication.deadline()),
             self.unused.values().min().copied(),
         ];
         let steady = steady.into_iter().flatten().min();
@@ -467,12 +474,15 @@ impl Cluster {
         self.end_turn(turn);
         self.groups.tick(turn.time, turn.now, turn.out);
         self.go_on(turn);
-        self.tick_meta(turn);
         self.tick_control(turn);
-        self.tick_lists(turn);
-        self.watch_replicas(turn);
-        self.tick_unused(turn);
-        self.relay.tick(turn.time, turn.out);
+        if self.is_meta_shard() {
+            self.tick_meta(turn);
+            self.tick_lists(turn);
+            self.relay.tick(turn.time, turn.out);
+        } else {
+            self.watch_replicas(turn);
+            self.tick_unused(turn);
+        }
     }
 
     /// Dispatches an event, a request or a response from another server.

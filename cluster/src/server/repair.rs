@@ -58,6 +58,19 @@ pub struct RepairCounts {
     pub scrubbed_bytes: u64,
 }
 
+impl RepairCounts {
+    /// The sum of two shards' counters.
+    #[must_use]
+    pub fn with_shard(self, other: RepairCounts) -> RepairCounts {
+        RepairCounts {
+            damaged: self.damaged + other.damaged,
+            restored: self.restored + other.restored,
+            unrecoverable: self.unrecoverable + other.unrecoverable,
+            scrubbed_bytes: self.scrubbed_bytes + other.scrubbed_bytes,
+        }
+    }
+}
+
 /// The scrub's position.
 #[derive(Default)]
 pub(super) struct ScrubCursor {
@@ -241,7 +254,8 @@ impl Cluster {
         cursor.due = Some(turn.time);
         match scrubbed {
             Ok(Some(block)) => {
-                let rate = self.settings.scrub.bytes_per_second.max(1);
+                let shards = self.shard.stream_shards().len() as u64;
+                let rate = (self.settings.scrub.bytes_per_second / shards).max(1);
                 cursor.due = Some(turn.time + Time::from_millis(block.bytes * 1_000 / rate));
                 cursor.next = block.next;
                 self.replication.repairs.scrubbed_bytes += block.bytes;

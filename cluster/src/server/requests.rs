@@ -3,8 +3,12 @@
 //! Every server receives every request. The meta leader answers which assets exist, and plans changes; the leader of a
 //! stream or consumer answers for its state. A change that the meta leader has proposed is answered by the server that
 //! carries it out.
+//!
+//! Within a server, the meta shard receives the requests. It forwards those for a stream's or consumer's leader to the
+//! stream's shard. That sends back what it cannot answer, if this server is the meta leader.
 
 use super::control::asset;
+use super::shards::META_SHARD;
 use super::{Cluster, Turn, relay};
 use crate::meta::assignment::Requester;
 use crate::meta::convergence::Asset;
@@ -69,7 +73,13 @@ impl Sender for RequestInfo<'_> {
     }
 }
 
-impl Request<'_> {
+impl<'a> Request<'a> {
+    fn new(message: &'a Incoming, info: Value) -> Option<Request<'a>> {
+        let subject = std::str::from_utf8(&message.subject).ok()?;
+        let client = Requester::decode(info.to_string().as_bytes()).ok()?;
+        Some(Request { account: client.owner().to_owned(), subject, message, client, info })
+    }
+
     /// The reply subject, as assignments carry it.
     pub fn reply(&self) -> String {
         String::from_utf8_lossy(&self.message.reply).into_owned()
@@ -126,6 +136,41 @@ impl Request<'_> {
     }
 }
 
+/// The header in which the client's server says who is asking.
+fn request_info(message: &Incoming) -> Option<Value> {
+    serde_json::from_slice(headers::value(&message.header, headers::REQUEST_INFO)?).ok()
+}
+
+/// The stream or consumer whose leader answers a call. For the creation of a consumer see [`Cluster::is_direct`].
+fn asset_of(call: &Call<'_>, account: &str) -> Option<Asset> {
+    match *call {
+        Call::Stream {
+            stream,
+            call:
+                StreamCall::Info
+                | StreamCall::Purge
+                | StreamCall::MessageGet
+                | StreamCall::MessageDelete
+                | StreamCall::LeaderStepdown
+                | StreamCall::Snapshot,
+        }
+        | Call::ConsumerCreate { stream } => Some(asset(account, stream, None)),
+        Call::Consumer {
+            stream,
+            consumer,
+            call: ConsumerCall::Info | ConsumerCall::Unpin | ConsumerCall::LeaderStepdown,
+        } => Some(asset(account, stream, Some(consumer))),
+        _ => None,
+    }
+}
+
+/// The consumer that a request asks to reset, if it is such a request.
+fn consumer_to_reset(request: &Request<'_>) -> Option<Asset> {
+    let (stream, consumer) =
+        request.subject.strip_prefix("$JS.API.CONSUMER.RESET.")?.split_once('.')?;
+    Some(asset(&request.account, stream, Some(consumer)))
+}
+
 impl Cluster {
     /// Handles an API request from a local client or from another server.
     pub(super) fn request(
@@ -138,9 +183,8 @@ impl Cluster {
         if account != self.settings.system_account {
             return self.relay_request(account, message, sender, turn);
         }
-        let header = headers::value(&message.header, headers::REQUEST_INFO);
         let is_administration = std::str::from_utf8(&message.subject).is_ok_and(is_for_cluster);
-        match header.and_then(|value| serde_json::from_slice::<Value>(value).ok()) {
+        match request_info(&message) {
             Some(info) => self.serve(&message, info, true, turn),
             None if is_administration => {
                 self.serve(&message, serde_json::json!({ "acc": account }), false, turn);
@@ -200,69 +244,90 @@ impl Cluster {
         self.serve(&outbound, info, true, turn);
     }
 
+    /// Handles a request that another shard has forwarded.
+    pub(super) fn forwarded(&mut self, message: &Incoming, turn: &mut Turn<'_>) {
+        let Some(info) = request_info(message) else { return };
+        if !self.is_meta_shard() {
+            return self.serve(message, info, true, turn);
+        }
+        // The stream's shard does not lead the asset. If no other server can, the meta leader says why.
+        if let Some(request) = Request::new(message, info).filter(|_| self.meta.leads.is_some())
+            && let Some(call) = Call::parse(request.subject)
+            && let Some(asset) = asset_of(&call, &request.account)
+            && let Err(error) = request.admit(turn).and_then(|()| self.check_available(&asset))
+        {
+            self.refuse(&call, &request, error, turn);
+        }
+    }
+
     fn serve(&mut self, message: &Incoming, info: Value, may_wait: bool, turn: &mut Turn<'_>) {
-        let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
-        let Ok(client) = Requester::decode(info.to_string().as_bytes()) else { return };
+        let Some(request) = Request::new(message, info) else { return };
         if self.control.is_disabled() {
             return;
         }
-        let account = client.owner().to_owned();
+        let may_wait = may_wait && self.control.requests.len() < MAX_WAITING;
+        if self.is_meta_shard() {
+            self.serve_on_meta_shard(request, may_wait, turn);
+        } else {
+            self.serve_on_stream_shard(request, may_wait, turn);
+        }
+    }
+
+    fn wait(&mut self, request: Request<'_>, awaited: Awaited, turn: &Turn<'_>) {
+        let (message, until) = (request.message.clone(), turn.time + REQUEST_WAIT);
+        self.control.requests.push(WaitingRequest { awaited, message, info: request.info, until });
+    }
+
+    fn serve_on_meta_shard(&mut self, request: Request<'_>, may_wait: bool, turn: &mut Turn<'_>) {
+        let account = &request.account;
         if may_wait
             && self.meta.leads.is_some()
-            && !turn.engine.is_enabled(&account)
-            && self.control.requests.len() < MAX_WAITING
-            && turn.out.load_account(&account)
+            && !turn.engine.is_enabled(account)
+            && turn.out.load_account(account)
         {
-            let (message, until) = (message.clone(), turn.time + REQUEST_WAIT);
-            let awaited = Awaited::Account(account);
-            return self.control.requests.push(WaitingRequest { awaited, message, info, until });
+            let awaited = Awaited::Account(account.clone());
+            return self.wait(request, awaited, turn);
         }
-        let request = Request { account, subject, message, client, info };
-        if is_for_cluster(subject) {
+        if is_for_cluster(request.subject) {
             return self.administer(&request, turn);
         }
-        let Some(call) = Call::parse(subject) else { return self.reset_consumer(&request, turn) };
-        if let Call::Stream { stream, call: StreamCall::Info } = call
-            && let stream = asset(&request.account, stream, None)
-            && may_wait
-            && self.control.requests.len() < MAX_WAITING
-            && self.awaits_first_leader(&stream, turn)
-        {
+        let call = Call::parse(request.subject);
+        let asset = match &call {
+            None => consumer_to_reset(&request),
+            Some(Call::ConsumerCreate { stream }) if !self.is_direct(stream, &request) => None,
+            Some(call) => asset_of(call, account),
+        };
+        if let Some(asset) = asset {
+            return self.forward(
+                self.shard.holder_of(account, &asset.stream),
+                request.message,
+                turn,
+            );
+        }
+        let Some(call) = call else { return };
+        if self.meta.is_leaderless(turn.time) {
+            self.refuse(&call, &request, ErrorKind::ClusterNotAvail.into(), turn);
+        } else if self.meta.leads.is_some() && turn.engine.takes_request(&call, turn.now) {
+            self.serve_as_meta_leader(&call, &request, turn);
+        }
+    }
+
+    fn serve_on_stream_shard(&mut self, request: Request<'_>, may_wait: bool, turn: &mut Turn<'_>) {
+        let Some(call) = Call::parse(request.subject) else {
+            if consumer_to_reset(&request)
+                .is_some_and(|consumer| self.leads_asset(&consumer, turn.engine))
+            {
+                self.pass_on(&request, turn);
+            }
+            return;
+        };
+        let Some(asset) = asset_of(&call, &request.account) else { return };
+        let is_info = matches!(call, Call::Stream { call: StreamCall::Info, .. });
+        if is_info && may_wait && self.awaits_first_leader(&asset, turn) {
             // A restore is confirmed before the first election, and tools ask for the info at once.
-            let (message, until) = (message.clone(), turn.time + REQUEST_WAIT);
-            let (awaited, info) = (Awaited::Lead(stream), request.info);
-            return self.control.requests.push(WaitingRequest { awaited, message, info, until });
+            return self.wait(request, Awaited::Lead(asset), turn);
         }
-        match call {
-            Call::Stream {
-                stream,
-                call:
-                    StreamCall::Info
-                    | StreamCall::Purge
-                    | StreamCall::MessageGet
-                    | StreamCall::MessageDelete
-                    | StreamCall::LeaderStepdown
-                    | StreamCall::Snapshot,
-            } => self.ask_asset(&asset(&request.account, stream, None), &call, &request, turn),
-            Call::Consumer {
-                stream,
-                consumer,
-                call: ConsumerCall::Info | ConsumerCall::Unpin | ConsumerCall::LeaderStepdown,
-            } => {
-                let consumer = asset(&request.account, stream, Some(consumer));
-                self.ask_asset(&consumer, &call, &request, turn);
-            }
-            Call::ConsumerCreate { stream } if self.is_direct(stream, &request) => {
-                self.ask_asset(&asset(&request.account, stream, None), &call, &request, turn);
-            }
-            _ if self.meta.is_leaderless(turn.time) => {
-                self.refuse(&call, &request, ErrorKind::ClusterNotAvail.into(), turn);
-            }
-            _ if self.meta.leads.is_some() && turn.engine.takes_request(&call, turn.now) => {
-                self.serve_as_meta_leader(&call, &request, turn);
-            }
-            _ => {}
-        }
+        self.ask_asset(&asset, &call, &request, turn);
     }
 
     /// Serves the waiting requests that are ready or have timed out.
@@ -328,17 +393,6 @@ impl Cluster {
         }
     }
 
-    /// `CONSUMER.RESET` is for the leader of the consumer.
-    fn reset_consumer(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) {
-        let names = request.subject.strip_prefix("$JS.API.CONSUMER.RESET.");
-        let Some((stream, consumer)) = names.and_then(|names| names.split_once('.')) else {
-            return;
-        };
-        if self.leads_asset(&asset(&request.account, stream, Some(consumer)), turn.engine) {
-            self.pass_on(request, turn);
-        }
-    }
-
     /// Lets the local engine answer.
     fn pass_on(&mut self, request: &Request<'_>, turn: &mut Turn<'_>) {
         let (message, sender) = (request.message.clone(), RequestInfo(&request.info));
@@ -364,11 +418,9 @@ impl Cluster {
             }
             return self.refuse(call, request, ErrorKind::ClusterNotAvail.into(), turn);
         }
-        if self.meta.leads.is_some() {
-            if let Err(error) = request.admit(turn).and_then(|()| self.check_available(asset)) {
-                self.refuse(call, request, error, turn);
-            }
-        } else if self.meta.is_leaderless(turn.time) {
+        if self.shards.view.is_led_here {
+            self.forward(META_SHARD, request.message, turn);
+        } else if self.shards.view.is_leaderless {
             // The asset may still have a leader, whose answer must arrive first.
             let (kind, error) = (call.response_type(), Some(ErrorKind::ClusterNotAvail.into()));
             let json = Response { kind, error, body: Nothing {} }.to_json();

@@ -6,6 +6,8 @@ use crate::meta::nodes::Node;
 use crate::meta::placement::Rules;
 use crate::raft::Parameters;
 use crate::raft::types::PeerState;
+use jetstream::server::JetStream;
+use std::path::PathBuf;
 
 /// Cluster settings, from the configuration.
 #[derive(Clone, Debug, Default)]
@@ -45,6 +47,11 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// The directory of the RAFT logs.
+    pub(super) fn logs_dir(&self, engine: &JetStream) -> PathBuf {
+        engine.settings().store_dir.join(&self.system_account).join("_js_")
+    }
+
     /// This server's node entry before it has published any statistics.
     pub(super) fn own_node(&self) -> Node {
         Node {

@@ -82,8 +82,7 @@ impl Cluster {
     }
 
     fn group_dir(&self, group: &str, turn: &Turn<'_>) -> PathBuf {
-        let system = &self.settings.system_account;
-        turn.engine.settings().store_dir.join(system).join("_js_").join(group)
+        self.logs_dir(turn).join(group)
     }
 
     /// Leaves a group, and removes its log.

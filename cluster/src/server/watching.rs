@@ -162,19 +162,16 @@ impl Cluster {
         });
     }
 
-    /// Whether this server has applied every assignment that a client may have been told of. Without a meta
-    /// leader there are no new ones.
-    fn trusts_assignments(&self, now: Time) -> bool {
-        let Some(raft) = self.groups.raft(self.meta.id) else { return false };
-        let is_current = raft.current(now) && raft.progress().1 == raft.last().index;
-        !self.meta.assignments().is_recovering()
+    /// Whether this shard has carried out every assignment that a client may have been told of.
+    fn trusts_assignments(&self) -> bool {
+        self.shards.view.is_current
+            && !self.meta.assignments().is_recovering()
             && !self.control.has_work()
-            && (is_current || raft.leader().is_none())
     }
 
     /// Tells interest and work-queue streams when the assignments become uncertain, or certain again.
     pub(super) fn follow_assignments(&mut self, turn: &mut Turn<'_>) {
-        let trusts = self.trusts_assignments(turn.time);
+        let trusts = self.trusts_assignments();
         if std::mem::replace(&mut self.replication.trusts_assignments, trusts) == trusts {
             return;
         }

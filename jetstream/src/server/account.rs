@@ -351,7 +351,7 @@ impl JetStream {
     pub fn local_usage(&self, also: impl Fn(&str) -> bool) -> Vec<(&str, LocalUsage)> {
         let in_use = self.accounts.iter().filter(|(name, account)| {
             account.enabled
-                && (account.api_counts().0 > 0 || !account.streams.is_empty() || also(name))
+                && (account.api_counts().0 > 0 || also(name) || account.usage.has_bytes())
         });
         let bytes = |Tier { name, used, .. }| TierBytes {
             name,

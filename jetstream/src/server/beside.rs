@@ -746,9 +746,11 @@ impl JetStream {
             | Target::Next(id)
             | Target::DeadLetter(id) => self.consumers.get(&id).map(|entry| entry.stream),
             Target::Api => self.stream_id(account, stream_of_request(subject)?),
-            Target::SnapshotAck(_) | Target::Restore(_) | Target::Group(_) | Target::Cluster => {
-                None
-            }
+            Target::SnapshotAck(_)
+            | Target::Restore(_)
+            | Target::Group(_)
+            | Target::Cluster
+            | Target::Forwarded => None,
         };
         id.filter(|id| self.streams.get(id).is_some_and(|entry| entry.meanwhile.is_some()))
     }

@@ -110,8 +110,9 @@ impl JetStream {
             if let Err(error) = remove_dir_if_exists(self.disk.as_ref(), &dir) {
                 return Err(ErrorKind::StreamCreate.with(error));
             }
-            let created = created.to_timestamp();
-            let id = self.open_new_stream(account, config, created, is_copy, now, out)?;
+            self.control.assignments().assign(account, &config);
+            let id =
+                self.open_new_stream(account, config, created.to_timestamp(), is_copy, now, out)?;
             return Ok((id, true));
         };
         let store = self.files().open_store(account, &found.meta.config, found.meta.created, now);

@@ -307,7 +307,8 @@ impl JetStream {
         JetStream::of_shard(Shard::ONLY, control, settings, disk, secrets, seed)
     }
 
-    /// The `count` shards of a server, without accounts. A server of a cluster must have one.
+    /// The shards of a server, without accounts: `count` that hold streams, and in a cluster one before them for the
+    /// meta group.
     pub fn shards(
         count: usize,
         settings: &Settings,
@@ -315,11 +316,12 @@ impl JetStream {
         secrets: &Secrets,
         seed: u64,
     ) -> Vec<JetStream> {
-        debug_assert!(count == 1 || settings.clustered.is_none());
+        let first = usize::from(settings.clustered.is_some());
+        let count = first + count;
         let control = JetStream::control(settings, count);
         let mut seeds = Random(seed);
         let engine = |index| {
-            let (shard, control) = (Shard { index, count }, control.clone());
+            let (shard, control) = (Shard { index, count, first }, control.clone());
             let (settings, disk, secrets) = (settings.clone(), disk.clone(), secrets.clone());
             JetStream::of_shard(shard, control, settings, disk, secrets, seeds.next())
         };
@@ -497,7 +499,7 @@ impl JetStream {
             Target::SnapshotAck(id) => self.snapshot_acked(id),
             Target::Restore(id) => self.restore_chunk(id, &message, now, out),
             // The cluster layer around this engine handles these.
-            Target::Group(_) | Target::Cluster => {}
+            Target::Group(_) | Target::Cluster | Target::Forwarded => {}
         }
     }
 

@@ -44,6 +44,8 @@ pub enum Target {
     Group(u64),
     /// JetStream messages between the servers of a cluster.
     Cluster,
+    /// Requests to the API that one shard of a clustered server passes to another.
+    Forwarded,
 }
 
 /// Where a push consumer delivers.

@@ -15,6 +15,7 @@ use crate::time::Timestamp;
 use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Gatherings of one shard that the others work on at the same time. A part can be a page of stream infos.
@@ -29,15 +30,27 @@ pub struct Shard {
     pub index: usize,
     /// How many shards the server has; at least 1.
     pub count: usize,
+    /// The first shard that holds streams. In a cluster this is 1, because shard 0 runs the meta group.
+    pub first: usize,
 }
 
 impl Shard {
     /// The only shard of a server.
-    pub const ONLY: Shard = Shard { index: 0, count: 1 };
+    pub const ONLY: Shard = Shard { index: 0, count: 1, first: 0 };
 
     /// Whether the stream of that name belongs to this shard.
     pub fn holds(self, account: &str, stream: &str) -> bool {
-        shard_of_stream(account, stream, self.count) == self.index
+        self.holder_of(account, stream) == self.index
+    }
+
+    /// The number of the shard that holds the stream of that name.
+    pub fn holder_of(self, account: &str, stream: &str) -> usize {
+        self.first + shard_of_stream(account, stream, self.stream_shards().len())
+    }
+
+    /// The numbers of the shards that hold streams.
+    pub fn stream_shards(self) -> Range<usize> {
+        self.first..self.count
     }
 
     /// Makes the id of one of this shard's streams unique in the server.
@@ -198,7 +211,7 @@ impl JetStream {
 
     /// Completes the gatherings that have all their parts, and sends out those that wait.
     fn advance_gatherings(&mut self, now: Timestamp, out: &mut dyn Outside) {
-        let Shard { index: from, count } = self.shard;
+        let Shard { index: from, count, .. } = self.shard;
         loop {
             let exchange = &mut self.exchange;
             if exchange.gatherings.front().is_some_and(|first| first.parts.len() == count)

@@ -251,14 +251,10 @@ impl JetStream {
         };
         assignments.assign(account, &config);
         drop(assignments);
-        if config.storage == StorageType::File {
-            self.control.await_directory_removal();
-        }
-        let opened = self.open_new_stream(account, config, now, false, now, out);
-        opened.inspect_err(|_| self.control.assignments().unassign(account, &requested.name))
+        self.open_new_stream(account, config, now, false, now, out)
     }
 
-    /// Creates a validated stream with the creation time `created`.
+    /// Creates a stream that control has recorded, with the creation time `created`. A failure removes the record.
     pub(super) fn open_new_stream(
         &mut self,
         account: &str,
@@ -268,6 +264,9 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<u64, ApiError> {
+        if config.storage == StorageType::File {
+            self.control.await_directory_removal();
+        }
         let dir = layout::stream(&self.settings.store_dir, account, &config.name);
         let has_leftovers = config.storage == StorageType::File && self.disk.exists(&dir);
         let mut store = self.files().open_store(account, &config, created.to_date_time(), now);
@@ -282,6 +281,7 @@ impl JetStream {
             let text =
                 format!("Error creating store for stream '{account} > {}': {error}", config.name);
             out.log(Level::Error, &text);
+            self.control.assignments().unassign(account, &config.name);
             ErrorKind::StreamCreate.with("error creating store for stream")
         })?;
         let id = self.add_copy(account, config, created, store, is_copy, now, out);

@@ -256,6 +256,13 @@ impl AccountUsage {
         !self.read().contains_key(UNTIERED)
     }
 
+    /// Whether any shard holds bytes of the account.
+    pub fn has_bytes(&self) -> bool {
+        let has_bytes =
+            |used: &Bytes| used.get(StorageType::Memory) + used.get(StorageType::File) > 0;
+        self.read().values().any(|(_, used)| has_bytes(used))
+    }
+
     /// All tiers.
     pub fn tiers(&self) -> Vec<Tier> {
         let tier = |(name, (limits, used)): (&String, &(AccountLimits, Arc<Bytes>))| Tier {
@@ -406,7 +413,7 @@ mod tests {
         for step in 0..60_000 {
             let delta = if step < 30_000 { 128 } else { -128 };
             let before = bytes.leased.get(storage);
-            bytes.add_on(Shard { index: step % 3, count: 3 }, storage, delta);
+            bytes.add_on(Shard { index: step % 3, count: 3, first: 0 }, storage, delta);
             shared_writes += i64::from(bytes.leased.get(storage) != before);
             total += delta;
             assert_eq!(bytes.get(storage), total);

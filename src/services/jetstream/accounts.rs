@@ -3,7 +3,7 @@
 //! All shards get the same changes in the same order. On a single server an account may bring stored streams, and a
 //! store without an index takes seconds to open. So changes pass through the thread `jetstream-open`, which opens
 //! the stores while the shards go on, and then hands them over with the change. In a cluster the assignments decide
-//! what is opened, and changes go straight to the shard.
+//! what is opened, and changes go straight to the shards.
 
 use super::Handle;
 use super::worker::now;

@@ -61,7 +61,7 @@ pub(super) struct Subscriptions {
 /// kept for them.
 fn tag_of(target: Target) -> Option<u64> {
     let (kind, id) = match target {
-        Target::Cluster | Target::Source(..) => return None,
+        Target::Cluster | Target::Forwarded | Target::Source(..) => return None,
         // All shards know it by the same tag.
         Target::Api => (14, 0),
         Target::Publish(id) => (1, id),

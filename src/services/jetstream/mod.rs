@@ -27,7 +27,7 @@ use crate::base::nkey::{self, KeyType};
 use crate::connections::server::HubEvent;
 use crate::core::internal::{Inbox, Mail};
 use crate::services::server::ServerServices;
-use cluster::server::{Member, MetaReport};
+use cluster::server::{Member, MetaReport, Order};
 use jetstream::server::usage::ServerUsage;
 use jetstream::server::{AccountsInUse, Outside, Settings};
 use jetstream::time::Timestamp;
@@ -75,6 +75,8 @@ pub struct Handle {
 #[repr(align(128))]
 struct ShardHandle {
     questions: Mail<Question>,
+    /// From the other shards of a clustered server.
+    orders: Mail<Order>,
     /// As of its last pass.
     counts: Counts,
 }
@@ -106,6 +108,7 @@ impl Handle {
     ) -> Handle {
         let shard = |inbox: &Arc<Inbox>| ShardHandle {
             questions: Mail::new(inbox.clone()),
+            orders: Mail::new(inbox.clone()),
             counts: Counts::default(),
         };
         let by_shard = vec![AccountsInUse::default(); inboxes.len()];
@@ -196,7 +199,7 @@ impl Handle {
         self.shards.len()
     }
 
-    /// Asks the first shard, which like all knows the accounts, and in a cluster is the only one. See
+    /// Asks the first shard, which like all knows the accounts, and in a cluster runs the meta group. See
     /// [`Handle::ask_shard`].
     pub fn ask<T: Send + 'static>(
         &self,
@@ -239,20 +242,23 @@ impl Handle {
     /// In a cluster, hands over everything that this server leads. Returns when the successors have been told.
     pub fn hand_over_leadership(&self) {
         if self.settings.clustered.is_some() {
-            self.ask(|member, now, out| member.enter_lame_duck(now, out));
+            self.ask_all(|member, now, out| member.enter_lame_duck(now, out));
         }
     }
 
-    /// Tells the worker about a leafnode connection to a hub.
+    /// Tells the shards about a leafnode connection to a hub.
     pub fn hub_event(&self, event: HubEvent) {
         // A worker that has ended leads nothing.
-        self.shards[0].post(move |member, now, out| match event {
-            HubEvent::SharesDomain(shares) => member.set_extends_domain(shares, now, out),
-            HubEvent::Down(account, delay) => {
-                member.observe_account(&account, Some(delay), now, out)
+        let (account, delay) = match event {
+            HubEvent::SharesDomain(shares) => {
+                self.shards[0]
+                    .post(move |member, now, out| member.set_extends_domain(shares, now, out));
+                return;
             }
-            HubEvent::Up(account) => member.observe_account(&account, None, now, out),
-        });
+            HubEvent::Down(account, delay) => (account, Some(delay)),
+            HubEvent::Up(account) => (account, None),
+        };
+        self.broadcast(move |member, now, out| member.observe_account(&account, delay, now, out));
     }
 
     /// Ends it: everything is stored, and nothing subscribed to, when this returns.

@@ -1,7 +1,8 @@
 //! The one subscription to `$JS.API.>` that an account has, however many shards there are.
 //!
 //! The thread that delivers a request puts it into the inbox of the stream's shard, where the stream's messages go
-//! too. So a connection's publishes and requests for one stream arrive in the order in which it sent them.
+//! too. So a connection's publishes and requests for one stream arrive in the order in which it sent them. In a
+//! cluster all requests go to the meta shard, which relays them to the other servers.
 
 use crate::core::account::Account;
 use crate::core::delivery::Kind;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 pub(super) struct ApiRouter {
     /// By shard; at least one.
     inboxes: Vec<Arc<Inbox>>,
+    is_clustered: bool,
     /// The id that the API has in each account, on all shards. So the API never takes an answer of its own for a
     /// request, whatever reply subject a client has chosen.
     client_ids: Mutex<HashMap<String, u64>>,
@@ -23,9 +25,9 @@ pub(super) struct ApiRouter {
 
 impl ApiRouter {
     /// Empty inboxes for so many shards.
-    pub fn new(shards: usize) -> Arc<ApiRouter> {
+    pub fn new(shards: usize, is_clustered: bool) -> Arc<ApiRouter> {
         let inboxes = (0..shards.max(1)).map(|_| Inbox::with_priority()).collect();
-        Arc::new(ApiRouter { inboxes, client_ids: Mutex::default() })
+        Arc::new(ApiRouter { inboxes, is_clustered, client_ids: Mutex::default() })
     }
 
     /// The inboxes, by shard.
@@ -49,7 +51,7 @@ impl ApiRouter {
 impl Router for ApiRouter {
     fn inbox(&self, account: &Account, subject: &[u8]) -> &Arc<Inbox> {
         match self.inboxes.as_slice() {
-            [only] => only,
+            [first, others @ ..] if others.is_empty() || self.is_clustered => first,
             all => &all[shard_of_request(&account.name, subject, all.len())],
         }
     }

@@ -103,12 +103,8 @@ fn is_clustered(options: &Options) -> bool {
     options.is_clustered() || options.may_extend_domain()
 }
 
-/// How many shards hold the streams: as configured, else one for each processor. A server of a cluster has one,
-/// because its RAFT groups and its part of the meta layer share one engine.
+/// How many shards hold the streams: as configured, else one for each processor.
 pub(super) fn shards(options: &Options) -> usize {
-    if is_clustered(options) {
-        return 1;
-    }
     let processors = || std::thread::available_parallelism().map_or(1, usize::from);
     options.jetstream.shards.unwrap_or_else(processors).clamp(1, MAX_SHARDS)
 }
@@ -120,8 +116,6 @@ pub(super) fn check_cluster(server: &ServerCore, options: &Options) -> Result<()
         || options.shares_system_account_with_hub();
     let problem = if !is_clustered(options) {
         return Ok(());
-    } else if options.jetstream.shards.is_some_and(|shards| shards > 1) {
-        "JetStream cluster does not support more than one shard"
     } else if server.system_account().is_none() {
         "JetStream cluster requires a system account"
     } else if !has_others {

@@ -34,7 +34,7 @@ use crate::core::internal::{Client, Inbox, Publisher, Received, spawn_owner};
 use crate::core::message_trace::{self, Tracer};
 use crate::services::server::ServerServices;
 use cluster::raft::types::PeerId;
-use cluster::server::{Member, Work};
+use cluster::server::{Member, Shared, Work};
 use eventloop::{Egress, HOLD_UNTIL_BYTES};
 use jetstream::api_level::API_LEVEL;
 use jetstream::clock::WallClock;
@@ -194,9 +194,10 @@ pub(super) fn start(
     let syncs = Arc::new(Histogram::new(FIRST_NANOS));
     let disk: SharedDisk = Arc::new(MeasuredDisk::new(&syncs));
     let clustered = settings.clustered.is_some();
-    let router = ApiRouter::new(settings::shards(&server.options()));
+    let engines =
+        JetStream::shards(settings::shards(&server.options()), &settings, &disk, &secrets, seed);
+    let router = ApiRouter::new(engines.len(), clustered);
     let inboxes = router.inboxes();
-    let engines = JetStream::shards(inboxes.len(), &settings, &disk, &secrets, seed);
     let (Some(first), Some(first_inbox)) = (engines.first(), inboxes.first()) else {
         return Err(StartError("JetStream needs a shard".to_owned()));
     };
@@ -257,11 +258,16 @@ fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String
         }
     }
     if let Some(settings) = settings::of_cluster(server, &server.options())
-        && let [only] = workers
+        && let Some(first) = workers.first_mut()
     {
-        let seed = server.random_below(u64::MAX);
-        let joined = only.drive(|engine, time, out| engine.join_cluster(settings, seed, time, out));
-        joined.map_err(|error| error.to_string())?;
+        let shared = first.drive(|engine, time, out| Shared::open(engine, &settings, time, out));
+        let shared = shared.map_err(|error| error.to_string())?;
+        for worker in &mut *workers {
+            let (settings, shared, seed) =
+                (settings.clone(), shared.clone(), server.random_below(u64::MAX));
+            worker
+                .drive(|engine, time, out| engine.join_cluster(settings, shared, seed, time, out));
+        }
     }
     for worker in workers {
         worker.drive(|engine, time, out| engine.commit(time, out));
@@ -432,6 +438,8 @@ impl Worker {
             let heavy = self.publisher.take_heavy();
             self.slow.extend(heavy.into_iter().map(|egress| (egress, since)));
         }
+        // Before any answer: whoever has asked the meta shard then finds the stream shards up to date.
+        self.send_orders();
         if self.backlog.is_empty() {
             let Worker { engine, subscriptions, publisher, questions, .. } = self;
             for question in questions.drain(..) {
@@ -441,6 +449,7 @@ impl Worker {
         self.publish_counts();
         self.publisher.hand_over();
         self.send_shard_messages();
+        self.send_orders();
         // Taking the inbox has consumed the wake-up for a question that came just before.
         let is_asked = !self.handle.shards[self.shard].questions.is_empty();
         let ends = self.subscriptions.end_some();
@@ -474,11 +483,26 @@ impl Worker {
             self.priority.refill();
         }
         let time = self.clock.tell(&mut self.engine);
-        let Worker { engine, subscriptions, publisher, traces, priority, backlog, .. } = self;
+        let Worker {
+            engine,
+            subscriptions,
+            publisher,
+            traces,
+            priority,
+            backlog,
+            handle,
+            shard,
+            ..
+        } = self;
         if is_new {
             engine.set_backlog(Some(time));
         }
         let mut out = Driver::new(subscriptions, publisher);
+        // Taken after the messages and carried out before them: an interest stream must know of a new consumer
+        // before it gets that consumer's first message.
+        for order in handle.shards[*shard].orders.take() {
+            engine.carry_out(order, time, &mut out);
+        }
         for messages in
             [priority, &mut *backlog].into_iter().filter(|messages| !messages.is_empty())
         {
@@ -499,6 +523,13 @@ impl Worker {
                 Box::new(move |engine, now, out| engine.shard_message(message, now, out));
             // A shard that has ended needs no message: the server is stopping.
             let _ = self.handle.shards[to].questions.send(question);
+        }
+    }
+
+    fn send_orders(&mut self) {
+        for (to, order) in self.engine.take_orders() {
+            // A shard that has ended needs no order: the server is stopping.
+            let _ = self.handle.shards[to].orders.send(order);
         }
     }
 
@@ -583,7 +614,7 @@ fn receive(
     }
     match target {
         // One of these can create files or apply many entries.
-        Target::Api | Target::Group(_) | Target::Cluster => COST_BETWEEN_CHECKS,
+        Target::Api | Target::Forwarded | Target::Group(_) | Target::Cluster => COST_BETWEEN_CHECKS,
         _ => COST_OF_MESSAGE + message.body.len(),
     }
 }

@@ -123,14 +123,15 @@ pub fn raftz(server: &ServerServices, account: &str, group: &str) -> Option<Raft
         name => name.to_owned(),
     };
     let group = group.to_owned();
-    let reports = running(server)?.ask(move |member, now, _| {
+    let reports = running(server)?.ask_all(move |member, now, _| {
         member.group_reports(
             |asset, name| asset.account == account && (group.is_empty() || name == group),
             now,
         )
-    })??;
+    })?;
+    let reports: Vec<_> = reports.into_iter().collect::<Option<_>>()?;
     let mut document = Raftz::new();
-    for report in reports {
+    for report in reports.into_iter().flatten() {
         let groups = document.entry(report.asset.account.clone()).or_default();
         groups.insert(report.name.clone(), report.into());
     }

@@ -42,14 +42,20 @@ struct Server {
 impl Cluster {
     /// `None` where JetStream is not clustered or does not answer.
     pub(super) fn of(server: &ServerServices) -> Option<Cluster> {
-        let (meta, (led_streams, led_consumers), mut degraded) =
-            running(server)?.ask(|member, now, _| {
-                Some((
-                    member.meta_report(now)?,
-                    member.leader_counts(),
-                    member.degraded_streams(now),
-                ))
-            })??;
+        let shards = running(server)?.ask_all(|member, now, _| {
+            (member.meta_report(now), member.leader_counts(), member.degraded_streams(now))
+        })?;
+        let (mut meta, mut led_streams, mut led_consumers, mut degraded) = (None, 0, 0, Vec::new());
+        for (report, (streams, consumers), part) in shards {
+            meta = meta.or(report);
+            led_streams += streams;
+            led_consumers += consumers;
+            degraded.extend(part);
+        }
+        let meta = meta?;
+        degraded.sort_by(|a, b| {
+            (!a.unavailable, &a.account, &a.name).cmp(&(!b.unavailable, &b.account, &b.name))
+        });
         let name = server.info().server_name.clone();
         let others = meta.replicas.into_iter().filter(|replica| replica.name != name);
         let mut servers: Vec<Server> = others

@@ -310,11 +310,13 @@ impl Journal {
         shared.for_each(|job| job.conclude_shared(lease.is_some()));
     }
 
-    /// Removes the journal at a clean stop, when all logs have settled.
-    pub fn close(self) {
-        let mut parts = self.parts.into_inner().unwrap_or_else(PoisonError::into_inner);
-        let current = parts.current.take();
-        parts.full.extend(current);
+    /// Removes the parts that no log depends on. At a clean stop each shard calls this when its logs have settled, and
+    /// the last call leaves nothing.
+    pub fn close(&self) {
+        let mut parts = self.parts.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(current) = parts.current.take() {
+            parts.retire(current);
+        }
         parts.remove_free();
     }
 }

@@ -24,13 +24,13 @@ const NEW_CONSUMER: Time = Time::from_secs(5);
 const RECENTLY: Time = Time::from_secs(1);
 
 impl Member {
-    /// Why the meta layer of this server is not ready; `None` if it is, and on a single server.
+    /// Why the meta layer of this server is not ready; `None` if it is, and on any shard but the meta shard.
     pub fn meta_problem(&self, now: Timestamp) -> Option<String> {
-        let cluster = self.cluster.as_deref()?;
+        let cluster = self.meta_shard()?;
         cluster.meta_problem(now.saturating_since(cluster.since))
     }
 
-    /// Checks the streams and consumers that this server stores or, in a cluster, is assigned. An empty name
+    /// Checks the streams and consumers that this shard stores or, in a cluster, is assigned. An empty name
     /// stands for all.
     ///
     /// # Errors
@@ -98,6 +98,10 @@ struct Check<'a> {
 
 impl Check<'_> {
     fn assets(&self, names: [&str; 3]) -> Vec<Unhealthy> {
+        let ([account, stream, _], shard) = (names, self.cluster.shard);
+        if self.cluster.is_meta_shard() || !(stream.is_empty() || shard.holds(account, stream)) {
+            return Vec::new();
+        }
         let streams = match self.selected_streams(names) {
             Ok(streams) => streams,
             Err(not_found) => return vec![not_found],
@@ -106,6 +110,7 @@ impl Check<'_> {
         for stream in streams {
             let assignment = &stream.assignment;
             if !assignment.group.has(self.cluster.own)
+                || !shard.holds(assignment.account(), assignment.name())
                 || assignment.restore_state.is_some()
                 || stream.offline_reason().is_some()
             {

@@ -69,14 +69,8 @@ impl Changes {
 }
 
 fn stream_of(change: &Change) -> Asset {
-    match change {
-        Change::Stream(stream, _) | Change::NoStream(stream, _) => {
-            asset(stream.account(), stream.name(), None)
-        }
-        Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _) => {
-            asset(consumer.account(), &consumer.stream, None)
-        }
-    }
+    let (account, stream) = change.stream();
+    asset(account, stream, None)
 }
 
 impl Cluster {
@@ -90,6 +84,7 @@ impl Cluster {
         let origin =
             if assignments.is_recovering() { Origin::Unconfirmed } else { Origin::Recovery };
         let streams = assignments.streams(account);
+        let streams = streams.filter(|found| self.shard.holds(account, found.assignment.name()));
         let streams =
             streams.filter(|found| name.is_none_or(|name| found.assignment.name() == name));
         let changes = streams.flat_map(|stream| stream.as_changes()).collect();
@@ -394,7 +389,7 @@ impl Cluster {
         is_offline: bool,
         turn: &Turn<'_>,
     ) -> bool {
-        if self.meta.leads.is_some()
+        if self.shards.view.is_led_here
             && (is_offline || !group.peers.iter().any(|peer| self.nodes.is_online(*peer)))
         {
             return true;

@@ -13,6 +13,7 @@ use jetstream::api_error::{ApiError, ErrorKind};
 use jetstream::config::Placement;
 use jetstream::server::Level;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::PoisonError;
 
 /// Leader balancing starts this long after a server joins, by which time it has opened its groups.
 const BALANCE_AFTER: Time = Time::from_secs(3);
@@ -228,10 +229,7 @@ impl Cluster {
     pub(super) fn tick_balance(&mut self, turn: &mut Turn<'_>) {
         let now = turn.time;
         self.control.leadership.balancing.take_if(|balancing| balancing.until <= now);
-        let Some(balancing) = self.control.leadership.balancing.as_ref().filter(|b| b.from <= now)
-        else {
-            return;
-        };
+        let Some(balancing) = &self.control.leadership.balancing else { return };
         // For each peer: how many more of the shared groups this server leads, and one that the peer could take.
         let mut surplus: BTreeMap<PeerId, (i64, Option<u64>)> = BTreeMap::new();
         for (id, group) in self.control.assets.iter() {
@@ -254,8 +252,21 @@ impl Cluster {
                 }
             }
         }
-        let offers = surplus.into_iter().filter_map(|(peer, (count, id))| Some((count, peer, id?)));
-        let Some((IMBALANCE.., peer, id)) = offers.max() else { return };
+        // The surplus of the whole server counts. Every shard has published its own by the time one may act.
+        let shared = self.shards.shared.clone();
+        let mut by_shard = shared.surplus_leaders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own: BTreeMap<PeerId, i64> =
+            surplus.iter().map(|(peer, (count, _))| (*peer, *count)).collect();
+        by_shard.insert(self.shard.index, own.clone());
+        let total = |peer| by_shard.values().filter_map(|counts| counts.get(&peer)).sum::<i64>();
+        let offers =
+            surplus.into_iter().filter_map(|(peer, (_, id))| Some((total(peer), peer, id?)));
+        let best = offers.max().filter(|_| balancing.from <= now);
+        let Some((IMBALANCE.., peer, id)) = best else { return };
+        // Other shards must not hand over for the same surplus.
+        own.iter_mut().for_each(|(other, count)| *count -= if *other == peer { 2 } else { 1 });
+        by_shard.insert(self.shard.index, own);
+        drop(by_shard);
         if let Some(balancing) = &mut self.control.leadership.balancing {
             balancing.transferred.insert(id);
             balancing.until = now + BALANCE_FOR;

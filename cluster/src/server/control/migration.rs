@@ -217,7 +217,7 @@ impl Cluster {
                 Some(_) => Kind::Consumer(&stream.assignment.group.peers),
             },
         };
-        let has_old_server = self.meta.leader.is_some_and(|leader| self.is_old(leader))
+        let has_old_server = self.shards.view.leader.is_some_and(|leader| self.is_old(leader))
             || self.has_old_peer(&stream.assignment.group);
         if group.desired.is_none() && has_old_server {
             convergence::next_without_desired_state(&view)
@@ -367,7 +367,7 @@ impl Cluster {
             return false;
         }
         let time = turn.time;
-        if self.meta.leader.is_some()
+        if self.shards.view.leader.is_some()
             && let Some(Ok(evicted)) = self.groups.call(id, time, turn.out, |raft, effects| {
                 raft.evict(removed, time, effects).inspect(|_| raft.campaign(time))
             })

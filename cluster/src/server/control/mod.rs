@@ -103,12 +103,14 @@ impl Control {
     }
 
     /// The subjects of the system account that [`Cluster::control_message`] handles.
-    pub fn subjects(&self, own: PeerId) -> Vec<String> {
+    pub fn subjects(&self, is_meta_shard: bool, own: PeerId) -> Vec<String> {
+        if !is_meta_shard {
+            return self.migrations.subjects(own).to_vec();
+        }
         let events =
             ["STATSZ", "SHUTDOWN", "LAMEDUCK"].map(|event| format!("$SYS.SERVER.*.{event}"));
         let mut subjects = events.to_vec();
         subjects.push(format!("{}>", usage::PREFIX));
-        subjects.extend(self.migrations.subjects(own));
         subjects
     }
 
@@ -171,12 +173,18 @@ impl Cluster {
             return;
         }
         self.control.next_tick = turn.time + TICK;
-        self.tick_servers(turn);
-        self.tick_accounts(turn);
-        self.tick_leaderless(turn);
-        self.tick_orphans(turn);
-        self.tick_observers(turn);
-        self.tick_balance(turn);
-        self.tick_usage(turn);
+        if self.is_meta_shard() {
+            self.groups.notice_lost_leaders(turn.time, turn.out);
+            self.groups.reopen_due(turn.time, turn.now);
+            self.tick_servers(turn);
+            self.sweep_orphans(turn);
+            self.tick_usage(turn);
+        } else {
+            self.tick_accounts(turn);
+            self.tick_leaderless(turn);
+            self.tick_orphans(turn);
+            self.tick_observers(turn);
+            self.tick_balance(turn);
+        }
     }
 }

@@ -4,6 +4,8 @@
 //! being unknown: the stream's directory moves to `.orphans` in the store directory, and stays there for a day. A
 //! server without meta state, such as a single server that was given a `cluster` block, proposes its streams as
 //! assignments.
+//!
+//! Each stream shard checks its own streams. When all have finished, the meta shard removes the logs that nobody uses.
 
 use super::asset;
 use super::hosting::Files;
@@ -14,11 +16,12 @@ use crate::meta::group::Group;
 use crate::meta::op::Op;
 use crate::meta::planner::group_name;
 use crate::raft::Time;
+use crate::server::shards::META_SHARD;
 use crate::server::{Cluster, Turn, meta};
 use jetstream::config::{StorageType, StreamMeta};
 use jetstream::disk::Durability;
 use jetstream::server::Level;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use sublist::subject::subjects_collide;
 
@@ -46,6 +49,10 @@ pub(super) struct Orphans {
     pub restarts_meta: bool,
     /// When stored streams are compared with the assignments again.
     next_check: Option<Time>,
+    /// This shard has nothing left to propose, though others may.
+    has_adopted: bool,
+    /// On the meta shard: the groups of each stream shard that has finished its check.
+    checked: BTreeMap<usize, Vec<String>>,
     next_sweep: Option<Time>,
 }
 
@@ -55,7 +62,14 @@ impl Cluster {
     }
 
     fn is_adopting(&self, turn: &Turn<'_>) -> bool {
-        turn.engine.disk().exists(&self.adoption_file(turn))
+        !self.control.orphans.has_adopted && turn.engine.disk().exists(&self.adoption_file(turn))
+    }
+
+    /// The accounts and names of this shard's streams that have a directory.
+    fn stored_streams(&self, turn: &Turn<'_>) -> Vec<(String, String)> {
+        let mut streams = turn.engine.stored_stream_names();
+        streams.retain(|(account, name)| self.shard.holds(account, name));
+        streams
     }
 
     /// Records that the stored streams are new to the meta group, so that they are not treated as orphans.
@@ -75,8 +89,8 @@ impl Cluster {
         }
     }
 
-    /// Compares what is stored with the confirmed assignments.
-    pub(crate) fn check_orphans(&mut self, turn: &mut Turn<'_>) {
+    /// Has the stream shards compare what is stored with the confirmed assignments.
+    pub(crate) fn start_orphan_check(&mut self, turn: &mut Turn<'_>) {
         let own = self.own;
         let has_assets =
             self.meta.assignments().all().any(|stream| stream.assignment.group.has(own));
@@ -89,10 +103,15 @@ impl Cluster {
             );
             turn.out.log(Level::Warn, &text);
         }
-        let is_adopting = self.is_adopting(turn);
+        self.control.orphans.checked.clear();
+        self.order_all(|shard, turn| shard.check_orphans(turn));
+    }
+
+    fn check_orphans(&mut self, turn: &mut Turn<'_>) {
+        let (own, is_adopting) = (self.own, self.is_adopting(turn));
         let mut is_waiting = false;
         let mut streams: BTreeSet<(String, String)> =
-            turn.engine.stored_stream_names().into_iter().collect();
+            self.stored_streams(turn).into_iter().collect();
         streams.extend(turn.engine.hosted_streams());
         for (account, name) in streams {
             let assigned = self.meta.assignments().stream(&account, &name);
@@ -104,14 +123,37 @@ impl Cluster {
                 self.set_aside(&account, &name, is_adopting, turn);
             }
         }
-        self.remove_orphaned_logs(turn);
         self.control.orphans.next_check = is_waiting.then_some(turn.time + ADOPTION_RETRY);
-        self.control.orphans.next_sweep.get_or_insert(turn.time + SWEEP_INTERVAL);
-        if is_adopting && !is_waiting {
-            // If the file remains, the next start proposes streams that were deleted meanwhile; nothing is lost.
-            let _ = turn.engine.disk().remove_file(&self.adoption_file(turn));
-            for (account, name) in turn.engine.stored_stream_names() {
+        if is_waiting {
+            return;
+        }
+        self.control.orphans.has_adopted = true;
+        if is_adopting {
+            for (account, name) in self.stored_streams(turn) {
                 self.requeue(&account, Some(&name));
+            }
+        }
+        let running = self.control.assets.iter().map(|(_, found)| found.group.clone()).collect();
+        let shard = self.shard.index;
+        self.order(META_SHARD, move |meta, turn| meta.orphans_checked(shard, running, turn));
+    }
+
+    /// Notes that a stream shard has finished its check, and which groups it runs.
+    fn orphans_checked(&mut self, shard: usize, running: Vec<String>, turn: &mut Turn<'_>) {
+        let checked = &mut self.control.orphans.checked;
+        checked.insert(shard, running);
+        // The meta state may have been reset meanwhile.
+        if checked.len() < self.shard.stream_shards().len()
+            || self.groups.raft(self.meta.id).is_none()
+        {
+            return;
+        }
+        let running: Vec<String> = std::mem::take(checked).into_values().flatten().collect();
+        if !self.meta.assignments().is_recovering() {
+            self.remove_orphaned_logs(&running, turn);
+            // If the file remains, the next start proposes streams that were deleted meanwhile; nothing is lost.
+            if self.is_adopting(turn) {
+                let _ = turn.engine.disk().remove_file(&self.adoption_file(turn));
             }
         }
     }
@@ -205,7 +247,7 @@ impl Cluster {
             self.set_aside(account, name, true, turn);
             return false;
         };
-        if self.meta_members().contains(&self.own) && self.meta.leader.is_some() {
+        if self.meta_members().contains(&self.own) && self.shards.view.leader.is_some() {
             turn.out.log(
                 Level::Info,
                 &format!("JetStream cluster takes over stream '{account} > {name}'"),
@@ -259,10 +301,9 @@ impl Cluster {
 
     /// Sets aside all stored streams. None of them may be running.
     pub(super) fn set_aside_all(&mut self, turn: &mut Turn<'_>) {
-        for (account, name) in turn.engine.stored_stream_names() {
+        for (account, name) in self.stored_streams(turn) {
             self.set_aside(&account, &name, false, turn);
         }
-        self.control.orphans.next_sweep.get_or_insert(turn.time + SWEEP_INTERVAL);
     }
 
     /// Sets aside the store of a replica that stopped before its first sync, which names the metadata files. The
@@ -272,7 +313,6 @@ impl Cluster {
         let has = |file| disk.exists(&dir.join(file));
         if has("msgs") && !(has("meta.inf") && has("meta.sum")) {
             Self::move_files(account, name, false, turn);
-            self.control.orphans.next_sweep.get_or_insert(turn.time + SWEEP_INTERVAL);
         }
     }
 
@@ -310,9 +350,8 @@ impl Cluster {
     }
 
     /// Removes the logs of groups that this server has left, so that it never votes with them or reuses them.
-    fn remove_orphaned_logs(&mut self, turn: &mut Turn<'_>) {
-        let mut used: BTreeSet<&str> =
-            self.control.assets.iter().map(|(_, found)| &*found.group).collect();
+    fn remove_orphaned_logs(&mut self, running: &[String], turn: &mut Turn<'_>) {
+        let mut used: BTreeSet<&str> = running.iter().map(String::as_str).collect();
         for stream in self.meta.assignments().all() {
             let consumers = stream.consumers.values().map(|consumer| &consumer.group);
             let groups = consumers.chain([&stream.assignment.group]);
@@ -337,12 +376,14 @@ impl Cluster {
         let is_due = |at: &mut Time| *at <= turn.time;
         let is_confirmed = !self.meta.assignments().is_recovering() && !self.control.is_disabled();
         let is_settled = !self.control.changes.has_queued() && !self.control.changes.has_blocked();
-        let orphans = &mut self.control.orphans;
-        let sweeps = orphans.next_sweep.take_if(is_due).is_some();
-        if is_confirmed && is_settled && orphans.next_check.take_if(is_due).is_some() {
+        if is_confirmed && is_settled && self.control.orphans.next_check.take_if(is_due).is_some() {
             self.check_orphans(turn);
         }
-        if !sweeps {
+    }
+
+    /// Deletes the streams that were set aside long enough.
+    pub(super) fn sweep_orphans(&mut self, turn: &mut Turn<'_>) {
+        if turn.time < *self.control.orphans.next_sweep.get_or_insert(turn.time + SWEEP_INTERVAL) {
             return;
         }
         self.control.orphans.next_sweep = Some(turn.time + SWEEP_INTERVAL);

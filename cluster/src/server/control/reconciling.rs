@@ -16,6 +16,9 @@ use std::sync::Arc;
 impl Cluster {
     /// The members of the meta group.
     pub(crate) fn meta_members(&self) -> &[PeerId] {
+        if !self.is_meta_shard() {
+            return &self.shards.view.members;
+        }
         self.groups.raft(self.meta.id).map_or(&[], |raft| &raft.members().peers)
     }
 

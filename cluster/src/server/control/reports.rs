@@ -166,19 +166,19 @@ pub struct DegradedStream {
 }
 
 impl Member {
-    /// The meta group; `None` on a single server.
+    /// The meta group; `None` on any shard but the meta shard.
     pub fn meta_report(&self, now: Timestamp) -> Option<MetaReport> {
-        let cluster = self.cluster.as_deref()?;
+        let cluster = self.meta_shard()?;
         Some(cluster.meta_report(now.saturating_since(cluster.since)))
     }
 
     /// A value that is cheap to compute and changes with the main figures of [`Member::meta_report`].
     pub fn meta_fingerprint(&self) -> Option<(Option<PeerId>, bool, usize)> {
-        let cluster = self.cluster.as_deref()?;
+        let cluster = self.meta_shard()?;
         Some((cluster.meta.leader, cluster.meta.leads.is_some(), cluster.ha_assets()))
     }
 
-    /// How many streams and consumers this server leads. It leads all that are not replicated.
+    /// How many streams and consumers this shard leads. It leads all that are not replicated.
     pub fn leader_counts(&self) -> (usize, usize) {
         let totals = self.engine.totals();
         let Some(cluster) = self.cluster.as_deref() else {
@@ -203,8 +203,7 @@ impl Member {
         }
     }
 
-    /// The RAFT groups that `is_wanted` accepts by asset and group name, the meta group first; `None` on a single
-    /// server.
+    /// This shard's RAFT groups that `is_wanted` accepts by asset and group name; `None` on a single server.
     pub fn group_reports(
         &self,
         mut is_wanted: impl FnMut(&Asset, &str) -> bool,
@@ -215,7 +214,8 @@ impl Member {
         let system = asset(&cluster.settings.system_account, "", None);
         let assets = cluster.control.assets.iter();
         let assets = assets.map(|(id, found)| (id, &found.asset, found.group.as_str()));
-        let all = std::iter::once((cluster.meta.id, &system, meta::NAME)).chain(assets);
+        let meta = cluster.is_meta_shard().then_some((cluster.meta.id, &system, meta::NAME));
+        let all = meta.into_iter().chain(assets);
         let wanted = all.filter(|(_, asset, name)| is_wanted(asset, name));
         Some(
             wanted
@@ -224,22 +224,20 @@ impl Member {
         )
     }
 
-    /// The streams of the whole cluster whose replicas are behind or missing, the unavailable ones first.
+    /// The streams whose replicas are behind or missing, on whichever servers, as far as they hash to this shard.
     pub fn degraded_streams(&self, now: Timestamp) -> Vec<DegradedStream> {
         let Some(cluster) = self.cluster.as_deref() else { return Vec::new() };
         let time = now.saturating_since(cluster.since);
-        let all = cluster.meta.assignments().all();
-        let mut streams: Vec<DegradedStream> = all
-            .filter_map(|stream| cluster.degraded(&stream.assignment, &self.engine, time))
-            .collect();
-        streams.sort_by_key(|stream| !stream.unavailable);
-        streams
+        let all = cluster.meta.assignments().all().map(|stream| &stream.assignment);
+        all.filter(|stream| cluster.shard.holds(stream.account(), stream.name()))
+            .filter_map(|stream| cluster.degraded(stream, &self.engine, time))
+            .collect()
     }
 }
 
 impl Cluster {
     fn ha_assets(&self) -> usize {
-        1 + self.copies.len() + self.consumers.len()
+        1 + self.shards.shared.groups.get()
     }
 
     /// The peers of a group whose servers are not reachable.

@@ -42,8 +42,8 @@ pub(super) struct Servers {
 
 impl Cluster {
     /// The directory of the RAFT logs.
-    pub(super) fn logs_dir(&self, turn: &Turn<'_>) -> PathBuf {
-        turn.engine.settings().store_dir.join(&self.settings.system_account).join("_js_")
+    pub(crate) fn logs_dir(&self, turn: &Turn<'_>) -> PathBuf {
+        self.settings.logs_dir(turn.engine)
     }
 
     /// Reads the files that the last run left beside the logs. Must be called before the meta group's log is opened.
@@ -113,8 +113,8 @@ impl Cluster {
             self.control.servers.connected.remove(&peer);
             self.control.servers.inquire_until = time + INQUIRE_FOR;
             self.control.usage.publish_all();
-            if self.control.assets.iter().next().is_some() {
-                self.control.leadership.balance_soon(time);
+            if self.shards.shared.groups.get() > 0 {
+                self.order_all(|shard, turn| shard.control.leadership.balance_soon(turn.time));
             }
             self.groups.call(self.meta.id, time, turn.out, |raft, effects| {
                 raft.admit(peer);
@@ -160,19 +160,22 @@ impl Cluster {
         });
         self.advise_system("SERVER.REMOVED", "server_removed", fields, turn);
         self.disable("this server was removed from the cluster".to_owned(), Files::Delete, turn);
-        self.set_aside_all(turn);
+        self.order_all(|shard, turn| shard.set_aside_all(turn));
     }
 
     fn disable(&mut self, reason: String, logs: Files, turn: &mut Turn<'_>) {
-        self.control.servers.disabled = Some(reason);
+        self.control.servers.disabled = Some(reason.clone());
+        self.order_all(move |shard, _| shard.control.servers.disabled = Some(reason));
         self.stop_all(logs, turn);
     }
 
     /// Stops all streams and leaves the meta group.
     fn stop_all(&mut self, logs: Files, turn: &mut Turn<'_>) {
-        for (account, stream) in turn.engine.hosted_streams() {
-            self.unload_stream(&super::asset(&account, &stream, None), logs, turn);
-        }
+        self.order_all(move |shard, turn| {
+            for (account, stream) in turn.engine.hosted_streams() {
+                shard.unload_stream(&super::asset(&account, &stream, None), logs, turn);
+            }
+        });
         self.withdraw(self.meta.id, turn);
         self.stop_leading_meta(turn);
         self.meta.leader = None;
@@ -188,8 +191,12 @@ impl Cluster {
             return;
         }
         self.stop_all(Files::Delete, turn);
-        self.control.changes = super::Changes::default();
         self.begin_adoption(turn);
+        self.order_all(|shard, _| {
+            shard.meta = Meta::default();
+            shard.control.changes = super::Changes::default();
+            shard.control.orphans = super::Orphans::default();
+        });
         self.control.orphans.restarts_meta = true;
     }
 
@@ -203,8 +210,7 @@ impl Cluster {
         // The old log is deleted by another thread.
         if self.control.orphans.restarts_meta && !turn.engine.disk().exists(&dir.join(meta::NAME)) {
             self.control.orphans.restarts_meta = false;
-            let Cluster { groups, settings, random, .. } = self;
-            self.meta = Meta::start(turn.engine, groups, settings, dir, random, turn.now);
+            self.start_meta(turn);
         }
         if turn.time < self.control.servers.inquire_until {
             let time = turn.time;

@@ -270,7 +270,7 @@ fn a_stale_state_in_an_assignment_does_not_set_a_consumer_back() {
     assert_eq!(net.consume("c", 10), numbers(0..10));
     let away = (net.leading("") + 1) % 3;
     let mut stale =
-        (**net.cluster_of(away).meta.assignments().consumer("A", "S", "c").expect("a consumer"))
+        (**net.meta_of(away).meta.assignments().consumer("A", "S", "c").expect("a consumer"))
             .clone();
     net.stop(away);
     let state = br#"{"delivered":{"consumer_seq":5,"stream_seq":5},"ack_floor":{"consumer_seq":5,"stream_seq":5}}"#;

@@ -24,7 +24,7 @@ fn set_clocks(net: &mut Net, seconds: i64) {
     let step = WallClock::new(net.now, Duration::ZERO).look(then, Duration::ZERO).expect("a step");
     for server in 0..net.servers() {
         if net.runs(server) {
-            net.member(server).clock_stepped(step);
+            net.drive_all(server, |shard, _, _| shard.clock_stepped(step));
         }
     }
     net.now = then;

@@ -29,6 +29,7 @@ mod returning;
 mod scaling;
 mod scenarios;
 mod script;
+mod sharding;
 mod simulation;
 mod stream_api;
 mod tiers;

@@ -111,7 +111,7 @@ fn a_stream_scales_up_whose_assignment_names_no_cluster_and_moves_from_an_unknow
     for cluster in ["", "OLD"] {
         let mut net = with_messages(Net::new(3), json!({ "num_replicas": 1 }));
         let group = Group { cluster: cluster.to_owned(), ..net.assigned("S") };
-        let stream = net.cluster_of(0).meta.assignments().stream("A", "S").expect("a stream");
+        let stream = net.meta_of(0).meta.assignments().stream("A", "S").expect("a stream");
         let update = Op::UpdateStream(stream.assignment.with_group(group)).encode();
         net.publish_as_system(0, "$NRG.P._meta_", "", &update);
         net.seconds(1);

@@ -7,7 +7,8 @@ mod topology;
 pub(super) use topology::Profile;
 
 use super::transit::{Pending, Transit};
-use crate::server::{Member, Settings};
+use crate::server::shards::META_SHARD;
+use crate::server::{Member, Settings, Shared};
 use bytes::Bytes;
 use jetstream::disk::SimDisk;
 use jetstream::random::Random;
@@ -28,8 +29,15 @@ const ACCOUNT: &str = "A";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum To {
-    Engine(ClientId, Target),
+    /// A shard, with its client and the purpose of the subscription.
+    Engine(usize, ClientId, Target),
     Client(usize),
+}
+
+impl To {
+    fn is(self, shard: usize, target: Target) -> bool {
+        matches!(self, To::Engine(own_shard, _, own) if (own_shard, own) == (shard, target))
+    }
 }
 
 struct Subscription {
@@ -55,7 +63,8 @@ fn literal_length(subject: &str) -> usize {
 #[derive(Clone)]
 pub(super) struct Sent {
     server: usize,
-    from: Option<ClientId>,
+    /// The shard and its client; `None` for a client of the server.
+    from: Option<(usize, ClientId)>,
     account: String,
     /// The subject by which it is routed.
     to: String,
@@ -68,7 +77,7 @@ struct Router {
     queue: VecDeque<Sent>,
     arrived: BTreeMap<usize, VecDeque<(String, Incoming)>>,
     /// Where consumers deliver, and whether they know of somebody there.
-    watched: BTreeMap<(usize, u64), (String, String, bool)>,
+    watched: BTreeMap<(usize, usize, u64), (String, String, bool)>,
     log: Vec<String>,
     turn: usize,
     /// Servers that nobody reaches.
@@ -95,8 +104,10 @@ impl Router {
             if !s.may_match(&sent.to) {
                 continue;
             }
-            let is_api = matches!(s.to, To::Engine(_, Target::Api)) && s.account != SYSTEM;
-            let is_own = matches!(s.to, To::Engine(id, _) if Some(id) == sent.from);
+            let is_api = matches!(s.to, To::Engine(.., Target::Api)) && s.account != SYSTEM;
+            // The API is one client on all shards.
+            let is_own = matches!((s.to, sent.from), (To::Engine(shard, id, _), Some((other, from)))
+                if id == from && (shard == other || id == ClientId::API));
             let is_dropped = |(part, to): &(String, Option<usize>)| {
                 sent.to.contains(part)
                     && to.is_none_or(|to| to == s.server && matches!(s.to, To::Engine(..)))
@@ -120,10 +131,11 @@ impl Router {
     }
 }
 
-/// The router, as one server sees it.
+/// The router, as one shard sees it.
 struct Port<'a> {
     router: &'a mut Router,
     server: usize,
+    shard: usize,
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -142,7 +154,7 @@ impl Outside for Port<'_> {
         let is_heard = self.has_interest(account, message.to);
         self.router.queue.push_back(Sent {
             server: self.server,
-            from: Some(from),
+            from: Some((self.shard, from)),
             account: account.to_owned(),
             to: text(message.to),
             message: incoming,
@@ -172,39 +184,40 @@ impl Outside for Port<'_> {
         queue: Option<&str>,
         target: Target,
     ) {
+        if target == Target::Api && self.shard != META_SHARD {
+            return;
+        }
         self.router.subscriptions.push(Subscription {
             server: self.server,
             account: account.to_owned(),
             subject: subject.to_owned(),
             queue: queue.map(str::to_owned),
-            to: To::Engine(from, target),
+            to: To::Engine(self.shard, from, target),
             literal: literal_length(subject),
         });
     }
 
     fn unsubscribe(&mut self, account: &str, subject: &str, target: Target) {
-        let server = self.server;
+        let (server, shard) = (self.server, self.shard);
         self.router.subscriptions.retain(|s| {
             s.server != server
                 || s.account != account
                 || s.subject != subject
-                || !matches!(s.to, To::Engine(_, own) if own == target)
+                || !s.to.is(shard, target)
         });
     }
 
     fn unsubscribe_all(&mut self, target: Target) {
-        let server = self.server;
-        self.router
-            .subscriptions
-            .retain(|s| s.server != server || !matches!(s.to, To::Engine(_, own) if own == target));
+        let (server, shard) = (self.server, self.shard);
+        self.router.subscriptions.retain(|s| s.server != server || !s.to.is(shard, target));
     }
 
     fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: u64) -> bool {
-        self.router.watched.remove(&(self.server, id));
+        self.router.watched.remove(&(self.server, self.shard, id));
         let Some(Delivery { subject, .. }) = delivery else { return false };
         let known = self.has_interest(account, subject.as_bytes());
         let watched = (account.to_owned(), subject.to_owned(), known);
-        self.router.watched.insert((self.server, id), watched);
+        self.router.watched.insert((self.server, self.shard, id), watched);
         known
     }
 
@@ -235,7 +248,8 @@ impl Requester for Client {
 }
 
 pub(super) struct Net {
-    members: Vec<Option<Member>>,
+    /// The shards of each server; none while it does not run.
+    members: Vec<Vec<Member>>,
     disks: Vec<SimDisk>,
     router: Router,
     pub now: Timestamp,
@@ -270,7 +284,7 @@ impl Net {
         let servers = profiles.len();
         let now = Timestamp::from_seconds(1_700_000_000);
         let mut net = Net {
-            members: (0..servers).map(|_| None).collect(),
+            members: (0..servers).map(|_| Vec::new()).collect(),
             disks: (0..servers).map(|n| SimDisk::new(seed + n as u64)).collect(),
             router: Router::default(),
             now,
@@ -299,16 +313,19 @@ impl Net {
         settings.cluster = profile.cluster.clone();
         settings.clustered = Some(SYSTEM.into());
         (profile.configure)(&mut settings);
-        let disk = Arc::new(self.disks[server].clone());
+        let disk: jetstream::disk::SharedDisk = Arc::new(self.disks[server].clone());
         let secrets: jetstream::server::Secrets =
             Arc::new(move || Box::new(Numbers(Random::new(seed))));
-        let mut engine = JetStream::new(settings, disk, secrets, seed);
-        let mut port = Port { router: &mut self.router, server };
-        let limits = profile.account_limits();
-        for (name, limits, is_system) in [(SYSTEM, None, true), (ACCOUNT, limits, false)] {
+        let engines = JetStream::shards(profile.shards, &settings, &disk, &secrets, seed);
+        self.members[server] = engines.into_iter().map(Member::alone).collect();
+        for (name, limits, is_system) in
+            [(SYSTEM, None, true), (ACCOUNT, profile.account_limits(), false)]
+        {
             let name = name.to_owned();
-            let facts = AccountFacts { name, limits, is_system, asks_elsewhere: false };
-            engine.add_account(facts, self.now, &mut port).expect("there is room");
+            self.set_account(
+                server,
+                &AccountFacts { name, limits, is_system, asks_elsewhere: false },
+            );
         }
         let settings = Settings {
             server_name: name(server),
@@ -320,19 +337,34 @@ impl Net {
             expected_servers: self.members.len() as u32,
             ..self.settings.clone()
         };
-        let mut member = Member::alone(engine);
-        member.join_cluster(settings, seed, self.now, &mut port).expect("the disk works");
-        self.members[server] = Some(member);
+        let shared = self.drive(server, META_SHARD, |engine, now, port| {
+            Shared::open(engine, &settings, now, port)
+        });
+        let (shared, mut seeds) = (shared.expect("the disk works"), Random::new(seed));
+        self.drive_all(server, |member, now, out| {
+            member.join_cluster(settings.clone(), shared.clone(), seeds.next(), now, out);
+        });
         // Servers tell of themselves when they start.
         self.told = Timestamp::from_seconds(0);
     }
 
+    /// Adds an account to a server, if it runs, or changes it.
+    fn set_account(&mut self, server: usize, facts: &AccountFacts) {
+        self.drive_all(server, |member, now, out| {
+            if member.shard().index == META_SHARD {
+                member.admit_account(facts, out).expect("there is room");
+            }
+            member.apply_account(facts.clone(), true, now, out);
+            member.accounts_changed(now, out);
+        });
+    }
+
     /// Ends a server without a word. What it had not synced is there, unless the power went.
     pub fn kill(&mut self, server: usize, power: bool) {
-        self.members[server] = None;
+        self.members[server].clear();
         self.router.transit.take_all(server);
         self.router.subscriptions.retain(|s| s.server != server || matches!(s.to, To::Client(_)));
-        self.router.watched.retain(|(other, _), _| *other != server);
+        self.router.watched.retain(|(other, ..), _| *other != server);
         if power {
             self.disks[server].power_loss();
         }
@@ -340,21 +372,21 @@ impl Net {
 
     /// Shuts a server down gracefully.
     pub fn stop(&mut self, server: usize) {
-        let Some(member) = &mut self.members[server] else { return };
         for pending in self.router.transit.take_all(server) {
-            let work = match pending {
-                Pending::Message(_) => continue,
-                Pending::Done(work) => work,
-                Pending::Job(mut work) => {
+            let (shard, work) = match pending {
+                Pending::Message(_) | Pending::Order(..) => continue,
+                Pending::Done(shard, work) => (shard, work),
+                Pending::Job(shard, mut work) => {
                     work.run();
-                    work
+                    (shard, work)
                 }
             };
-            member.finish(work, self.now, &mut Port { router: &mut self.router, server });
+            self.drive(server, shard, |member, now, port| member.finish(work, now, port));
         }
-        let mut port = Port { router: &mut self.router, server };
-        member.commit(self.now, &mut port);
-        member.stop(self.now, &mut port);
+        self.drive_all(server, |member, now, out| {
+            member.commit(now, out);
+            member.stop(now, out);
+        });
         self.kill(server, false);
     }
 
@@ -369,7 +401,7 @@ impl Net {
     }
 
     pub fn runs(&self, server: usize) -> bool {
-        self.members[server].is_some()
+        !self.members[server].is_empty()
     }
 
     /// Whether a server runs and is not cut off.
@@ -377,8 +409,45 @@ impl Net {
         self.runs(server) && !self.router.cut_off.contains(&server)
     }
 
+    /// The shards of a server, the meta shard first; none if it does not run.
+    pub fn shards(&self, server: usize) -> &[Member] {
+        &self.members[server]
+    }
+
+    pub fn meta_shard(&self, server: usize) -> &Member {
+        self.members[server].get(META_SHARD).expect("it runs")
+    }
+
+    /// The number of the shard that would hold a stream.
+    pub fn holder(&self, server: usize, stream: &str) -> usize {
+        self.meta_shard(server).shard().holder_of(ACCOUNT, stream)
+    }
+
+    /// The shard of the stream `S`. By default it is the only one with streams.
     pub fn running(&self, server: usize) -> &Member {
-        self.members[server].as_ref().expect("it runs")
+        &self.members[server][self.holder(server, "S")]
+    }
+
+    /// Calls a shard.
+    fn drive<T>(
+        &mut self,
+        server: usize,
+        shard: usize,
+        call: impl FnOnce(&mut Member, Timestamp, &mut Port<'_>) -> T,
+    ) -> T {
+        let member = self.members[server].get_mut(shard).expect("it runs");
+        call(member, self.now, &mut Port { router: &mut self.router, server, shard })
+    }
+
+    /// Calls all shards of a server, if it runs.
+    pub fn drive_all(
+        &mut self,
+        server: usize,
+        mut call: impl FnMut(&mut Member, Timestamp, &mut dyn Outside),
+    ) {
+        for shard in 0..self.members[server].len() {
+            self.drive(server, shard, |member, now, port| call(member, now, port));
+        }
     }
 
     pub fn disk(&self, server: usize) -> &SimDisk {
@@ -397,8 +466,12 @@ impl Net {
     /// The payloads of a stream by sequence, if all its replicas hold the same messages and wait for nothing.
     pub fn agreed_content(&mut self, stream: &str) -> Result<BTreeMap<u64, String>, String> {
         let mut replicas = Vec::new();
-        for (server, member) in self.members.iter_mut().enumerate() {
-            let Some(member) = member else { continue };
+        for (server, shards) in self.members.iter_mut().enumerate() {
+            let Some(member) =
+                shards.iter_mut().find(|member| member.shard().holds(ACCOUNT, stream))
+            else {
+                continue;
+            };
             let Some(replica) = member.hosted(ACCOUNT, stream).and_then(|id| member.replica(id))
             else {
                 continue;
@@ -451,19 +524,21 @@ impl Net {
         }
     }
 
+    /// As [`Net::running`].
     pub fn member(&mut self, server: usize) -> &mut Member {
-        self.members[server].as_mut().expect("it runs")
+        let shard = self.holder(server, "S");
+        &mut self.members[server][shard]
     }
 
     /// Whether the server delivers for a consumer.
     pub fn leads_consumer(&self, server: usize) -> bool {
-        let cluster = self.members[server].as_ref().and_then(|member| member.cluster.as_ref());
-        cluster.is_some_and(|c| c.consumers.values().any(|copy| copy.leads.is_some()))
+        let mut shards = self.members[server].iter().flat_map(|member| &member.cluster);
+        shards.any(|c| c.consumers.values().any(|copy| copy.leads.is_some()))
     }
 
     pub fn meta_leader(&self) -> Option<usize> {
-        let leads = |member: &Option<Member>| {
-            member.as_ref().and_then(|m| m.cluster.as_ref()).is_some_and(|c| c.meta.leads.is_some())
+        let leads = |shards: &[Member]| {
+            shards.first().and_then(Member::meta_shard).is_some_and(|c| c.meta.leads.is_some())
         };
         let mut leaders = (0..self.members.len()).filter(|at| leads(&self.members[*at]));
         leaders.find(|at| !self.router.cut_off.contains(at))
@@ -472,7 +547,7 @@ impl Net {
     /// Servers publish their statistics.
     fn tell(&mut self) {
         self.told = self.now;
-        for server in (0..self.members.len()).filter(|at| self.members[*at].is_some()) {
+        for server in (0..self.members.len()).filter(|at| !self.members[*at].is_empty()) {
             let profile = &self.profiles[server];
             let version = if self.old_servers.contains(&server) { "2.14.5" } else { "2.15.0" };
             let statistics = json!({
@@ -483,7 +558,7 @@ impl Net {
                     "stats": { "memory": 0, "storage": 0 } } },
             });
             let subject = format!("$SYS.SERVER.ID{server}.STATSZ");
-            let mut port = Port { router: &mut self.router, server };
+            let mut port = Port { router: &mut self.router, server, shard: META_SHARD };
             port.send_system(&subject, statistics.to_string().as_bytes());
         }
     }
@@ -515,27 +590,8 @@ impl Net {
             }
             self.tell_interest();
             for server in 0..self.members.len() {
-                let Some(member) = &mut self.members[server] else { continue };
-                let mut port = Port { router: &mut self.router, server };
-                member.start_commit(self.now, &mut port);
-                while let Some(work) =
-                    self.members[server].as_mut().and_then(|m| m.next_job(self.now))
-                {
-                    idle = false;
-                    if let Some(job) =
-                        self.router.transit.defer(server, Pending::Job(work), self.now)
-                    {
-                        self.advance(server, job);
-                    }
-                }
-                let Some(member) = &mut self.members[server] else { continue };
-                let mut port = Port { router: &mut self.router, server };
-                for _ in 0..100 {
-                    if !member.has_work() {
-                        break;
-                    }
-                    idle = false;
-                    member.work(self.now, &mut port);
+                for shard in 0..self.members[server].len() {
+                    idle &= !self.pass(server, shard);
                 }
             }
             if idle && self.router.queue.is_empty() {
@@ -544,61 +600,96 @@ impl Net {
         }
     }
 
+    /// Lets a shard do what follows from its input. Returns whether there was anything.
+    fn pass(&mut self, server: usize, shard: usize) -> bool {
+        let mut is_busy = false;
+        self.drive(server, shard, |member, now, port| member.start_commit(now, port));
+        while let Some(work) = self.members[server][shard].next_job(self.now) {
+            is_busy = true;
+            if let Some(job) =
+                self.router.transit.defer(server, Pending::Job(shard, work), self.now)
+            {
+                self.advance(server, job);
+            }
+        }
+        for _ in 0..100 {
+            if !self.members[server][shard].has_work() {
+                break;
+            }
+            is_busy = true;
+            self.drive(server, shard, |member, now, port| member.work(now, port));
+        }
+        for (to, message) in self.members[server][shard].take_shard_messages() {
+            is_busy = true;
+            self.drive(server, to, |member, now, port| member.shard_message(message, now, port));
+        }
+        for (to, order) in self.members[server][shard].take_orders() {
+            is_busy = true;
+            if let Some(order) = self.router.transit.order(server, to, order, self.now) {
+                self.advance(server, Pending::Order(to, order));
+            }
+        }
+        is_busy
+    }
+
     fn arrive(&mut self, server: usize, to: To, sent: Sent) {
         match to {
             To::Client(id) => {
                 self.router.arrived.entry(id).or_default().push_back((sent.to, sent.message))
             }
-            To::Engine(_, target) => {
-                let Some(member) = &mut self.members[server] else { return };
-                let mut port = Port { router: &mut self.router, server };
+            To::Engine(shard, _, target) if shard < self.members[server].len() => {
                 let sender: &dyn Requester =
                     if sent.from.is_none() { &Client } else { &NoRequester };
-                member.received(target, &sent.account, sent.message, sender, self.now, &mut port);
+                self.drive(server, shard, |member, now, port| {
+                    member.received(target, &sent.account, sent.message, sender, now, port);
+                });
             }
+            To::Engine(..) => {}
         }
     }
 
-    /// Takes the next step of a message or a job.
+    /// Takes the next step of a message, a job or an order.
     fn advance(&mut self, server: usize, pending: Pending<(To, Sent)>) {
         match pending {
             Pending::Message((to, sent)) => self.arrive(server, to, sent),
-            Pending::Job(mut work) => {
+            Pending::Job(shard, mut work) => {
                 work.run();
-                if let Some(done) = self.router.transit.defer(server, Pending::Done(work), self.now)
+                if let Some(done) =
+                    self.router.transit.defer(server, Pending::Done(shard, work), self.now)
                 {
                     self.advance(server, done);
                 }
             }
-            Pending::Done(work) => {
-                if let Some(member) = &mut self.members[server] {
-                    member.finish(work, self.now, &mut Port { router: &mut self.router, server });
-                }
+            Pending::Done(shard, work) => {
+                self.drive(server, shard, |member, now, port| member.finish(work, now, port));
+            }
+            Pending::Order(shard, order) => {
+                self.drive(server, shard, |member, now, port| member.carry_out(order, now, port));
             }
         }
     }
 
     /// Tells consumers whether anybody listens where they deliver.
     fn tell_interest(&mut self) {
-        for ((server, id), (account, subject, known)) in self.router.watched.clone() {
-            let port = Port { router: &mut self.router, server };
+        for ((server, shard, id), (account, subject, known)) in self.router.watched.clone() {
+            let port = Port { router: &mut self.router, server, shard };
             let is_there = port.has_interest(&account, subject.as_bytes());
-            if is_there != known
-                && let Some(member) = &mut self.members[server]
-            {
-                self.router.watched.insert((server, id), (account, subject, is_there));
-                let mut port = Port { router: &mut self.router, server };
-                member.interest_changed(id, is_there, self.now, &mut port);
+            if is_there != known {
+                self.router.watched.insert((server, shard, id), (account, subject, is_there));
+                self.drive(server, shard, |member, now, port| {
+                    member.interest_changed(id, is_there, now, port)
+                });
             }
         }
     }
 
     fn tick(&mut self) {
         for server in 0..self.members.len() {
-            let Some(member) = &mut self.members[server] else { continue };
-            if member.next_deadline().is_some_and(|at| at <= self.now) {
-                member.tick(self.now, &mut Port { router: &mut self.router, server });
-            }
+            self.drive_all(server, |member, now, out| {
+                if member.next_deadline().is_some_and(|at| at <= now) {
+                    member.tick(now, out);
+                }
+            });
         }
         if self.now.saturating_since(self.told) > Duration::from_secs(10) {
             self.tell();

@@ -5,6 +5,7 @@ use super::net::Net;
 use super::script::{error_code, merged};
 use crate::meta::group::Group;
 use crate::meta::nodes::peer_id;
+use crate::server::Cluster;
 use crate::server::control::asset;
 use jetstream::disk::Disk;
 use serde_json::{Value, json};
@@ -66,8 +67,7 @@ impl Net {
     /// The configuration of a stream with these changes.
     pub fn edited(&mut self, stream: &str, changes: Value) -> Value {
         let leader = self.leading("");
-        let found =
-            self.cluster_of(leader).meta.assignments().stream("A", stream).expect("a stream");
+        let found = self.meta_of(leader).meta.assignments().stream("A", stream).expect("a stream");
         merged(json!(found.assignment.stream.config), changes)
     }
 
@@ -87,7 +87,7 @@ impl Net {
     /// Waits until no change of peers is under way, and all reachable members are healthy.
     pub fn converge(&mut self) {
         let obstacle = |net: &Net, server: usize| {
-            let streams = net.cluster_of(server).meta.assignments().all();
+            let streams = net.meta_of(server).meta.assignments().all();
             let mut groups = streams.flat_map(|stream| {
                 stream
                     .consumers
@@ -115,8 +115,10 @@ impl Net {
 
     /// The number of an asset's RAFT group on a server.
     pub fn group_id(&self, server: usize, name: &str) -> Option<u64> {
-        let (cluster, (stream, consumer)) = (self.cluster_of(server), names(name));
-        let of_asset = || cluster.group_of(&asset("A", stream, consumer), self.running(server));
+        let (member, (stream, consumer)) =
+            (&self.shards(server)[self.shard_of(server, name)], names(name));
+        let cluster = member.cluster.as_deref()?;
+        let of_asset = || cluster.group_of(&asset("A", stream, consumer), member);
         if name.is_empty() { Some(cluster.meta.id) } else { of_asset() }
     }
 
@@ -124,10 +126,12 @@ impl Net {
     pub fn leading(&mut self, name: &str) -> usize {
         let (stream, consumer) = names(name);
         let leads = |net: &Net, server| match name {
-            "" => net.cluster_of(server).meta.leads.is_some(),
-            _ => net
-                .cluster_of(server)
-                .leads_asset(&asset("A", stream, consumer), net.running(server)),
+            "" => net.meta_of(server).meta.leads.is_some(),
+            _ => net.shards(server).iter().any(|member| {
+                let leads =
+                    |cluster: &Cluster| cluster.leads_asset(&asset("A", stream, consumer), member);
+                member.cluster.as_deref().is_some_and(leads)
+            }),
         };
         let find =
             |net: &Net| (0..net.servers()).find(|at| net.is_reachable(*at) && leads(net, *at));
@@ -138,8 +142,7 @@ impl Net {
     /// The group that the meta leader has assigned to an asset.
     pub fn assigned(&mut self, name: &str) -> Group {
         let (leader, (stream, consumer)) = (self.leading(""), names(name));
-        let found =
-            self.cluster_of(leader).meta.assignments().stream("A", stream).expect("a stream");
+        let found = self.meta_of(leader).meta.assignments().stream("A", stream).expect("a stream");
         consumer.map_or(&found.assignment.group, |name| &found.consumers[name].group).clone()
     }
 
@@ -182,8 +185,9 @@ impl Net {
     pub fn outdate_log(&mut self, name: &str) {
         let leader = self.leading(name);
         let first = |net: &Net| {
-            let log =
-                net.cluster_of(leader).groups.log(net.group_id(leader, name).expect("a group"));
+            let shard =
+                net.shards(leader)[net.shard_of(leader, name)].cluster.as_ref().expect("a cluster");
+            let log = shard.groups.log(net.group_id(leader, name).expect("a group"));
             log.map(|log| (log.state().first_seq, log.state().last_seq)).expect("a log")
         };
         let (last, filler) = (first(self).1, "x".repeat(60_000));

@@ -275,15 +275,18 @@ impl Net {
 
     /// Why `/healthz` of a server is not ok.
     pub fn health_problem(&self, server: usize) -> Option<String> {
-        let member = self.running(server);
-        let assets =
-            || member.check_assets(["", "", ""], self.now).err().map(|all| format!("{all:?}"));
-        member.meta_problem(self.now).or_else(assets)
+        let mut problems = self
+            .shards(server)
+            .iter()
+            .filter_map(|shard| shard.check_assets(["", "", ""], self.now).err());
+        self.meta_shard(server)
+            .meta_problem(self.now)
+            .or_else(|| Some(format!("{:?}", problems.next()?)))
     }
 
     /// The number of members of the meta group.
     pub fn meta_size(&self) -> u32 {
-        let leader = self.running(self.meta_leader().expect("a meta leader"));
+        let leader = self.meta_shard(self.meta_leader().expect("a meta leader"));
         leader.meta_report(self.now).expect("a report").cluster_size
     }
 }

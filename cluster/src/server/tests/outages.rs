@@ -65,7 +65,7 @@ fn infos_show_a_server_as_offline_while_it_is_away() {
     net.make_leader("S", 2);
     net.take_down(2);
     let replicas = |net: &mut Net| {
-        let meta = json!(net.running(net.meta_leader().expect("a leader")).meta_report(net.now));
+        let meta = json!(net.meta_shard(net.meta_leader().expect("a leader")).meta_report(net.now));
         [net.info("S")["cluster"]["replicas"].clone(), meta["replicas"].clone()]
     };
     for restarts in [false, true] {
@@ -121,7 +121,7 @@ fn every_server_shows_those_of_a_lost_cluster_as_offline() {
     [3, 4].into_iter().for_each(|server| net.kill(server, false));
     net.seconds(160);
     for server in 0..3 {
-        let replicas = net.running(server).meta_report(net.now).expect("a report").replicas;
+        let replicas = net.meta_shard(server).meta_report(net.now).expect("a report").replicas;
         let offline =
             replicas.into_iter().filter(|replica| replica.offline).map(|replica| replica.name);
         assert_eq!(offline.collect::<Vec<_>>(), ["s3", "s4"]);
@@ -239,9 +239,11 @@ fn the_meta_log_is_compacted_when_it_passes_a_configured_threshold() {
     {
         let mut net = Net::new(3);
         net.seconds(5);
-        (0..3).for_each(|server| net.member(server).set_meta_compaction(thresholds));
+        (0..3).for_each(|server| {
+            net.drive_all(server, |shard, _, _| shard.set_meta_compaction(thresholds))
+        });
         let pending = |net: &Net| {
-            json!(net.running(0).meta_report(net.now))["snapshot"]["pending_entries"].clone()
+            json!(net.meta_shard(0).meta_report(net.now))["snapshot"]["pending_entries"].clone()
         };
         for (streams, entries) in [(0..3, 3), (3..12, 0)] {
             streams.for_each(|n| {
@@ -618,7 +620,7 @@ fn a_stream_has_no_leader_while_all_leafnode_connections_are_down_and_gets_one_a
         net.fill(0..1);
         let observe = |net: &mut Net, delay| {
             for n in 0..3 {
-                net.inside(n, |cluster, turn| cluster.observe_account("A", delay, turn));
+                net.inside(n, "S", |cluster, turn| cluster.observe_account("A", delay, turn));
             }
         };
         let leads = |net: &Net| {
@@ -647,7 +649,7 @@ fn a_server_whose_leafnode_connection_is_down_hands_over_after_the_delay() {
     let mut net = Net::with_stream(json!({ "num_replicas": 2 }));
     net.add_consumer(json!({}));
     let cut = net.leader("S.c");
-    net.inside(cut, |cluster, turn| {
+    net.inside(cut, "S", |cluster, turn| {
         cluster.observe_account("A", Some(Duration::from_secs(5)), turn)
     });
     net.seconds(4);
@@ -658,7 +660,7 @@ fn a_server_whose_leafnode_connection_is_down_hands_over_after_the_delay() {
         assert_ne!(net.leader("S.c"), cut);
         net.step_down("S.c");
     }
-    net.inside(cut, |cluster, turn| cluster.observe_account("A", None, turn));
+    net.inside(cut, "S", |cluster, turn| cluster.observe_account("A", None, turn));
     net.settled("S.c");
     net.make_leader("S.c", cut);
 }

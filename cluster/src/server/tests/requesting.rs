@@ -62,7 +62,7 @@ fn the_meta_leader_refuses_what_a_single_server_refuses_and_assigns_nothing() {
     ] {
         assert_eq!(error_code(&net.call(call, body.clone())), code, "{call} {body}");
     }
-    assert!((0..3).all(|server| net.cluster_of(server).meta.assignments().counts("A") == (1, 1)));
+    assert!((0..3).all(|server| net.meta_of(server).meta.assignments().counts("A") == (1, 1)));
     let of_system = net.administer("STREAM.CREATE.T", r#"{"name":"T"}"#);
     assert_eq!(of_system.iter().map(error_code).collect::<Vec<_>>(), [10039]);
 }

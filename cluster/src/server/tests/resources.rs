@@ -322,7 +322,7 @@ fn max_ha_assets_bounds_the_replicated_streams_and_consumers_of_a_server() {
         "miscellaneous issue",
     );
     assert!((0..6).all(|server| {
-        net.running(server).meta_report(net.now).is_some_and(|meta| meta.ha_assets == 3)
+        net.meta_shard(server).meta_report(net.now).is_some_and(|meta| meta.ha_assets == 3)
     }));
 }
 

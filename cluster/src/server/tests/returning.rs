@@ -143,7 +143,7 @@ fn a_replica_that_cannot_follow_an_update_keeps_its_log_and_messages() {
     net.fill(0..10);
     let (logs, good) = (
         net.stored_logs(0),
-        net.cluster_of(0).meta.assignments().stream("A", "S").expect("a stream").assignment.clone(),
+        net.meta_of(0).meta.assignments().stream("A", "S").expect("a stream").assignment.clone(),
     );
     let mut bad = good.with_group(good.group.clone());
     let storage = jetstream::config::StorageType::Memory;
@@ -330,7 +330,8 @@ fn the_meta_log_is_replaced_by_a_snapshot_soon_after_each_change() {
     for n in 0..3 {
         net.add_stream(json!({ "name": format!("T{n}"), "num_replicas": 1 }));
         let pending = |net: &Net, server: usize| {
-            json!(net.running(server).meta_report(net.now))["snapshot"]["pending_entries"].as_u64()
+            json!(net.meta_shard(server).meta_report(net.now))["snapshot"]["pending_entries"]
+                .as_u64()
         };
         assert!(pending(&net, 0) > Some(0));
         net.seconds(4);

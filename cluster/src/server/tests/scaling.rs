@@ -117,7 +117,7 @@ fn consumers_follow_their_stream_with_their_state() {
         assert_eq!(seen, expected, "with {count} replicas");
         assert_eq!(net.progress("S.c"), [4, 4, 0]);
         let meta = net.leading("");
-        let assigned = net.cluster_of(meta).meta.assignments().consumer("A", "S", "c");
+        let assigned = net.meta_of(meta).meta.assignments().consumer("A", "S", "c");
         assert_eq!(assigned.expect("it exists").state, None, "the meta group carries no state");
     }
     assert_ne!(net.leading("S.c"), host);
@@ -208,10 +208,7 @@ fn a_scale_down_without_a_quorum_ends_when_the_dead_peers_are_removed() {
         }
         net.converge();
         assert_eq!((net.peers("S"), net.peers("S.c")), (vec![survivor], vec![survivor]));
-        assert_eq!(
-            net.cluster_of(survivor).meta_members().len(),
-            if removes_servers { 3 } else { 5 }
-        );
+        assert_eq!(net.meta_of(survivor).meta_members().len(), if removes_servers { 3 } else { 5 });
         net.fill(10..11);
         assert_eq!(net.consume("c", 10), numbers(4..11));
     }

@@ -278,7 +278,7 @@ fn time_stamps_never_run_backwards() {
     let earlier = net.now.saturating_sub(Duration::from_secs(30));
     let step =
         WallClock::new(net.now, Duration::ZERO).look(earlier, Duration::ZERO).expect("a step");
-    (0..3).for_each(|server| net.member(server).clock_stepped(step));
+    (0..3).for_each(|server| net.drive_all(server, |shard, _, _| shard.clock_stepped(step)));
     net.now = earlier;
     net.step_down("S");
     net.fill(1..2);

@@ -220,7 +220,7 @@ fn all_who_create_the_same_consumer_at_once_succeed() {
         assert_eq!(net.call_at_once(&vec![request.clone(); 10]), [0; 10]);
     }
     assert_eq!(net.settled("S.c"), [0, 1, 2]);
-    assert_eq!(net.running(0).meta_report(net.now).expect("a report").ha_assets, 3);
+    assert_eq!(net.meta_shard(0).meta_report(net.now).expect("a report").ha_assets, 3);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! What makes a simulated cluster slow and unreliable: messages that take time, overtake each other or get lost,
 //! and jobs that take time. By default nothing does.
 
-use crate::server::Work;
+use crate::server::{Order, Work};
 use jetstream::random::Random;
 use jetstream::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +13,12 @@ const CONNECTIONS: usize = 3;
 /// What ends at a later time.
 pub(super) enum Pending<M> {
     Message(M),
-    /// A job that no thread has begun.
-    Job(Work),
-    /// A job whose end the server has not heard of.
-    Done(Work),
+    /// A shard's job that no thread has begun.
+    Job(usize, Work),
+    /// A job whose end its shard has not heard of.
+    Done(usize, Work),
+    /// An order that its shard has not read.
+    Order(usize, Order),
 }
 
 pub(super) struct Transit<M> {
@@ -73,6 +75,25 @@ impl<M> Transit<M> {
             let at = *last;
             self.add(at, to, Pending::Message(message));
         }
+        None
+    }
+
+    /// Takes an order for a shard. Returns it if messages take no time; otherwise the shard is slow to read it.
+    pub fn order(
+        &mut self,
+        server: usize,
+        shard: usize,
+        order: Order,
+        now: Timestamp,
+    ) -> Option<Order> {
+        if self.delay.is_zero() {
+            return Some(order);
+        }
+        let at = now.saturating_add(self.random.duration(self.delay));
+        let last = self.last_arrival.entry((server, server, shard)).or_default();
+        *last = at.max(*last);
+        let at = *last;
+        self.add(at, server, Pending::Order(shard, order));
         None
     }
 

@@ -7,7 +7,9 @@ use crate::services::jetstream::Handle;
 use crate::services::monitor::raftz::state_name;
 use cluster::meta::convergence::Asset;
 use cluster::raft::State;
-use cluster::server::{GroupReport, MetaReport};
+use cluster::server::{GroupReport, MetaReport, RepairCounts};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Reads one figure of a group.
 type Figure = fn(&GroupReport) -> u64;
@@ -33,17 +35,31 @@ pub(super) fn all(
     server: &str,
     consumers: bool,
 ) {
-    let answer = handle.ask(move |member, now, _| {
-        let mut left = (MAX_STREAMS + 1, if consumers { MAX_CONSUMERS } else { 0 });
-        let is_wanted = |asset: &Asset, _: &str| {
-            let left = if asset.consumer.is_some() { &mut left.1 } else { &mut left.0 };
-            let fits = *left > 0;
-            *left = left.saturating_sub(1);
-            fits
-        };
-        (member.group_reports(is_wanted, now), member.degraded_streams(now), member.repair_counts())
-    });
-    let Some((Some(groups), degraded, Some(repairs))) = answer else { return };
+    // Shards take from common budgets. The meta group counts as a stream.
+    let budgets = Arc::new(
+        [MAX_STREAMS + 1, if consumers { MAX_CONSUMERS } else { 0 }].map(AtomicUsize::new),
+    );
+    let (mut groups, mut degraded, mut repairs) = (Vec::new(), Vec::new(), RepairCounts::default());
+    // One shard after the other, so that every scrape shows the same groups.
+    for shard in 0..handle.shard_count() {
+        let budgets = budgets.clone();
+        let answer = handle.ask_shard(shard, move |member, now, _| {
+            let is_wanted = |asset: &Asset, _: &str| {
+                let left = &budgets[usize::from(asset.consumer.is_some())];
+                left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+                    .is_ok()
+            };
+            Some((
+                member.group_reports(is_wanted, now)?,
+                member.degraded_streams(now),
+                member.repair_counts()?,
+            ))
+        });
+        let Some(Some((own_groups, own_degraded, own_repairs))) = answer else { return };
+        groups.extend(own_groups);
+        degraded.extend(own_degraded);
+        repairs = repairs.with_shard(own_repairs);
+    }
     let labels = labelled(&[("server_name", server)]);
     let of_cluster = [
         ("servers_offline", meta.replicas.iter().filter(|replica| replica.offline).count()),

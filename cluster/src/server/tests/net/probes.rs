@@ -1,7 +1,7 @@
 //! What tests do to simulated servers that no client of the account can: forged entries in logs, limits by tier,
 //! lame duck mode, and a look at subscriptions.
 
-use super::{ACCOUNT, Net, Port, SYSTEM, To};
+use super::{ACCOUNT, Net, SYSTEM, To};
 use crate::raft::types::{Entry, EntryKind};
 use crate::raft::{Effects, Raft, Time};
 use crate::server::Cluster;
@@ -11,7 +11,12 @@ use serde_json::Value;
 use std::time::Duration;
 
 impl Net {
-    /// The cluster's side of a running server.
+    /// The cluster's side of a running server's meta shard.
+    pub(in crate::server::tests) fn meta_of(&self, server: usize) -> &Cluster {
+        self.meta_shard(server).meta_shard().expect("a server of a cluster")
+    }
+
+    /// The same for the shard of the stream `S`.
     pub(in crate::server::tests) fn cluster_of(&self, server: usize) -> &Cluster {
         self.running(server).cluster.as_deref().expect("a server of a cluster")
     }
@@ -52,20 +57,14 @@ impl Net {
 
     /// Gives the account these limits on all running servers.
     pub fn set_tiers(&mut self, tiers: &Tiers) {
-        for (server, member) in self.members.iter_mut().enumerate() {
-            let Some(member) = member else { continue };
-            let (name, limits) = (ACCOUNT.to_owned(), Some(tiers.clone()));
-            let facts = AccountFacts { name, limits, is_system: false, asks_elsewhere: false };
-            let mut port = Port { router: &mut self.router, server };
-            member.set_account(facts, self.now, &mut port).expect("there is room");
-            member.accounts_changed(self.now, &mut port);
-        }
+        let (name, limits) = (ACCOUNT.to_owned(), Some(tiers.clone()));
+        let facts = AccountFacts { name, limits, is_system: false, asks_elsewhere: false };
+        (0..self.servers()).for_each(|server| self.set_account(server, &facts));
     }
 
     /// Puts a server into lame duck mode, and tells the others as a real one does.
     pub fn drain(&mut self, server: usize) {
-        let member = self.members[server].as_mut().expect("it runs");
-        member.enter_lame_duck(self.now, &mut Port { router: &mut self.router, server });
+        self.drive_all(server, |member, now, out| member.enter_lame_duck(now, out));
         let event = format!(r#"{{"name":"s{server}","id":"ID{server}"}}"#);
         self.publish_as_system(
             server,
@@ -80,11 +79,10 @@ impl Net {
     pub fn with_leader(&mut self, asset: &str, call: impl FnOnce(&mut Raft, Time, &mut Effects)) {
         let server = self.leading(asset);
         let id = self.group_id(server, asset).expect("a group");
-        let mut port = Port { router: &mut self.router, server };
-        let member = self.members[server].as_mut().expect("it runs");
-        let (cluster, turn) = member.split(self.now, &mut port).expect("a server of a cluster");
-        let time = turn.time;
-        cluster.groups.call(id, time, turn.out, |raft, effects| call(raft, time, effects));
+        self.inside(server, asset, |cluster, turn| {
+            let time = turn.time;
+            cluster.groups.call(id, time, turn.out, |raft, effects| call(raft, time, effects));
+        });
         self.run_for(Duration::from_millis(10));
     }
 

@@ -1,7 +1,7 @@
 //! Simulated servers that differ: several clusters, tags, limits, servers that join later, clients of the system
 //! account, and subjects that the network drops.
 
-use super::{ACCOUNT, Net, Port, SYSTEM, Sent, To, name};
+use super::{ACCOUNT, META_SHARD, Net, SYSTEM, Sent, To, name};
 use crate::meta::assignments::Assignments;
 use crate::meta::op::Op;
 use crate::server::{Cluster, Settings, Turn};
@@ -17,6 +17,8 @@ pub(in super::super) struct Profile {
     pub cluster: String,
     /// Every server also has its own name and that of its cluster as tags.
     pub tags: Vec<String>,
+    /// The shards that hold streams.
+    pub shards: usize,
     pub max_memory: i64,
     pub max_store: i64,
     /// The limits of the account; `None` turns its JetStream off.
@@ -32,6 +34,7 @@ impl Default for Profile {
         Profile {
             cluster: "C".to_owned(),
             tags: Vec::new(),
+            shards: 1,
             max_memory: 1 << 30,
             max_store: 1 << 40,
             limits: Some(AccountLimits::UNLIMITED),
@@ -73,7 +76,7 @@ impl Net {
     /// Starts one more server in the cluster of the first; returns its number.
     pub fn add_server(&mut self) -> usize {
         let server = self.members.len();
-        self.members.push(None);
+        self.members.push(Vec::new());
         self.disks.push(SimDisk::new(self.starts));
         self.profiles.push(self.profiles[0].clone());
         self.start(server);
@@ -82,13 +85,13 @@ impl Net {
 
     /// Gives the account other limits on all servers, as a reload does.
     pub fn set_limits(&mut self, limits: AccountLimits) {
-        for (server, profile) in self.profiles.iter_mut().enumerate() {
-            profile.limits = Some(limits);
-            let Some(member) = &mut self.members[server] else { continue };
-            let (name, limits) = (ACCOUNT.to_owned(), profile.account_limits());
-            let facts = AccountFacts { name, limits, is_system: false, asks_elsewhere: false };
-            let mut port = Port { router: &mut self.router, server };
-            member.set_account(facts, self.now, &mut port).expect("there is room");
+        for server in 0..self.servers() {
+            self.profiles[server].limits = Some(limits);
+            let (name, limits) = (ACCOUNT.to_owned(), self.profiles[server].account_limits());
+            self.set_account(
+                server,
+                &AccountFacts { name, limits, is_system: false, asks_elsewhere: false },
+            );
         }
     }
 
@@ -138,27 +141,35 @@ impl Net {
         subjects
     }
 
-    /// Calls into the cluster layer of a server.
+    /// Calls into the cluster layer of the shard that has a stream (`S`), a consumer (`S.c`) or the meta group (empty).
     pub fn inside<T>(
         &mut self,
         server: usize,
+        asset: &str,
         call: impl FnOnce(&mut Cluster, &mut Turn<'_>) -> T,
     ) -> T {
-        let member = self.members[server].as_mut().expect("it runs");
-        let mut port = Port { router: &mut self.router, server };
-        let (cluster, mut turn) = member.split(self.now, &mut port).expect("it is clustered");
-        call(cluster, &mut turn)
+        self.drive(server, self.shard_of(server, asset), |member, now, port| {
+            let (cluster, mut turn) = member.split(now, port).expect("it is clustered");
+            call(cluster, &mut turn)
+        })
+    }
+
+    /// The number of that shard.
+    pub fn shard_of(&self, server: usize, asset: &str) -> usize {
+        match asset.split('.').next().unwrap_or_default() {
+            "" => META_SHARD,
+            stream => self.holder(server, stream),
+        }
     }
 
     /// Replaces all logs of the running servers by snapshots.
     pub fn compact_logs(&mut self) {
         for server in 0..self.servers() {
-            if self.runs(server) {
-                self.inside(server, |cluster, turn| {
-                    cluster.snapshot_meta(turn);
-                    cluster.compact_all(turn);
-                });
-            }
+            self.drive_all(server, |member, now, out| {
+                let (cluster, mut turn) = member.split(now, out).expect("it is clustered");
+                cluster.snapshot_meta(&mut turn);
+                cluster.compact_all(&mut turn);
+            });
         }
         self.seconds(1);
     }
@@ -186,7 +197,7 @@ impl Net {
         } else {
             self.leader(asset)
         };
-        self.inside(leader, |cluster, turn| {
+        self.inside(leader, asset, |cluster, turn| {
             let (stream, consumer) =
                 asset.split_once('.').map_or((asset, None), |(s, c)| (s, Some(c)));
             let asset = crate::server::control::asset(ACCOUNT, stream, consumer);
@@ -199,8 +210,7 @@ impl Net {
 
     /// The assignments that the meta leader has committed.
     pub fn assignments(&self) -> &Assignments {
-        let leader = self.running(self.meta_leader().expect("a meta leader"));
-        leader.cluster.as_ref().expect("it is clustered").meta.assignments()
+        self.meta_of(self.meta_leader().expect("a meta leader")).meta.assignments()
     }
 
     /// Commits an operation to the meta group, as a leader of another version would.
@@ -211,7 +221,6 @@ impl Net {
 
     /// The account as `/jsz` of one server shows it, with streams and consumers.
     pub fn jsz(&mut self, server: usize) -> Value {
-        let member = self.members[server].as_mut().expect("it runs");
         let wanted = Wanted {
             accounts: true,
             streams: true,
@@ -219,9 +228,15 @@ impl Net {
             direct_consumers: true,
             ..Wanted::default()
         };
-        let mut port = Port { router: &mut self.router, server };
-        let mut detail = member.account_detail(ACCOUNT, &wanted, None, 1_000, self.now, &mut port);
-        detail.iter_mut().for_each(|detail| member.add_cluster_details(detail, true, self.now));
-        json!(detail)
+        let mut parts = Vec::new();
+        self.drive_all(server, |member, now, out| {
+            let mut part = member.account_detail(ACCOUNT, &wanted, None, 1_000, now, out);
+            part.iter_mut().for_each(|part| member.add_cluster_details(part, true, now));
+            parts.extend(part);
+        });
+        json!(parts.into_iter().reduce(|mut whole, part| {
+            whole.stream_detail.extend(part.stream_detail);
+            whole
+        }))
     }
 }

@@ -208,6 +208,8 @@ impl Faults {
             if !net.runs(server) && !is_held {
                 net.disk(server).set_capacity(None);
                 net.disk(server).clear_faults();
+                // Nothing on the disk depends on the number of shards.
+                net.profiles[server].shards = 1 + self.random.below(3) as usize;
                 net.start(server);
             }
         }

@@ -6,7 +6,7 @@
 mod clients;
 mod faults;
 
-use super::net::Net;
+use super::net::{Net, Profile};
 use crate::raft::Parameters;
 use crate::server::{Compaction, Scrub, Settings};
 use clients::Clients;
@@ -71,7 +71,9 @@ fn settings(random: &mut Random) -> Settings {
 fn run(seed: u64, coverage: &mut Coverage) -> u64 {
     let mut random = Random::new(seed);
     let servers = if random.below(6) == 0 { 5 } else { 3 };
-    let mut net = Net::with(servers, settings(&mut random), seed << 16);
+    let profile = |_| Profile { shards: 1 + random.below(3) as usize, ..Profile::default() };
+    let profiles = (0..servers).map(profile).collect();
+    let mut net = Net::of(profiles, settings(&mut random), seed << 16);
     let mut faults = Faults::choose(servers, Random::new(random.next()));
     let mut clients = Clients::start(&mut net, faults.spares_memory(), Random::new(random.next()));
     let outcome = catch_unwind(AssertUnwindSafe(|| {

@@ -1,0 +1,110 @@
+//! Servers whose streams are on several shards. The simulation of whole servers varies the number of shards too.
+
+use super::net::{Net, Profile};
+use crate::raft::storage::JOURNAL_DIR;
+use jetstream::disk::Disk;
+use serde_json::json;
+use std::path::Path;
+
+const LOGS: &str = "/js/$SYS/_js_";
+
+fn name(n: usize) -> String {
+    format!("S{n}")
+}
+
+/// Three servers with different numbers of shards, and so many streams with a message and a consumer each.
+fn with_streams(shards: [usize; 3], streams: usize, replicas: usize) -> Net {
+    let profiles = shards.map(|shards| Profile { shards, ..Profile::default() });
+    let mut net = Net::of(profiles.to_vec(), Default::default(), 0);
+    for name in (0..streams).map(name) {
+        net.add_stream(json!({ "name": name, "num_replicas": replicas }));
+        net.add_durable(&format!("{name}.c"), json!({}));
+        assert_eq!(net.send(&name, "", &name)["seq"], 1);
+    }
+    net
+}
+
+fn assert_all_served(net: &mut Net, streams: usize) {
+    net.converge();
+    let list = net.api(1, "STREAM.LIST", "");
+    assert_eq!(
+        (list["streams"].as_array().map(Vec::len), list.get("missing")),
+        (Some(streams), None)
+    );
+    for (n, name) in (0..streams).map(name).enumerate() {
+        assert_eq!(net.api(n % 3, &format!("CONSUMER.INFO.{name}.c"), "")["num_pending"], 1);
+        assert_eq!(net.agreed_content(&name).map(|content| content[&1].clone()), Ok(name));
+    }
+}
+
+#[test]
+fn streams_are_spread_over_the_shards_and_found_again_when_their_number_changes() {
+    let mut net = with_streams([4, 2, 3], 16, 3);
+    for server in 0..3 {
+        let held: Vec<usize> =
+            net.shards(server).iter().map(|shard| shard.totals().streams).collect();
+        assert!(held[0] == 0 && held[1..].iter().all(|count| *count > 0), "{held:?}");
+        assert_eq!(held.iter().sum::<usize>(), 16);
+        assert_eq!(net.meta_shard(server).meta_report(net.now).expect("a report").ha_assets, 33);
+    }
+    assert_all_served(&mut net, 16);
+    net.profiles.iter_mut().zip([1, 5, 2]).for_each(|(profile, shards)| profile.shards = shards);
+    net.restart_all(true);
+    assert_all_served(&mut net, 16);
+    assert!(!net.log().contains("orphan"), "{}", net.log());
+}
+
+#[test]
+fn a_server_that_was_away_removes_deleted_streams_and_logs_on_all_shards() {
+    let mut net = with_streams([3; 3], 9, 3);
+    net.kill(2, false);
+    net.seconds(12);
+    (3..9).for_each(|n| drop(net.api(0, &format!("STREAM.DELETE.{}", name(n)), "")));
+    net.discard_log(None);
+    net.start(2);
+    assert_all_served(&mut net, 3);
+    assert_eq!(net.meta_shard(2).stored_stream_names().len(), 3);
+    assert_eq!(net.stored_logs(2).len(), 6);
+}
+
+/// Each shard proposes its own streams, and none may take the others' for orphans meanwhile.
+#[test]
+fn servers_without_meta_state_offer_the_streams_of_all_shards() {
+    let mut net = with_streams([3; 3], 12, 1);
+    for server in 0..3 {
+        net.stop(server);
+        net.disk(server).remove_dir_all(Path::new(LOGS)).expect("the logs");
+    }
+    (0..3).for_each(|server| net.start(server));
+    net.seconds(15);
+    assert_all_served(&mut net, 12);
+    assert!((0..3).all(|server| !net.disk(server).exists(&Path::new(LOGS).join("adopting"))));
+}
+
+/// No shard leads three groups more than a peer, yet the server does.
+#[test]
+fn leaders_spread_by_the_surplus_of_all_shards() {
+    let mut net = with_streams([16; 3], 6, 3);
+    net.stop(2);
+    net.seconds(12);
+    net.start(2);
+    net.seconds(30);
+    let led = |server| {
+        let counts = net.shards(server).iter().map(|shard| shard.leader_counts());
+        counts.map(|(streams, consumers)| streams + consumers).sum::<usize>()
+    };
+    assert!((0..3).all(|server| (3..=5).contains(&led(server))), "{:?}", [0, 1, 2].map(led));
+}
+
+/// A Go server does not read the journal, and `--migrate` warns of one that is there.
+#[test]
+fn a_clean_stop_leaves_no_journal() {
+    let mut net = with_streams([2; 3], 8, 3);
+    let names: Vec<String> = (0..8).map(name).collect();
+    net.send_all(&names.iter().map(|name| (name.as_str(), "", "together")).collect::<Vec<_>>());
+    let parts =
+        |net: &Net| net.disk(0).list(&Path::new(LOGS).join(JOURNAL_DIR)).unwrap_or_default().len();
+    assert_eq!(parts(&net), 1);
+    net.stop(0);
+    assert_eq!(parts(&net), 0);
+}
