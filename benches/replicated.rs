@@ -206,10 +206,13 @@ fn many_streams(count: usize, idle: Duration, publishes: usize) -> Fallible<Stri
     client.requests(64, (0..count).map(|number| durable(&format!("S{number}"))))?;
     let created = began.elapsed();
     cluster.wait_until_healthy()?;
-    thread::sleep(idle);
-    let cpu = cluster.cpu();
-    thread::sleep(idle);
-    let percent = (cluster.cpu() - cpu) / idle.as_secs_f64() * 100.0;
+    let load = |time: Duration| {
+        let cpu = cluster.cpu();
+        thread::sleep(time);
+        (cluster.cpu() - cpu) / time.as_secs_f64() * 100.0
+    };
+    // Every new log syncs its own files once, within 16 seconds.
+    let (settling, percent) = (load(2 * idle), load(idle));
     let beside = lone_publish(&cluster, publishes)?;
     let resident = cluster.servers.iter().map(Server::resident).sum::<u64>() / 1024;
     cluster.servers.iter().try_for_each(|server| server.signal("TERM"))?;
@@ -217,8 +220,8 @@ fn many_streams(count: usize, idle: Duration, publishes: usize) -> Fallible<Stri
     let began = Instant::now();
     cluster.start_all()?;
     Ok(format!(
-        "created in {created:.1?}; idle {percent:.1} % of a processor, {resident} MiB; a publish {beside:.0?} \
-         ({alone:.0?} without them); healthy {:.1?} after a restart",
+        "created in {created:.1?}; {settling:.1} % of a processor while the logs settle, then {percent:.1} %; \
+         {resident} MiB; a publish {beside:.0?} ({alone:.0?} without them); healthy {:.1?} after a restart",
         began.elapsed()
     ))
 }
@@ -278,7 +281,7 @@ fn main() -> Fallible<()> {
     }
     run("fetch", &|| fetch(share(400)))?;
     run("ordered", &|| ordered(share(400_000)))?;
-    let idle = Duration::from_millis(share(5000) as u64);
+    let idle = Duration::from_millis(share(10_000) as u64);
     run("many_streams", &|| many_streams(share(1000), idle, share(1000)))?;
     run("leader/stop", &|| leader_goes("TERM", share(7)))?;
     if !brief {

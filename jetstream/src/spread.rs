@@ -12,6 +12,26 @@ pub(crate) fn in_turn() -> Spread {
     Arc::new(|count, call| (0..count).for_each(call))
 }
 
+/// Runs calls on at most half of the processors, so that the others are free for clients.
+pub(crate) fn on_half(spread: &Spread) -> Spread {
+    let spread = spread.clone();
+    Arc::new(move |count, call| {
+        let next = AtomicUsize::new(0);
+        spread(processors().div_ceil(2).min(count), &|_| {
+            while let at = next.fetch_add(1, Ordering::Relaxed)
+                && at < count
+            {
+                call(at);
+            }
+        });
+    })
+}
+
+/// Takes a dozen system calls.
+fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// Maps `items` in parallel, keeping their order.
 pub(crate) fn all_of<T: Sync, R: Send>(
     spread: &Spread,
@@ -35,12 +55,10 @@ pub(crate) fn all_computed<T: Sync, R: Send>(
     make: impl Fn(&T) -> R + Sync,
 ) -> Vec<R> {
     if items.is_empty() {
-        // How many processors there are takes a dozen system calls to find out.
         return Vec::new();
     }
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let next = AtomicUsize::new(0);
-    let lanes: Vec<()> = vec![(); processors.min(items.len())];
+    let lanes: Vec<()> = vec![(); processors().min(items.len())];
     let made = all_of(spread, &lanes, |()| {
         let mut made = Vec::new();
         while let at = next.fetch_add(1, Ordering::Relaxed)

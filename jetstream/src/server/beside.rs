@@ -200,6 +200,8 @@ enum Then {
     Counted,
     /// The last message on the subjects that a publisher refers to was looked up.
     FoundLast,
+    /// The store of the stream with this name was opened.
+    Opened(String),
 }
 
 /// A client's info, recorded when its message arrived.
@@ -371,6 +373,11 @@ impl JetStream {
         true
     }
 
+    /// Starts the task of [`JetStream::open_ahead`].
+    pub(super) fn start_opening(&mut self, account: &str, stream: &str, task: Arc<Task>) {
+        self.start_task(account.to_owned(), task, None, Then::Opened(stream.to_owned()));
+    }
+
     fn lend(&mut self, id: u64) -> Option<Arc<LentStore>> {
         let rests = self.streams.get(&id).is_none_or(StreamEntry::rests);
         if rests { None } else { self.lend_now(id) }
@@ -409,6 +416,9 @@ impl JetStream {
         }
         match then {
             Then::Counted | Then::FoundLast => {}
+            Then::Opened(stream) => {
+                self.opening.insert((account, stream), Some(task.take().unwrap_or_default()));
+            }
             Then::Request { message, requester, mut read, reads } => {
                 self.waiting_bytes = self.waiting_bytes.saturating_sub(size(&message));
                 let mut done = None;

@@ -290,6 +290,7 @@ impl JetStream {
             settings: &self.settings,
             secrets: &self.secrets,
             spread: &self.spread,
+            is_serving: false,
         };
         let stream = self.streams.get_mut(&stream_id)?;
         let make = || files.consumer_directory(&stream.account, &stream.name);

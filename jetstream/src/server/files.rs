@@ -11,7 +11,7 @@ use crate::error::StoreResult;
 use crate::filestore::record::NamedHash;
 use crate::filestore::{FileStore, FileStoreOptions};
 use crate::memstore::MemoryStore;
-use crate::spread::{Spread, all_of};
+use crate::spread::{Spread, all_of, on_half};
 use crate::store::Store;
 use crate::stream::RecentIds;
 use crate::time::{DateTime, Timestamp};
@@ -29,6 +29,8 @@ pub(super) struct Files<'a> {
     pub settings: &'a Settings,
     pub secrets: &'a Secrets,
     pub spread: &'a Spread,
+    /// Clients are being served, so reading a store must leave them processors.
+    pub is_serving: bool,
 }
 
 /// The contents of a stream's directory.
@@ -81,6 +83,20 @@ impl Opened {
             consumers: by_name.collect(),
         };
         Opened(BTreeMap::from([(config.name.clone(), stream)]))
+    }
+
+    /// The store of one stream.
+    pub fn stream(
+        account: &str,
+        config: StreamConfig,
+        mut store: StoreResult<Box<dyn Store>>,
+        now: Timestamp,
+    ) -> Opened {
+        let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
+        let (name, account) = (config.name.clone(), account.to_owned());
+        let stream =
+            OpenedStream { account, config, store: Some(store), ids, consumers: HashMap::new() };
+        Opened(BTreeMap::from([(name, stream)]))
     }
 
     fn of(&mut self, account: &str, stream: &str) -> Option<&mut OpenedStream> {
@@ -142,7 +158,7 @@ impl Files<'_> {
     ) -> StoreResult<FileStore> {
         let mut options = FileStoreOptions::new(self.disk.clone(), dir, created, (self.secrets)());
         options.encryption = self.settings.encryption(account);
-        options.spread = self.spread.clone();
+        options.spread = if self.is_serving { on_half(self.spread) } else { self.spread.clone() };
         FileStore::open(options, config.clone(), now).map_err(|error| error.0)
     }
 

@@ -2,7 +2,7 @@
 //! their existence and configuration.
 
 use super::api::{Answer, Answered, Requester, answer_or_error};
-use super::files::open_consumer;
+use super::files::{Opened, open_consumer};
 use super::held::{Awaited, HeldAnswer};
 use super::info::Shown;
 use super::{JetStream, Level, Outside, layout};
@@ -115,7 +115,11 @@ impl JetStream {
                 self.open_new_stream(account, config, created.to_timestamp(), is_copy, now, out)?;
             return Ok((id, true));
         };
-        let store = self.files().open_store(account, &found.meta.config, found.meta.created, now);
+        let mut opened = self.take_opened(account, &config.name).unwrap_or_default();
+        let store = opened.take_stream(account, &found.meta.config);
+        let store = store.unwrap_or_else(|| {
+            self.files().open_store(account, &found.meta.config, found.meta.created, now)
+        });
         let store = store.and_then(|mut store| {
             if found.meta.config != config {
                 store.update_config(config.clone(), now)?;
@@ -128,7 +132,10 @@ impl JetStream {
             ErrorKind::StreamCreate.with(error)
         })?;
         let created = created.to_timestamp();
+        // It still has the recent message ids.
+        self.opened = opened;
         let id = self.add_copy(account, config, created, store, is_copy, now, out);
+        self.opened = Opened::default();
         if !is_copy {
             self.finish_batches(id, &dir, now, out);
         }

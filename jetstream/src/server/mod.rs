@@ -262,6 +262,8 @@ pub struct JetStream {
     spread: Spread,
     /// Stores that were opened ahead, and not yet taken by the engine.
     opened: Opened,
+    /// Assigned streams whose stores a task opens or (`Some`) has opened, by account and name.
+    opening: BTreeMap<(String, String), Option<Opened>>,
     for_cluster: ForCluster,
     /// Why the shard takes no more input.
     failed: Option<String>,
@@ -384,6 +386,7 @@ impl JetStream {
             ready: VecDeque::new(),
             spread: crate::spread::in_turn(),
             opened: Opened::default(),
+            opening: BTreeMap::new(),
             for_cluster: ForCluster::default(),
             failed: None,
             api_total: 0,
@@ -402,6 +405,7 @@ impl JetStream {
             settings: &self.settings,
             secrets: &self.secrets,
             spread: &self.spread,
+            is_serving: false,
         }
     }
 

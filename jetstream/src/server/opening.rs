@@ -3,12 +3,16 @@
 //! A store without an index is read from end to end, which takes seconds. So the driver asks each shard for an
 //! [`AccountOpener`], runs it on a thread that holds no lock, and gives the result to
 //! [`JetStream::apply_opened_account`]. It must change no account in between.
+//!
+//! In a cluster, streams are opened one by one as they are assigned: see [`JetStream::open_ahead`].
 
+use super::beside::Task;
 use super::control::Control;
 use super::files::{Files, FoundStream, Opened};
 use super::{AccountFacts, JetStream, Secrets, Settings, Shard, Spread, layout};
+use crate::config::{StorageType, StreamConfig};
 use crate::disk::{SharedDisk, remove_dir_if_exists};
-use crate::time::Timestamp;
+use crate::time::{DateTime, Timestamp};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -75,7 +79,13 @@ impl AccountOpener {
     /// Opens the streams and their consumers. It waits for the disk.
     pub fn open(self, now: Timestamp) -> OpenedAccount {
         let AccountOpener { claim, disk, settings, secrets, spread } = self;
-        let files = Files { disk: &disk, settings: &settings, secrets: &secrets, spread: &spread };
+        let files = Files {
+            disk: &disk,
+            settings: &settings,
+            secrets: &secrets,
+            spread: &spread,
+            is_serving: true,
+        };
         claim.control.await_directory_removal();
         let dirs = files.stream_dirs(&claim.account, claim.shard);
         let (found, opened) = files.open_together(&claim.account, &dirs.paths, now);
@@ -84,6 +94,69 @@ impl AccountOpener {
 }
 
 impl JetStream {
+    /// Has a task open the stored files of an assigned stream, for [`JetStream::host_stream`]. Returns whether the
+    /// caller must wait for it ([`JetStream::is_opening`]), and then call again.
+    pub fn open_ahead(
+        &mut self,
+        account: &str,
+        config: &StreamConfig,
+        created: DateTime,
+        now: Timestamp,
+    ) -> bool {
+        let key = (account.to_owned(), config.name.clone());
+        if let Some(opened) = self.opening.get(&key) {
+            return opened.is_none();
+        }
+        let dir = self.stream_dir(account, &config.name);
+        if config.storage == StorageType::Memory
+            || self.hosted(account, &config.name).is_some()
+            || !self.disk.exists(&dir)
+        {
+            return false;
+        }
+        let (disk, settings) = (self.disk.clone(), self.settings.clone());
+        let (secrets, spread, owner) =
+            (self.secrets.clone(), self.spread.clone(), account.to_owned());
+        let task = Task::new(move || {
+            let files = Files {
+                disk: &disk,
+                settings: &settings,
+                secrets: &secrets,
+                spread: &spread,
+                is_serving: true,
+            };
+            let found = files.find_stream(&owner, &dir).ok().map(|found| found.meta);
+            // `host_stream` deals with files that are unreadable, or belong to another stream of this name.
+            let Some(meta) =
+                found.filter(|meta| meta.created.to_timestamp() == created.to_timestamp())
+            else {
+                return Opened::default();
+            };
+            let store = files.open_store(&owner, &meta.config, meta.created, now);
+            Opened::stream(&owner, meta.config, store, now)
+        });
+        self.start_opening(account, &config.name, task);
+        self.opening.insert(key, None);
+        true
+    }
+
+    /// Whether a task has the files of a stream that does not run yet.
+    pub fn is_opening(&self, account: &str, stream: &str) -> bool {
+        self.opening.get(&(account.to_owned(), stream.to_owned())).is_some_and(Option::is_none)
+    }
+
+    /// Takes what [`JetStream::open_ahead`] has opened.
+    pub(super) fn take_opened(&mut self, account: &str, stream: &str) -> Option<Opened> {
+        let key = (account.to_owned(), stream.to_owned());
+        self.opening.get(&key)?.as_ref()?;
+        self.opening.remove(&key)?
+    }
+
+    /// Closes what [`JetStream::open_ahead`] has opened, if the stream was not hosted after all.
+    pub fn close_opened(&mut self, account: &str, stream: &str) {
+        self.take_opened(account, stream);
+    }
+
     /// What opens this shard's streams of an account, if these facts would make it bring them back. In a cluster
     /// the assignments decide that instead.
     pub fn account_opener(&self, facts: &AccountFacts) -> Option<AccountOpener> {

@@ -100,11 +100,7 @@ impl JetStream {
             .unwrap_or_else(|| self.files().open_store(account, &config, meta.created, now))
             .map_err(|error| format!("  Error recreating stream {label}: {error}"))?;
         let messages = store.fast_state().messages;
-        let ids = self.opened.take_ids(account, &config.name);
         let id = self.add_stream(account, config, meta.created.to_timestamp(), store, now, out);
-        if let Some(entry) = self.streams.get_mut(&id) {
-            entry.stream.set_recent_ids(ids);
-        }
         // No client is served yet, so subscribe to everything at once.
         while !self.change_subjects(id, out) {}
         if !consumers.is_empty() {

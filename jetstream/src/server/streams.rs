@@ -366,6 +366,7 @@ impl JetStream {
         self.control.assignments().start(account, &config, self.shard.stream_key(id));
         let name = config.name.clone();
         let mut stream = Stream::new(config, created, store, context);
+        stream.set_recent_ids(self.opened.take_ids(account, &name));
         if is_copy {
             stream.replicate(self.queue_limits(), now);
         }

@@ -71,7 +71,7 @@ pub(super) struct Plan {
 impl Plan {
     fn files(&self) -> Files<'_> {
         let Plan { disk, settings, secrets, spread, .. } = self;
-        Files { disk, settings, secrets, spread }
+        Files { disk, settings, secrets, spread, is_serving: true }
     }
 }
 

@@ -66,6 +66,11 @@ impl Changes {
     pub fn has_blocked(&self) -> bool {
         !self.blocked.is_empty()
     }
+
+    fn block(&mut self, stream: Asset, change: Change, origin: Origin, now: Time) {
+        let new = || Blocked { since: now, changes: VecDeque::new() };
+        self.blocked.entry(stream).or_insert_with(new).changes.push_back((change, origin));
+    }
 }
 
 fn stream_of(change: &Change) -> Asset {
@@ -98,13 +103,16 @@ impl Cluster {
             let stream = stream_of(&change);
             let is_behind = self.control.changes.blocked.contains_key(&stream);
             if is_behind || self.must_wait(&stream, &change, turn.time, turn) {
-                let new = || Blocked { since: turn.time, changes: VecDeque::new() };
-                let blocked = self.control.changes.blocked.entry(stream).or_insert_with(new);
-                blocked.changes.push_back((change, origin));
+                self.control.changes.block(stream, change, origin, turn.time);
             } else if !self.control.is_disabled() {
                 self.meta.is_starting = origin != Origin::Log;
-                self.follow(change, origin, turn);
+                self.follow(&change, origin, turn);
                 self.meta.is_starting = false;
+                turn.engine.close_opened(&stream.account, &stream.stream);
+                if turn.engine.is_opening(&stream.account, &stream.stream) {
+                    // The change is carried out again when the store is open.
+                    self.control.changes.block(stream, change, origin, turn.time);
+                }
             }
         }
     }
@@ -112,6 +120,9 @@ impl Cluster {
     fn must_wait(&self, stream: &Asset, change: &Change, since: Time, turn: &mut Turn<'_>) -> bool {
         if let Some(id) = turn.engine.hosted(&stream.account, &stream.stream) {
             return !turn.engine.can_apply(id);
+        }
+        if turn.engine.is_opening(&stream.account, &stream.stream) {
+            return true;
         }
         matches!(change, Change::Stream(new, _) if new.group.has(self.own))
             && !turn.engine.is_enabled(&stream.account)
@@ -184,24 +195,28 @@ impl Cluster {
         failures.remove(&changed).is_some()
     }
 
-    fn follow(&mut self, change: Change, origin: Origin, turn: &mut Turn<'_>) {
+    fn follow(&mut self, change: &Change, origin: Origin, turn: &mut Turn<'_>) {
         // Rate limits apply on the publisher's server, whichever servers host the stream.
-        if let Change::Stream(stream, _) | Change::NoStream(stream, _) = &change {
+        if let Change::Stream(stream, _) | Change::NoStream(stream, _) = change {
             let config = matches!(change, Change::Stream(..)).then_some(&stream.stream.config);
             turn.out.limit_rate(stream.account(), stream.name(), config);
         }
-        let had_failed = self.forget_failures(&change);
+        let had_failed = self.forget_failures(change);
         match change {
             Change::Stream(new, old) => {
-                self.follow_stream(&new, old.as_deref(), origin, turn);
-                if had_failed && turn.engine.hosted(new.account(), new.name()).is_some() {
+                self.follow_stream(new, old.as_deref(), origin, turn);
+                let (account, name) = (new.account(), new.name());
+                if had_failed
+                    && (turn.engine.hosted(account, name).is_some()
+                        || turn.engine.is_opening(account, name))
+                {
                     // Its consumers were skipped while it did not run.
-                    self.requeue(new.account(), Some(new.name()));
+                    self.requeue(account, Some(name));
                 }
             }
-            Change::NoStream(gone, reply) => self.follow_stream_removal(&gone, &reply, turn),
-            Change::Consumer(new, old) => self.follow_consumer(&new, old.as_deref(), origin, turn),
-            Change::NoConsumer(gone, reply) => self.follow_consumer_removal(&gone, &reply, turn),
+            Change::NoStream(gone, reply) => self.follow_stream_removal(gone, reply, turn),
+            Change::Consumer(new, old) => self.follow_consumer(new, old.as_deref(), origin, turn),
+            Change::NoConsumer(gone, reply) => self.follow_consumer_removal(gone, reply, turn),
         }
     }
 
@@ -234,6 +249,11 @@ impl Cluster {
             if let Some(waiting) = self.follow_restore(new, turn) {
                 self.follow_stream(&waiting, None, origin, turn);
             }
+            return;
+        }
+        if turn.engine.is_enabled(account)
+            && turn.engine.open_ahead(account, &new.running_config(), new.created, turn.now)
+        {
             return;
         }
         let reply = Reply::of_stream(new, old);

@@ -115,7 +115,9 @@ impl Cluster {
         streams.extend(turn.engine.hosted_streams());
         for (account, name) in streams {
             let assigned = self.meta.assignments().stream(&account, &name);
-            if assigned.is_some_and(|stream| stream.assignment.group.has(own)) {
+            if turn.engine.is_opening(&account, &name) {
+                is_waiting = true;
+            } else if assigned.is_some_and(|stream| stream.assignment.group.has(own)) {
                 is_waiting |= self.check_consumers(&account, &name, is_adopting, turn);
             } else if is_adopting && assigned.is_none() {
                 is_waiting |= self.adopt_stream(&account, &name, turn);

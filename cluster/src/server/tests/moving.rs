@@ -51,8 +51,9 @@ fn a_dead_server_is_removed_by_its_id_and_all_groups_agree_on_its_successor() {
     for asset in ["", "S", "S.c"] {
         for server in &others {
             let group = net.group_id(*server, asset).expect("a replica");
-            let members =
-                &net.cluster_of(*server).groups.raft(group).expect("a member").members().peers;
+            let shard =
+                if asset.is_empty() { net.meta_of(*server) } else { net.cluster_of(*server) };
+            let members = &shard.groups.raft(group).expect("a member").members().peers;
             assert!(
                 members.len() == 3 && !members.contains(&id),
                 "{asset} on {server}: {members:?}"

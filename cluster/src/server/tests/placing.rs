@@ -90,6 +90,11 @@ fn the_cluster_goes_on_without_its_leader() {
     let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);
     net.kill(leader, false);
     net.wait_until("another leader", |net| net.meta_leader().is_some_and(|new| new != leader));
+    // Until then, the only replica could be placed on the server that is gone.
+    net.wait_until("the loss is noticed", |net| {
+        let meta = net.meta_of(net.meta_leader().expect("a leader"));
+        !meta.nodes.is_online(crate::meta::nodes::peer_id(&format!("s{leader}")))
+    });
     net.api(other, "STREAM.CREATE.S", r#"{"name":"S","subjects":["s"]}"#);
     net.start(leader);
     net.run_for(Duration::from_secs(15));
