@@ -270,19 +270,22 @@ pub(crate) struct Giver {
 
 impl Egress {
     /// The output side of `socket`, owned by the reactor behind `owner`. `slot` is unique among the
-    /// open connections of the process and small: threads index their staging tables with it.
+    /// open connections of the process and small: threads index their staging tables with it. Without a socket,
+    /// output stays queued until the owner takes it.
     pub fn new(
-        socket: Arc<TcpStream>,
+        socket: impl Into<Option<Arc<TcpStream>>>,
         token: Token,
         slot: u32,
         owner: Arc<Mailbox>,
         limits: Limits,
     ) -> Egress {
+        let socket = socket.into();
+        let mode = if socket.is_some() { WriteMode::Direct } else { WriteMode::Owner };
         Egress {
             token,
             slot,
             owner,
-            mode: AtomicU8::new(WriteMode::Direct as u8),
+            mode: AtomicU8::new(mode as u8),
             max_pending: AtomicUsize::new(limits.max_pending_bytes),
             write_deadline_ms: AtomicU64::new(limits.write_deadline_ms),
             pending: AtomicUsize::new(0),
@@ -305,7 +308,7 @@ impl Egress {
                 close_noted: false,
                 closed: false,
                 waiters: Vec::new(),
-                socket: Some(socket),
+                socket,
                 broken: None,
                 kept: None,
                 written: 0,

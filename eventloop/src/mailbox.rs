@@ -57,6 +57,11 @@ impl Mailbox {
         }
     }
 
+    /// Whether mail has come since the owner last looked.
+    pub(crate) fn is_woken(&self) -> bool {
+        self.woken.load(Ordering::Acquire)
+    }
+
     /// Keeps a written buffer for the threads that stage for this reactor. Returns it if there are
     /// enough.
     pub(crate) fn keep_spare(&self, buffer: Vec<u8>) -> Option<Vec<u8>> {

@@ -6,5 +6,7 @@ pub mod links;
 pub mod mqtt;
 pub mod reactors;
 pub mod server;
+#[cfg(test)]
+mod tests;
 pub mod websocket;
 pub mod worker;

@@ -122,6 +122,63 @@ impl Connection {
     }
 }
 
+/// Where a new connection comes from. A link was either dialed by this server or (`None`) accepted.
+pub(super) enum Origin {
+    /// One of the listeners for clients has accepted it.
+    Client(ListenerId),
+    Route(Option<Box<Dialed>>),
+    Leaf(Option<Box<DialedLeaf>>),
+    Gateway(Option<Box<DialedGateway>>),
+}
+
+impl Origin {
+    /// The listener tells the kind.
+    pub fn of(listener: ListenerId) -> Origin {
+        match listener {
+            ROUTE_LISTENER => Origin::Route(None),
+            LEAF_LISTENER => Origin::Leaf(None),
+            GATEWAY_LISTENER => Origin::Gateway(None),
+            _ => Origin::Client(listener),
+        }
+    }
+}
+
+/// Creates the state machine of a new connection.
+type Make = Box<dyn FnOnce(&mut Io<'_>) -> Connection>;
+
+fn accept_client(
+    server: Arc<ServerConnections>,
+    listener: ListenerId,
+    index: usize,
+    peer: SocketAddr,
+    io: &mut Io<'_>,
+) -> Connection {
+    if let Some(port) = server.websocket().filter(|_| listener == WEBSOCKET_LISTENER).cloned() {
+        return Connection::Opening(Box::new(Opening::accepted(server, port, index, peer, io)));
+    }
+    let hub = server.mqtt().filter(|_| listener == MQTT_LISTENER).cloned();
+    let kind = if hub.is_some() { ConnectionKind::Mqtt } else { ConnectionKind::Client };
+    let (cid, settings) = (server.next_cid(), server.settings());
+    let label = ConnectionLabel::new(kind, peer, None, cid);
+    let shared =
+        ClientShared::new(server.core().clone(), cid, peer, io.egress().clone(), index, label);
+    let shared = Arc::new(match listener {
+        _ if hub.is_some() => shared.connected_by(ConnectionType::Mqtt),
+        HTTP_LISTENER => shared.connected_by(ConnectionType::Http),
+        _ => shared,
+    });
+    let room = server.client_opened(&shared);
+    if let Some(hub) = hub {
+        Connection::Mqtt(Box::new(mqtt::Connection::accepted(
+            server, hub, shared, &settings, room, io,
+        )))
+    } else if listener == HTTP_LISTENER {
+        Connection::Http(Box::new(http::Connection::accepted(server, shared, &settings, room, io)))
+    } else {
+        Connection::Client(Box::new(Client::accepted(server, shared, &settings, room, None, io)))
+    }
+}
+
 /// Returns the output limits for a link; a peer that falls further behind is disconnected. `own` is the write
 /// deadline of its block, or zero for the server's.
 fn link_limits(server: &ServerConnections, own: Duration) -> Limits {
@@ -169,144 +226,72 @@ impl Worker {
         Tools { fanout, traffic, message }
     }
 
-    fn adopt(
-        &mut self,
-        core: &mut Core<Worker>,
-        listener: ListenerId,
-        stream: TcpStream,
-        peer: SocketAddr,
-    ) {
-        let server = self.server.clone();
-        if server.is_shutting_down() {
-            return server.reactors.release(self.index);
-        }
+    /// Takes over a socket, and runs the connection that `origin` asks for on it.
+    fn adopt(&self, core: &mut Core<Worker>, origin: Origin, stream: TcpStream, peer: SocketAddr) {
+        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+        let Some((limits, make)) = self.prepare(origin, peer) else {
+            return self.server.reactors.release(self.index);
+        };
         // Disable Nagle's algorithm; a failure is no reason to refuse the connection.
         let _ = stream.set_nodelay(true);
-        let settings = server.settings();
-        let limits = Limits {
-            max_pending_bytes: settings.max_pending_bytes,
-            write_deadline_ms: settings.write_deadline_ms,
-        };
-        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-        let index = self.index;
-        let websocket = server.websocket().filter(|_| listener == WEBSOCKET_LISTENER).cloned();
-        let made = core.adopt(stream, limits, |io| {
-            if let Some(port) = websocket {
-                let opening = Opening::accepted(server.clone(), port, index, peer, io);
-                return Connection::Opening(Box::new(opening));
-            }
-            let hub = server.mqtt().filter(|_| listener == MQTT_LISTENER);
-            let kind = if hub.is_some() { ConnectionKind::Mqtt } else { ConnectionKind::Client };
-            let cid = server.next_cid();
-            let label = ConnectionLabel::new(kind, peer, None, cid);
-            let egress = io.egress().clone();
-            let shared = ClientShared::new(server.core().clone(), cid, peer, egress, index, label);
-            if let Some(hub) = hub {
-                let shared = Arc::new(shared.connected_by(ConnectionType::Mqtt));
-                let room = server.client_opened(&shared);
-                let hub = hub.clone();
-                let made =
-                    mqtt::Connection::accepted(server.clone(), hub, shared, &settings, room, io);
-                return Connection::Mqtt(Box::new(made));
-            }
-            if listener == HTTP_LISTENER {
-                let shared = Arc::new(shared.connected_by(ConnectionType::Http));
-                let room = server.client_opened(&shared);
-                let made = http::Connection::accepted(server.clone(), shared, &settings, room, io);
-                return Connection::Http(Box::new(made));
-            }
-            let shared = Arc::new(shared);
-            let room = server.client_opened(&shared);
-            Connection::Client(Box::new(Client::accepted(
-                server.clone(),
-                shared,
-                &settings,
-                room,
-                None,
-                io,
-            )))
-        });
-        if let Err(e) = made {
+        if let Err(e) = core.adopt(stream, limits, make) {
             self.server.reactors.release(self.index);
-            self.server.log.errorf(format_args!("Client connection could not be registered: {e}"));
+            self.server
+                .log
+                .errorf(format_args!("Connection from {peer} could not be registered: {e}"));
         }
     }
 
-    fn adopt_route(
-        &mut self,
-        core: &mut Core<Worker>,
-        dialed: Option<Box<Dialed>>,
-        stream: TcpStream,
-        peer: SocketAddr,
-    ) {
-        let server = self.server.clone();
-        let Some(cluster) = server.cluster().filter(|_| !server.is_shutting_down()).cloned() else {
-            return server.reactors.release(self.index);
-        };
-        let _ = stream.set_nodelay(true);
-        let limits = link_limits(&server, server.options().cluster.write_deadline);
-        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-        let index = self.index;
-        let made = core.adopt(stream, limits, |io| {
-            let route = Route::new(server.clone(), cluster, index, peer, dialed, io);
-            Connection::Route(Box::new(route))
-        });
-        if let Err(e) = made {
-            self.server.reactors.release(self.index);
-            self.server.log.errorf(format_args!("Route connection could not be registered: {e}"));
+    /// The output limits of a new connection, and what creates its state machine. `None` if the server takes no such
+    /// connection any more.
+    pub(super) fn prepare(&self, origin: Origin, peer: SocketAddr) -> Option<(Limits, Make)> {
+        let (server, index, options) = (self.server.clone(), self.index, self.server.options());
+        if server.is_shutting_down() {
+            return None;
         }
-    }
-
-    fn adopt_leaf(
-        &mut self,
-        core: &mut Core<Worker>,
-        dialed: Option<Box<DialedLeaf>>,
-        stream: TcpStream,
-        peer: SocketAddr,
-    ) {
-        let server = self.server.clone();
-        let leafnodes = server.leafnodes().filter(|_| !server.is_shutting_down()).cloned();
-        let Some(leafnodes) = leafnodes else {
-            return server.reactors.release(self.index);
-        };
-        let _ = stream.set_nodelay(true);
-        let limits = link_limits(&server, server.options().leafnode.write_deadline);
-        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-        let index = self.index;
-        let made = core.adopt(stream, limits, |io| {
-            let leaf = Leaf::new(server.clone(), leafnodes, index, peer, dialed, None, io);
-            Connection::Leaf(Box::new(leaf))
-        });
-        if let Err(e) = made {
-            self.server.reactors.release(self.index);
-            self.server.log.errorf(format_args!("Leafnode could not be registered: {e}"));
-        }
-    }
-
-    fn adopt_gateway(
-        &mut self,
-        core: &mut Core<Worker>,
-        dialed: Option<Box<DialedGateway>>,
-        stream: TcpStream,
-        peer: SocketAddr,
-    ) {
-        let server = self.server.clone();
-        let gateways = server.gateways().filter(|_| !server.is_shutting_down()).cloned();
-        let Some(gateways) = gateways else {
-            return server.reactors.release(self.index);
-        };
-        let _ = stream.set_nodelay(true);
-        let limits = link_limits(&server, server.options().gateway.write_deadline);
-        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-        let index = self.index;
-        let made = core.adopt(stream, limits, |io| {
-            let gateway = Gateway::new(server.clone(), gateways, index, peer, dialed, io);
-            Connection::Gateway(Box::new(gateway))
-        });
-        if let Err(e) = made {
-            self.server.reactors.release(self.index);
-            self.server.log.errorf(format_args!("Gateway could not be registered: {e}"));
-        }
+        let link_limits = |write_deadline| link_limits(&self.server, write_deadline);
+        Some(match origin {
+            Origin::Route(dialed) => {
+                let cluster = server.cluster()?.clone();
+                let make = move |io: &mut Io<'_>| {
+                    Connection::Route(Box::new(Route::new(
+                        server, cluster, index, peer, dialed, io,
+                    )))
+                };
+                (link_limits(options.cluster.write_deadline), Box::new(make))
+            }
+            Origin::Leaf(dialed) => {
+                let leafnodes = server.leafnodes()?.clone();
+                let make = move |io: &mut Io<'_>| {
+                    Connection::Leaf(Box::new(Leaf::new(
+                        server, leafnodes, index, peer, dialed, None, io,
+                    )))
+                };
+                (link_limits(options.leafnode.write_deadline), Box::new(make))
+            }
+            Origin::Gateway(dialed) => {
+                let gateways = server.gateways()?.clone();
+                let make = move |io: &mut Io<'_>| {
+                    Connection::Gateway(Box::new(Gateway::new(
+                        server, gateways, index, peer, dialed, io,
+                    )))
+                };
+                (link_limits(options.gateway.write_deadline), Box::new(make))
+            }
+            Origin::Client(listener) => {
+                let settings = server.settings();
+                let limits = Limits {
+                    max_pending_bytes: settings.max_pending_bytes,
+                    write_deadline_ms: settings.write_deadline_ms,
+                };
+                (
+                    limits,
+                    Box::new(move |io: &mut Io<'_>| {
+                        accept_client(server, listener, index, peer, io)
+                    }),
+                )
+            }
+        })
     }
 
     /// Runs `act` on that route, if it is still there.
@@ -578,24 +563,17 @@ impl Service for Worker {
 
     fn message(&mut self, core: &mut Core<Worker>, message: Message) {
         match message {
-            Message::Adopt(ROUTE_LISTENER, stream, peer) => {
-                self.adopt_route(core, None, stream, peer);
+            Message::Adopt(listener, stream, peer) => {
+                self.adopt(core, Origin::of(listener), stream, peer)
             }
-            Message::Adopt(GATEWAY_LISTENER, stream, peer) => {
-                self.adopt_gateway(core, None, stream, peer);
-            }
-            Message::Adopt(LEAF_LISTENER, stream, peer) => {
-                self.adopt_leaf(core, None, stream, peer);
-            }
-            Message::Adopt(listener, stream, peer) => self.adopt(core, listener, stream, peer),
             Message::AdoptGateway(dialed, stream, peer) => {
-                self.adopt_gateway(core, Some(dialed), stream, peer);
+                self.adopt(core, Origin::Gateway(Some(dialed)), stream, peer)
             }
             Message::AdoptLeaf(dialed, stream, peer) => {
-                self.adopt_leaf(core, Some(dialed), stream, peer);
+                self.adopt(core, Origin::Leaf(Some(dialed)), stream, peer)
             }
             Message::AdoptRoute(dialed, stream, peer) => {
-                self.adopt_route(core, Some(dialed), stream, peer);
+                self.adopt(core, Origin::Route(Some(dialed)), stream, peer)
             }
             Message::FollowOrders(token) => {
                 self.with_route(core, token, |route, io| route.follow_orders(io));

@@ -7,6 +7,7 @@
 
 use super::Malformed;
 use super::assignment::{ConsumerAssignment, StreamAssignment};
+use super::convergence::Asset;
 use super::op::Op;
 use super::placement::Loads;
 use super::snapshot;
@@ -139,6 +140,14 @@ impl Assignments {
         name: &str,
     ) -> Option<&Arc<ConsumerAssignment>> {
         self.stream(account, stream)?.consumers.get(name)
+    }
+
+    /// Whether a stream or consumer exists.
+    pub fn has(&self, asset: &Asset) -> bool {
+        let stream = self.stream(&asset.account, &asset.stream);
+        stream.is_some_and(|stream| {
+            asset.consumer.as_ref().is_none_or(|name| stream.consumers.contains_key(name))
+        })
     }
 
     /// The streams of an account, by name.

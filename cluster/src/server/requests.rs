@@ -10,6 +10,7 @@
 use super::control::asset;
 use super::shards::META_SHARD;
 use super::{Cluster, Turn, relay};
+use crate::meta::Assignments;
 use crate::meta::assignment::Requester;
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
@@ -207,13 +208,7 @@ impl Cluster {
     ) {
         // Strip any `Nats-Request-Info` header that the client set itself.
         let mut header = message.header.to_vec();
-        while headers::value(&header, headers::REQUEST_INFO).is_some() {
-            let before = header.len();
-            headers::remove(&mut header, headers::REQUEST_INFO);
-            if header.len() == before {
-                return;
-            }
-        }
+        headers::remove(&mut header, headers::REQUEST_INFO);
         let mut members = match sender.info() {
             Value::Object(members) => members,
             _ => serde_json::Map::new(),
@@ -246,22 +241,43 @@ impl Cluster {
 
     /// Handles a request that another shard has forwarded.
     pub(super) fn forwarded(&mut self, message: &Incoming, turn: &mut Turn<'_>) {
-        let Some(info) = request_info(message) else { return };
+        let Some(request) = request_info(message).and_then(|info| Request::new(message, info))
+        else {
+            return;
+        };
+        self.shards.shared.forwarded.remove(self.shard.index, &request);
         if !self.is_meta_shard() {
-            return self.serve(message, info, true, turn);
+            return self.serve_request(request, true, turn);
         }
         // The stream's shard does not lead the asset. If no other server can, the meta leader says why.
-        if let Some(request) = Request::new(message, info).filter(|_| self.meta.leads.is_some())
+        if self.meta.leads.is_some()
             && let Some(call) = Call::parse(request.subject)
             && let Some(asset) = asset_of(&call, &request.account)
-            && let Err(error) = request.admit(turn).and_then(|()| self.check_available(&asset))
         {
-            self.refuse(&call, &request, error, turn);
+            self.refuse_unavailable(&asset, &call, &request, turn);
+        }
+    }
+
+    /// Answers as the meta leader, if no server can answer for an asset.
+    fn refuse_unavailable(
+        &self,
+        asset: &Asset,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        turn: &mut Turn<'_>,
+    ) {
+        if let Err(error) = request.admit(turn).and_then(|()| self.check_available(asset)) {
+            self.refuse(call, request, error, turn);
         }
     }
 
     fn serve(&mut self, message: &Incoming, info: Value, may_wait: bool, turn: &mut Turn<'_>) {
-        let Some(request) = Request::new(message, info) else { return };
+        if let Some(request) = Request::new(message, info) {
+            self.serve_request(request, may_wait, turn);
+        }
+    }
+
+    fn serve_request(&mut self, request: Request<'_>, may_wait: bool, turn: &mut Turn<'_>) {
         if self.control.is_disabled() {
             return;
         }
@@ -298,11 +314,15 @@ impl Cluster {
             Some(call) => asset_of(call, account),
         };
         if let Some(asset) = asset {
-            return self.forward(
-                self.shard.holder_of(account, &asset.stream),
-                request.message,
-                turn,
-            );
+            // Decide this now: by the time the stream's shard has looked, a later request may have created the asset.
+            let is_known = |assignments: &Assignments| assignments.has(&asset);
+            let is_unknown = self.meta.leads.is_some()
+                && !is_known(self.meta.planned())
+                && !is_known(self.meta.assignments());
+            if let Some(call) = call.filter(|_| is_unknown) {
+                return self.refuse_unavailable(&asset, &call, &request, turn);
+            }
+            return self.forward(self.shard.holder_of(account, &asset.stream), &request, turn);
         }
         let Some(call) = call else { return };
         if self.meta.is_leaderless(turn.time) {
@@ -419,7 +439,7 @@ impl Cluster {
             return self.refuse(call, request, ErrorKind::ClusterNotAvail.into(), turn);
         }
         if self.shards.view.is_led_here {
-            self.forward(META_SHARD, request.message, turn);
+            self.forward(META_SHARD, request, turn);
         } else if self.shards.view.is_leaderless {
             // The asset may still have a leader, whose answer must arrive first.
             let (kind, error) = (call.response_type(), Some(ErrorKind::ClusterNotAvail.into()));

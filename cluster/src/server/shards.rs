@@ -6,10 +6,10 @@
 //!
 //! A stream shard has a copy of what it needs from the meta shard: the assignments of all streams and of its own
 //! consumers, the known servers, and a [`MetaView`]. The meta shard keeps these copies current with [`Order`]s, which
-//! arrive in the order in which they were given. Requests travel as ordinary messages ([`Cluster::forward`]), so
-//! that the limits of inboxes apply to them.
+//! arrive in the order in which they were given. Requests travel as ordinary messages ([`Cluster::forward`]).
 
 use super::control::Origin;
+use super::requests::Request;
 use super::{Cluster, Member, Settings, Turn};
 use crate::meta::nodes::{Nodes, peer_id};
 use crate::meta::{Assignments, Change};
@@ -19,11 +19,15 @@ use jetstream::error::StoreResult;
 use jetstream::server::{ClientId, Incoming, JetStream, Level, Outgoing, Outside};
 use jetstream::time::Timestamp;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// The number of the meta shard.
 pub(super) const META_SHARD: usize = 0;
+/// The bytes of one account's requests that may wait for a shard. Forwarding does not pause their client, so they must
+/// stay below the size at which the shard's inbox pauses the publishers of all accounts.
+const MAX_FORWARDED_BYTES: usize = 4 << 20;
 
 /// What one shard asks another to do. The driver gives it to [`Member::carry_out`] of the receiver, in order, and
 /// before any message that arrived after it.
@@ -36,12 +40,17 @@ pub struct Shared {
     pub(super) groups: Total,
     /// The catch-ups that this server serves.
     pub(super) catch_ups: Total,
+    pub(super) forwarded: Forwarded,
     /// By shard and peer: how many more of the groups that both servers are in this one leads.
     pub(super) surplus_leaders: Mutex<BTreeMap<usize, BTreeMap<PeerId, i64>>>,
 }
 
 /// A number to which each shard contributes its own part.
 pub(super) struct Total(Box<[AtomicUsize]>);
+
+/// The bytes of forwarded requests that wait, by receiving shard and account.
+#[derive(Default)]
+pub(super) struct Forwarded(Mutex<BTreeMap<(usize, String), usize>>);
 
 /// The meta group, as far as stream shards need to know it.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -96,6 +105,7 @@ impl Shared {
             journal: Arc::new(journal),
             groups: total(),
             catch_ups: total(),
+            forwarded: Forwarded::default(),
             surplus_leaders: Mutex::default(),
         }))
     }
@@ -112,6 +122,33 @@ impl Total {
             part.store(value, Ordering::Relaxed);
         }
     }
+}
+
+impl Forwarded {
+    /// Counts a request, unless its account is at the limit. Returns whether it was counted.
+    fn add(&self, shard: usize, request: &Request<'_>) -> bool {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let bytes = all.entry((shard, request.account.clone())).or_default();
+        let has_room = *bytes < MAX_FORWARDED_BYTES;
+        if has_room {
+            *bytes += size(request.message);
+        }
+        has_room
+    }
+
+    pub fn remove(&self, shard: usize, request: &Request<'_>) {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Entry::Occupied(mut bytes) = all.entry((shard, request.account.clone())) {
+            *bytes.get_mut() = bytes.get().saturating_sub(size(request.message));
+            if *bytes.get() == 0 {
+                bytes.remove();
+            }
+        }
+    }
+}
+
+fn size(message: &Incoming) -> usize {
+    message.subject.len() + message.reply.len() + message.header.len() + message.payload.len()
 }
 
 impl Shards {
@@ -169,12 +206,22 @@ impl Cluster {
         self.shard.stream_shards().for_each(|shard| self.order(shard, order.clone()));
     }
 
-    /// Passes a request to another shard. Its header says who is asking.
-    pub(super) fn forward(&self, shard: usize, request: &Incoming, turn: &mut Turn<'_>) {
+    /// Passes a request to another shard, or drops it if too many of its account wait there.
+    pub(super) fn forward(&self, shard: usize, request: &Request<'_>, turn: &mut Turn<'_>) {
+        let waiting = &self.shards.shared.forwarded;
+        if !waiting.add(shard, request) {
+            let text = format!(
+                "JetStream API queue limit reached, dropping requests of account '{}'",
+                request.account
+            );
+            return turn.out.warn_seldom(&text);
+        }
         let (to, Incoming { subject, reply, header, payload }) =
-            (self.shards.subject(shard), request);
+            (self.shards.subject(shard), request.message);
         let message = Outgoing { to: to.as_bytes(), subject, reply, header, payload };
-        turn.out.send(&self.settings.system_account, ClientId::API, message);
+        if !turn.out.send(&self.settings.system_account, ClientId::API, message) {
+            waiting.remove(shard, request);
+        }
     }
 
     /// Tells the stream shards of changes to the meta group and to the known servers. Runs on the meta shard.

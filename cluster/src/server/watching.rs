@@ -217,6 +217,7 @@ impl Cluster {
                 let assigned = self.meta.assignments().stream(&copy.account, &copy.name);
                 let hosted = turn.engine.hosted_consumers(copy.stream);
                 assigned.is_some_and(|assigned| assigned.consumers.len() <= hosted)
+                    && !self.control.is_blocked(&copy.account, &copy.name)
             };
         let standing = Standing { is_consistent, is_current, knows_consumers };
         turn.engine.set_standing(copy.stream, standing, turn.out);

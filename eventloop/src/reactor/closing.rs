@@ -1,11 +1,9 @@
 //! Closing a connection: the service is told first, then the remaining output drains.
 
 use super::service::{Cause, Service};
-use super::turn::{HandOverLog, Io, Turn};
+use super::turn::Io;
 use super::{Core, KIND_DRAIN};
 use crate::Token;
-use crate::layer::Farewell;
-use smallvec::SmallVec;
 use std::net::Shutdown;
 
 /// How often a closing connection's remaining output is looked at, in ticks.
@@ -26,22 +24,14 @@ impl<S: Service> Core<S> {
         entry.held = None;
         entry.carry = Vec::new();
         entry.carry_more = false;
-        let mut io = Io {
+        let mut io = Io::new(
             now,
-            stager: &mut self.stager,
-            egress: &entry.egress,
-            socket: &entry.socket,
-            layers: &mut entry.layers,
-            is_layered: false,
-            farewell: Farewell::default(),
-            close: Some(flush),
-            arm: SmallVec::new(),
-            start_tls: None,
-            tls_elsewhere: false,
-            pause: None,
-            hand_over: HandOverLog::default(),
-            turn: Turn::default(),
-        };
+            &mut self.stager,
+            &entry.egress,
+            entry.socket.as_deref(),
+            &mut entry.layers,
+        );
+        io.close(flush);
         service.closed(conn, &mut io, cause);
         io.hand_over_now();
         let farewell = io.farewell;
@@ -76,7 +66,7 @@ impl<S: Service> Core<S> {
         let entry = self.conns.remove(token.key as usize);
         entry.egress.close();
         // The peer may be gone already; the socket is released when its last user is done.
-        let _ = entry.socket.shutdown(Shutdown::Both);
+        let _ = entry.socket.map(|socket| socket.shutdown(Shutdown::Both));
         self.slots.put(entry.egress.slot());
     }
 

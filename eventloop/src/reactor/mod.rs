@@ -13,10 +13,13 @@
 //! since the last hand-over are held until it has room.
 
 mod closing;
+mod detached;
 mod holding;
 mod listening;
 mod reading;
 mod service;
+#[cfg(test)]
+mod tests;
 mod turn;
 mod writing;
 
@@ -26,7 +29,7 @@ pub use turn::{Input, Io};
 use crate::Token;
 use crate::egress::{Egress, Limits};
 use crate::intake::IntakeId;
-use crate::layer::{Farewell, Layers};
+use crate::layer::Layers;
 use crate::mailbox::{Mailbox, Note, Sender};
 use crate::stage::Stager;
 use crate::timer::TimerWheel;
@@ -44,7 +47,6 @@ use std::io;
 use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use turn::{HandOverLog, Turn};
 
 /// A connection that staged more than this in one read is handed over on its own, so that holding
 /// it back can be decided by what it did; lighter ones share one hand-over a pass.
@@ -84,7 +86,8 @@ struct Entry<C> {
     generation: u32,
     /// `None` once the service has been told of the end: the entry only drains its output.
     conn: Option<C>,
-    socket: Arc<TcpStream>,
+    /// `None` for a connection that is driven by hand: see [`detached`].
+    socket: Option<Arc<TcpStream>>,
     egress: Arc<Egress>,
     carry: Vec<u8>,
     wanted: usize,
@@ -137,6 +140,8 @@ pub struct Core<S: Service> {
     stager: Stager,
     tls_buffers: TlsBuffers,
     started: Instant,
+    /// The time since `started` as [`Reactor::run_at`] has set it, in place of the real one.
+    set_time: Option<Duration>,
     now: u64,
     ready: Vec<Token>,
     /// Connections to flush, a bounded number in each pass. Their egress queues keep each from being listed more
@@ -195,15 +200,29 @@ impl<S: Service> Core<S> {
         limits: Limits,
         make: impl FnOnce(&mut Io<'_>) -> S::Conn,
     ) -> io::Result<Token> {
-        self.generation = (self.generation + 1) & 0x3fff_ffff;
-        let key = self.conns.vacant_key();
-        let token = Token { key: key as u32, generation: self.generation };
+        let token = self.next_token();
         stream.register(
             &self.registry,
             mio::Token(token.pack()),
             Interest::READABLE | Interest::WRITABLE,
         )?;
-        let socket = Arc::new(stream);
+        self.insert(token, Some(Arc::new(stream)), limits, make);
+        Ok(token)
+    }
+
+    /// The token for the next [`Core::insert`].
+    fn next_token(&mut self) -> Token {
+        self.generation = (self.generation + 1) & 0x3fff_ffff;
+        Token { key: self.conns.vacant_key() as u32, generation: self.generation }
+    }
+
+    fn insert(
+        &mut self,
+        token: Token,
+        socket: Option<Arc<TcpStream>>,
+        limits: Limits,
+        make: impl FnOnce(&mut Io<'_>) -> S::Conn,
+    ) {
         let egress = Arc::new(Egress::new(
             socket.clone(),
             token,
@@ -212,22 +231,7 @@ impl<S: Service> Core<S> {
             limits,
         ));
         let mut layers = None;
-        let mut io = Io {
-            now: self.now,
-            stager: &mut self.stager,
-            egress: &egress,
-            socket: &socket,
-            layers: &mut layers,
-            is_layered: false,
-            farewell: Farewell::default(),
-            close: None,
-            arm: SmallVec::new(),
-            start_tls: None,
-            tls_elsewhere: false,
-            pause: None,
-            hand_over: HandOverLog::default(),
-            turn: Turn::default(),
-        };
+        let mut io = Io::new(self.now, &mut self.stager, &egress, socket.as_deref(), &mut layers);
         let conn = make(&mut io);
         io.hand_over_now();
         let (close, arm) = (io.close, std::mem::take(&mut io.arm));
@@ -267,7 +271,6 @@ impl<S: Service> Core<S> {
         if is_layered {
             self.flush(token);
         }
-        Ok(token)
     }
 
     fn entry(&mut self, token: Token) -> Option<&mut Entry<S::Conn>> {
@@ -332,28 +335,22 @@ impl<S: Service> Core<S> {
         let entry =
             self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)?;
         let conn = entry.conn.as_mut()?;
-        let mut io = Io {
-            now: self.now,
-            stager: &mut self.stager,
-            egress: &entry.egress,
-            socket: &entry.socket,
-            layers: &mut entry.layers,
-            is_layered: false,
-            farewell: Farewell::default(),
-            close: None,
-            arm: SmallVec::new(),
-            start_tls: None,
-            tls_elsewhere: false,
-            pause: None,
-            hand_over: HandOverLog::default(),
-            turn: Turn::default(),
-        };
+        let mut io = Io::new(
+            self.now,
+            &mut self.stager,
+            &entry.egress,
+            entry.socket.as_deref(),
+            &mut entry.layers,
+        );
         let session = entry.tls.as_ref().map(|t| t.session());
         let result = f(service, conn, &mut io, session);
-        if io.stager.take_meets_fence() || io.close.is_some() || io.stager.staged_bytes() > OWN_HAND_OVER_BYTES
+        // Handed over with the output of another connection, its own would stay behind the fence.
+        let is_fenced = |io: &Io<'_>| io.stager.destinations() > 0 && io.egress.is_fenced();
+        if io.stager.take_meets_fence()
+            || io.close.is_some()
+            || io.stager.staged_bytes() > OWN_HAND_OVER_BYTES
             || !io.hand_over.heavy.is_empty()
-// Handed over with the output of another connection, its own would stay behind the fence.
-|| (io.stager.destinations() > 0 && io.egress.is_fenced())
+            || is_fenced(&io)
         {
             io.hand_over_now();
         }
@@ -409,6 +406,14 @@ fn wall_nanos() -> u64 {
     u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX)
 }
 
+/// The lists that a pass works through, kept for their memory.
+#[derive(Default)]
+struct Lists {
+    notes: Vec<Note>,
+    due: Vec<Timer>,
+    ready: Vec<Token>,
+}
+
 /// One event loop thread with its connections.
 pub struct Reactor<S: Service> {
     poll: Poll,
@@ -435,6 +440,7 @@ impl<S: Service> Reactor<S> {
             stager: Stager::new(Some(mailbox)),
             tls_buffers: TlsBuffers::default(),
             started: Instant::now(),
+            set_time: None,
             now: 0,
             ready: Vec::new(),
             to_flush: VecDeque::new(),
@@ -464,17 +470,14 @@ impl<S: Service> Reactor<S> {
     /// When polling fails for another reason than an interrupting signal.
     pub fn run(mut self, service: &mut S) -> io::Result<()> {
         let mut events = Events::with_capacity(1024);
-        let mut notes = Vec::new();
-        let mut due = Vec::new();
-        let mut ready = Vec::new();
+        let mut lists = Lists::default();
         let mut trimmed = false;
         while !self.core.stop {
             let core = &mut self.core;
             if core.stop_when_drained && core.conns.is_empty() {
                 break;
             }
-            let accepting = core.listeners.iter().flatten().any(|l| l.ready);
-            let busy = !core.ready.is_empty() || !core.to_flush.is_empty() || accepting;
+            let busy = core.is_busy();
             let timeout = if busy {
                 Some(Duration::ZERO)
             } else {
@@ -523,56 +526,72 @@ impl<S: Service> Reactor<S> {
                     }
                 }
             }
-            core.mailbox.open();
-            let messages = std::mem::take(&mut *self.messages.lock());
-            for m in messages {
-                service.message(core, m);
-            }
-            core.mailbox.take_notes(&mut notes);
-            for note in notes.drain(..) {
-                match note {
-                    Note::Flush(t) => core.to_flush.push_back(t),
-                    Note::Resume(t) => core.release(service, t, true),
-                    Note::Room(t) => core.room(t),
-                    Note::Blocked(t) => {
-                        if let Some(tick) = core.entry(t).and_then(|e| e.egress.deadline()) {
-                            core.arm(t, KIND_WRITE_DEADLINE, tick);
-                        }
-                    }
-                    Note::Recovered(t) => core.recovered(service, t),
-                    Note::Close(t) => core.closed_elsewhere(service, t),
-                }
-            }
-            core.flush_some();
-            for n in 0..core.listeners.len() {
-                if core.listeners[n].as_ref().is_some_and(|l| l.ready) {
-                    core.accept(service, ListenerId(n as u16));
-                }
-            }
-            std::mem::swap(&mut core.ready, &mut ready);
-            for token in ready.drain(..) {
-                core.read(service, token);
-            }
-            core.now = core.started.elapsed().as_millis() as u64;
-            core.wheel.expire(core.now, |t| due.push(t));
-            for timer in due.drain(..) {
-                core.fire(service, timer);
-            }
-            core.stager.hand_over(core.now, None, |_, _| {});
-            if core.stager.has_full_intakes() {
-                core.hold_fillers();
-            }
-            core.fillers.clear();
-            // What the service staged outside a connection's turn is no connection's doing.
-            core.stager.take_touched_intakes().for_each(drop);
-            core.flush_own();
+            self.pass(service, &mut lists);
             service.pass_ended(began.elapsed());
         }
         Ok(())
     }
+
+    /// Everything of a pass that follows the poll.
+    fn pass(&mut self, service: &mut S, lists: &mut Lists) {
+        let (core, Lists { notes, due, ready }) = (&mut self.core, lists);
+        core.mailbox.open();
+        let messages = std::mem::take(&mut *self.messages.lock());
+        for m in messages {
+            service.message(core, m);
+        }
+        core.mailbox.take_notes(notes);
+        for note in notes.drain(..) {
+            match note {
+                Note::Flush(t) => core.to_flush.push_back(t),
+                Note::Resume(t) => core.release(service, t, true),
+                Note::Room(t) => core.room(t),
+                Note::Blocked(t) => {
+                    if let Some(tick) = core.entry(t).and_then(|e| e.egress.deadline()) {
+                        core.arm(t, KIND_WRITE_DEADLINE, tick);
+                    }
+                }
+                Note::Recovered(t) => core.recovered(service, t),
+                Note::Close(t) => core.closed_elsewhere(service, t),
+            }
+        }
+        core.flush_some();
+        for n in 0..core.listeners.len() {
+            if core.listeners[n].as_ref().is_some_and(|l| l.ready) {
+                core.accept(service, ListenerId(n as u16));
+            }
+        }
+        std::mem::swap(&mut core.ready, ready);
+        for token in ready.drain(..) {
+            core.read(service, token);
+        }
+        core.read_clock();
+        core.wheel.expire(core.now, |t| due.push(t));
+        for timer in due.drain(..) {
+            core.fire(service, timer);
+        }
+        core.stager.hand_over(core.now, None, |_, _| {});
+        if core.stager.has_full_intakes() {
+            core.hold_fillers();
+        }
+        core.fillers.clear();
+        // What the service staged outside a connection's turn is no connection's doing.
+        core.stager.take_touched_intakes().for_each(drop);
+        core.flush_own();
+    }
 }
 
 impl<S: Service> Core<S> {
+    fn read_clock(&mut self) {
+        self.now = self.set_time.unwrap_or_else(|| self.started.elapsed()).as_millis() as u64;
+    }
+
+    /// Whether the next pass has something to do without any event.
+    fn is_busy(&self) -> bool {
+        let accepting = self.listeners.iter().flatten().any(|l| l.ready);
+        !self.ready.is_empty() || !self.to_flush.is_empty() || accepting
+    }
+
     fn fire(&mut self, service: &mut S, timer: Timer) {
         let Timer { token, kind, tick } = timer;
         if kind == KIND_ACCEPT {

@@ -47,7 +47,7 @@ impl<S: Service> Core<S> {
                 let target = if wanted > carried + 1 { wanted } else { carried + BLOCK_BYTES };
                 let limit = target.min((carried * 2).max(BLOCK_BYTES));
                 carry.resize(limit, 0);
-                let n = self.read_some(service, token, &socket, &mut carry[carried..]);
+                let n = self.read_some(service, token, socket.as_deref(), &mut carry[carried..]);
                 carry.truncate(carried + n.unwrap_or(0));
                 if carry.len() < wanted || n.is_none() {
                     if let Some(entry) = self.entry(token) {
@@ -77,7 +77,7 @@ impl<S: Service> Core<S> {
         let mut n = 0;
         // Process leftover commands before reading, since the read may find the connection closed.
         if !feed_carried {
-            match self.read_some(service, token, &socket, &mut room[carried..]) {
+            match self.read_some(service, token, socket.as_deref(), &mut room[carried..]) {
                 Some(got) => n = got,
                 None => {
                     if carried > 0
@@ -116,7 +116,8 @@ impl<S: Service> Core<S> {
         let gone = entry.write_closed;
         let mut unread = [0; LEFT_SHOWN_BYTES];
         // A socket that cannot be read has nothing left.
-        let peeked = entry.socket.peek(&mut unread).unwrap_or(0);
+        let peeked =
+            entry.socket.as_ref().and_then(|socket| socket.peek(&mut unread).ok()).unwrap_or(0);
         let carried = entry.carry.get(..LEFT_SHOWN_BYTES).unwrap_or(&entry.carry);
         let left = [carried, &unread[..peeked]].concat();
         self.run(service, token, |service, conn, io, _| service.hung_up(conn, io, &left, gone));
@@ -128,9 +129,10 @@ impl<S: Service> Core<S> {
         &mut self,
         service: &mut S,
         token: Token,
-        mut socket: &TcpStream,
+        socket: Option<&TcpStream>,
         into: &mut [u8],
     ) -> Option<usize> {
+        let mut socket = socket?;
         let entry =
             self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)?;
         if entry.layers.is_some() {

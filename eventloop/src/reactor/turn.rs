@@ -61,7 +61,7 @@ pub struct Io<'a> {
     /// The thread's stages.
     pub stager: &'a mut Stager,
     pub(super) egress: &'a Arc<Egress>,
-    pub(super) socket: &'a TcpStream,
+    pub(super) socket: Option<&'a TcpStream>,
     pub(super) layers: &'a mut Option<Box<Layers>>,
     /// A layer was added and may have output.
     pub(super) is_layered: bool,
@@ -102,7 +102,32 @@ pub(super) struct HandOverLog {
     pub(super) heavy: SmallVec<[(Arc<Egress>, usize, bool); 2]>,
 }
 
-impl Io<'_> {
+impl<'a> Io<'a> {
+    pub(super) fn new(
+        now: u64,
+        stager: &'a mut Stager,
+        egress: &'a Arc<Egress>,
+        socket: Option<&'a TcpStream>,
+        layers: &'a mut Option<Box<Layers>>,
+    ) -> Io<'a> {
+        Io {
+            now,
+            stager,
+            egress,
+            socket,
+            layers,
+            is_layered: false,
+            farewell: Farewell::default(),
+            close: None,
+            arm: SmallVec::new(),
+            start_tls: None,
+            tls_elsewhere: false,
+            pause: None,
+            hand_over: HandOverLog::default(),
+            turn: Turn::default(),
+        }
+    }
+
     /// The connection's own output.
     pub fn egress(&self) -> &Arc<Egress> {
         self.egress
@@ -113,7 +138,7 @@ impl Io<'_> {
     /// # Errors
     /// The system call fails.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()
+        self.socket.ok_or(io::ErrorKind::NotConnected)?.local_addr()
     }
 
     /// The buffer staged for the connection itself.

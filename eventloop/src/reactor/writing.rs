@@ -35,9 +35,7 @@ impl<S: Service> Core<S> {
         else {
             return;
         };
-        if entry.tls_away {
-            return;
-        }
+        let Some(socket) = entry.socket.as_ref().filter(|_| !entry.tls_away) else { return };
         let (pool, buffers) = (&mut self.stager.pool, &mut self.tls_buffers);
         // These buffers mostly came from other threads, which will need buffers again.
         let mailbox = &self.mailbox;
@@ -46,7 +44,7 @@ impl<S: Service> Core<S> {
                 pool.put_staging(buffer);
             }
         };
-        let (egress, socket) = (&entry.egress, &entry.socket);
+        let egress = &entry.egress;
         let layers = entry.layers.as_deref_mut();
         let flushed = match (&mut entry.tls, layers) {
             (Some(tls), layers) => tls.flush(egress, layers, socket, buffers, &mut recycle),

@@ -351,10 +351,7 @@ fn link_services(
             let subject = import.from.clone();
             let to = Destination::Service(Arc::new(import));
             let subscription = Arc::new(account.own_subscription(&subject, to));
-            account
-                .sublist
-                .insert(subscription.clone())
-                .map_err(|_| "invalid subject".to_owned())?;
+            account.subscribe(&subscription).map_err(|_| "invalid subject".to_owned())?;
             Ok(subscription)
         });
         match made {

@@ -426,6 +426,8 @@ impl Worker {
             engine.tick(time, &mut out);
         }
         engine.start_commit(time, &mut out);
+        // Before the hand-over, which may forward requests that count on these orders.
+        self.send_orders();
         for tracer in self.traces.drain(..) {
             message_trace::publish(&mut self.publisher, tracer);
         }
@@ -438,8 +440,6 @@ impl Worker {
             let heavy = self.publisher.take_heavy();
             self.slow.extend(heavy.into_iter().map(|egress| (egress, since)));
         }
-        // Before any answer: whoever has asked the meta shard then finds the stream shards up to date.
-        self.send_orders();
         if self.backlog.is_empty() {
             let Worker { engine, subscriptions, publisher, questions, .. } = self;
             for question in questions.drain(..) {

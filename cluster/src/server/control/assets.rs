@@ -264,6 +264,18 @@ impl Cluster {
     }
 
     fn send_reply(&mut self, asset: &Asset, local: u64, reply: &Reply, turn: &mut Turn<'_>) {
+        if !self.awaits_confirmation(asset, local, reply, turn) {
+            self.announce(asset, local, reply, turn);
+        }
+    }
+
+    pub(super) fn announce(
+        &mut self,
+        asset: &Asset,
+        local: u64,
+        reply: &Reply,
+        turn: &mut Turn<'_>,
+    ) {
         self.show_asset(asset, None, turn);
         let asked = Asked { account: &self.settings.system_account, reply: &reply.subject };
         let client = serde_json::from_slice(&reply.client.encode_whole()).unwrap_or_default();

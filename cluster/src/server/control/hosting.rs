@@ -67,6 +67,11 @@ impl Changes {
         !self.blocked.is_empty()
     }
 
+    /// Whether changes of a stream or of its consumers wait.
+    pub fn is_blocked(&self, account: &str, stream: &str) -> bool {
+        self.has_blocked() && self.blocked.contains_key(&asset(account, stream, None))
+    }
+
     fn block(&mut self, stream: Asset, change: Change, origin: Origin, now: Time) {
         let new = || Blocked { since: now, changes: VecDeque::new() };
         self.blocked.entry(stream).or_insert_with(new).changes.push_back((change, origin));

@@ -8,6 +8,7 @@
 //! On every server:
 //! - [`hosting`]: starts, changes and removes the local streams and consumers;
 //! - [`assets`]: the state of their RAFT groups, and the replies that wait for a leader;
+//! - [`confirming`]: the reply for a consumer of an interest stream, which also waits for the stream's leader;
 //! - [`migration`]: a group leader's steps towards the desired peers;
 //! - [`orphans`]: stored streams without an assignment;
 //! - [`servers`]: the other servers, and this server's membership;
@@ -18,6 +19,7 @@
 mod admin;
 mod advisories;
 mod assets;
+mod confirming;
 mod consumer_requests;
 mod health;
 mod hosting;
@@ -43,6 +45,7 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use assets::Assets;
 
+use confirming::Confirmations;
 use hosting::Changes;
 use jetstream::random::Random;
 use jetstream::server::Incoming;
@@ -62,6 +65,7 @@ const RETRY: Time = Time::from_millis(10);
 pub(super) struct Control {
     changes: Changes,
     assets: Assets,
+    confirmations: Confirmations,
     migrations: Migrations,
     /// Why assignments could not be carried out on this server, for `/healthz`.
     failures: BTreeMap<Asset, String>,
@@ -88,6 +92,7 @@ impl Control {
         Control {
             changes: Changes::default(),
             assets: Assets::default(),
+            confirmations: Confirmations::default(),
             migrations: Migrations::new(random),
             failures: BTreeMap::new(),
             orphans: Orphans::default(),
@@ -105,7 +110,7 @@ impl Control {
     /// The subjects of the system account that [`Cluster::control_message`] handles.
     pub fn subjects(&self, is_meta_shard: bool, own: PeerId) -> Vec<String> {
         if !is_meta_shard {
-            return self.migrations.subjects(own).to_vec();
+            return [&self.migrations.subjects(own)[..], &[confirming::subjects(own)]].concat();
         }
         let events =
             ["STATSZ", "SHUTDOWN", "LAMEDUCK"].map(|event| format!("$SYS.SERVER.*.{event}"));
@@ -124,9 +129,15 @@ impl Control {
         self.changes.has_queued()
     }
 
+    /// Whether changes of a stream or of its consumers wait for its store.
+    pub fn is_blocked(&self, account: &str, stream: &str) -> bool {
+        self.changes.is_blocked(account, stream)
+    }
+
     /// When [`Cluster::tick_control`] has something to do.
     pub fn deadline(&self) -> Time {
-        let waits = !self.requests.is_empty() || self.changes.has_blocked();
+        let waits =
+            !self.requests.is_empty() || self.changes.has_blocked() || self.confirmations.waits();
         let retry = waits.then_some(self.last_retry + RETRY);
         [retry, self.migrations.deadline()].into_iter().flatten().fold(self.next_tick, Time::min)
     }
@@ -144,6 +155,8 @@ impl Cluster {
             self.server_event(subject, &message.payload, turn);
         } else if let Some(source) = subject.strip_prefix(usage::PREFIX) {
             self.remote_usage(source, &message.payload, turn);
+        } else if subject.starts_with(confirming::PREFIX) {
+            self.confirmation_message(subject, message, turn);
         } else if !subject.starts_with("$SYS.JSC.") {
             return self.migration_message(subject, message, turn);
         } else if subject.ends_with(".RESULT") {
@@ -167,6 +180,7 @@ impl Cluster {
             self.control.last_retry = turn.time;
             self.serve_waiting_requests(turn);
             self.retry_blocked(turn);
+            self.retry_confirmations(turn);
         }
         self.tick_migrations(turn);
         if self.control.next_tick > turn.time {

@@ -283,10 +283,20 @@ impl Cluster {
     pub(super) fn remove_stored_stream(&mut self, gone: &StreamAssignment, turn: &mut Turn<'_>) {
         let stored = turn.engine.stored_stream(gone.account(), gone.name());
         if stored.is_some_and(|stored| is_removed_by(stored.created, gone)) {
-            self.groups.remove_dir(
-                turn.engine.disk().clone(),
+            // Move it away first: a new stream of this name may be created before the removal has run. If the server
+            // stops in between, the next sweep finds an orphan from 1970.
+            let (disk, dir) =
+                (turn.engine.disk(), turn.engine.settings().store_dir.join(ORPHANS_DIR));
+            let (from, to) = (
                 turn.engine.stream_dir(gone.account(), gone.name()),
+                dir.join(format!("0.{}", self.random.id())),
             );
+            match disk.create_dir_all(&dir).and_then(|()| disk.rename(&from, &to)) {
+                Ok(()) => self.groups.remove_dir(disk.clone(), to),
+                Err(error) => turn
+                    .out
+                    .log(Level::Warn, &format!("Could not remove {}: {error}", from.display())),
+            }
         }
     }
 

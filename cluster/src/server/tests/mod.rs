@@ -21,6 +21,7 @@ mod operator;
 mod origins;
 mod outages;
 mod placing;
+mod races;
 mod reconfiguring;
 mod repairing;
 mod requesting;

@@ -19,7 +19,7 @@ use jetstream::server::{
 use jetstream::store::RandomSource;
 use jetstream::time::Timestamp;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use sublist::subject::match_literal;
@@ -167,7 +167,7 @@ impl Outside for Port<'_> {
     }
 
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool {
-        let subject_text = text(subject);
+        let subject_text = String::from_utf8_lossy(subject);
         self.router.subscriptions.iter().any(|s| {
             s.may_match(&subject_text)
                 && s.account == account
@@ -250,6 +250,8 @@ impl Requester for Client {
 pub(super) struct Net {
     /// The shards of each server; none while it does not run.
     members: Vec<Vec<Member>>,
+    /// The shards that have had input since their last pass, by server and number.
+    woken: BTreeSet<(usize, usize)>,
     disks: Vec<SimDisk>,
     router: Router,
     pub now: Timestamp,
@@ -286,6 +288,7 @@ impl Net {
         let mut net = Net {
             members: (0..servers).map(|_| Vec::new()).collect(),
             disks: (0..servers).map(|n| SimDisk::new(seed + n as u64)).collect(),
+            woken: BTreeSet::new(),
             router: Router::default(),
             now,
             clients: 0,
@@ -362,6 +365,7 @@ impl Net {
     /// Ends a server without a word. What it had not synced is there, unless the power went.
     pub fn kill(&mut self, server: usize, power: bool) {
         self.members[server].clear();
+        self.woken.retain(|(other, _)| *other != server);
         self.router.transit.take_all(server);
         self.router.subscriptions.retain(|s| s.server != server || matches!(s.to, To::Client(_)));
         self.router.watched.retain(|(other, ..), _| *other != server);
@@ -435,6 +439,7 @@ impl Net {
         shard: usize,
         call: impl FnOnce(&mut Member, Timestamp, &mut Port<'_>) -> T,
     ) -> T {
+        self.woken.insert((server, shard));
         let member = self.members[server].get_mut(shard).expect("it runs");
         call(member, self.now, &mut Port { router: &mut self.router, server, shard })
     }
@@ -527,6 +532,7 @@ impl Net {
     /// As [`Net::running`].
     pub fn member(&mut self, server: usize) -> &mut Member {
         let shard = self.holder(server, "S");
+        self.woken.insert((server, shard));
         &mut self.members[server][shard]
     }
 
@@ -589,9 +595,11 @@ impl Net {
                 self.advance(server, pending);
             }
             self.tell_interest();
-            for server in 0..self.members.len() {
-                for shard in 0..self.members[server].len() {
-                    idle &= !self.pass(server, shard);
+            for (server, shard) in self.woken.clone() {
+                if self.pass(server, shard) {
+                    idle = false;
+                } else {
+                    self.woken.remove(&(server, shard));
                 }
             }
             if idle && self.router.queue.is_empty() {
@@ -685,11 +693,11 @@ impl Net {
 
     fn tick(&mut self) {
         for server in 0..self.members.len() {
-            self.drive_all(server, |member, now, out| {
-                if member.next_deadline().is_some_and(|at| at <= now) {
-                    member.tick(now, out);
+            for shard in 0..self.members[server].len() {
+                if self.members[server][shard].next_deadline().is_some_and(|at| at <= self.now) {
+                    self.drive(server, shard, |member, now, port| member.tick(now, port));
                 }
-            });
+            }
         }
         if self.now.saturating_since(self.told) > Duration::from_secs(10) {
             self.tell();

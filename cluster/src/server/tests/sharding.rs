@@ -18,7 +18,11 @@ fn with_streams(shards: [usize; 3], streams: usize, replicas: usize) -> Net {
     let mut net = Net::of(profiles.to_vec(), Default::default(), 0);
     for name in (0..streams).map(name) {
         net.add_stream(json!({ "name": name, "num_replicas": replicas }));
-        net.add_durable(&format!("{name}.c"), json!({}));
+        let consumer = net.try_consumer(
+            &name,
+            json!({ "name": "c", "durable_name": "c", "ack_policy": "explicit" }),
+        );
+        assert_eq!(consumer["name"], "c", "{consumer}");
         assert_eq!(net.send(&name, "", &name)["seq"], 1);
     }
     net
@@ -107,4 +111,27 @@ fn a_clean_stop_leaves_no_journal() {
     assert_eq!(parts(&net), 1);
     net.stop(0);
     assert_eq!(parts(&net), 0);
+}
+
+/// Forwarding does not pause a client, and a full inbox would pause the publishers of all accounts.
+#[test]
+fn a_flood_of_requests_is_dropped_before_it_fills_the_inbox_of_a_shard() {
+    let mut net = Net::with_stream(json!({}));
+    net.fill(0..1);
+    let (inbox, body) =
+        (net.subscribe(0, "answers"), format!(r#"{{"seq":1}}{}"#, " ".repeat(1 << 20)));
+    (0..8).for_each(|_| net.publish(0, "$JS.API.STREAM.MSG.GET.S", "answers", "", &body));
+    net.seconds(1);
+    assert_eq!(net.take(inbox).len(), 4);
+    assert_eq!(net.api(0, "STREAM.INFO.S", "")["state"]["messages"], 1);
+}
+
+#[test]
+fn a_request_for_a_missing_stream_is_answered_although_the_next_one_creates_it() {
+    let mut net = Net::new(3);
+    let leader = net.leading("");
+    let inbox = net.subscribe(leader, "info");
+    net.publish(leader, "$JS.API.STREAM.INFO.S", "info", "", "");
+    net.api(leader, "STREAM.CREATE.S", r#"{"name":"S"}"#);
+    assert_eq!(net.take_json(inbox)[0]["error"]["err_code"], 10059);
 }

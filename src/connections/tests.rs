@@ -1,0 +1,262 @@
+//! All kinds of connections on one reactor, without sockets: the test plays the peers, and sets the time.
+
+use super::links::{self, Cluster, Gateways, Leafnodes};
+use super::server::*;
+use super::worker::{Origin, Worker};
+use crate::base::config::environment::ProcessEnvironment;
+use crate::base::config::options::Options;
+use crate::base::logging::Logger;
+use crate::core::server::ServerCore;
+use eventloop::{ListenerId, Reactor, Token};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+struct Rig {
+    server: Arc<ServerConnections>,
+    reactor: Reactor<Worker>,
+    worker: Worker,
+    now: Duration,
+}
+
+impl Rig {
+    /// A server with this configuration. Its ports count as open.
+    fn new(config: &str) -> Rig {
+        let mut options = Options::default();
+        options.load_text(&ProcessEnvironment, config).expect("a configuration");
+        options.set_baseline();
+        let options = Arc::new(options);
+        let core = ServerCore::new(options.clone(), Arc::new(Logger::new())).expect("accounts");
+        let server = ServerConnections::new(core).expect("no certificates");
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        if options.cluster.port.is_set() {
+            let settings = links::cluster::settings(&server, &options, address);
+            let _ = server.cluster.set(Arc::new(Cluster::new(settings, None, address, 0)));
+        }
+        if options.gateway.port.is_set() {
+            let _ = server
+                .gateways
+                .set(Arc::new(Gateways::new(&server, &options, address).expect("no TLS")));
+        }
+        let address = options.leafnode.port.is_set().then_some(address);
+        if let Some(leafnodes) = Leafnodes::new(&server, &options, address).expect("no TLS") {
+            let _ = server.leafnodes.set(Arc::new(leafnodes));
+        }
+        let reactor = Reactor::new(Arc::default()).expect("a poll");
+        server.reactors.set_senders(vec![reactor.sender()]);
+        Rig { worker: Worker::new(server.clone(), 0), server, reactor, now: Duration::ZERO }
+    }
+
+    /// Opens a connection, sends `hello` on it, and discards the server's greeting.
+    fn connect(&mut self, listener: ListenerId, hello: &str) -> Token {
+        let peer = SocketAddr::from(([127, 0, 0, 1], 2));
+        let (limits, make) =
+            self.worker.prepare(Origin::of(listener), peer).expect("the port is open");
+        let token = self.reactor.core().adopt_detached(limits, make);
+        if !hello.is_empty() {
+            self.ask(token, hello);
+        }
+        token
+    }
+
+    /// A client that has sent these commands.
+    fn client(&mut self, commands: &str) -> Token {
+        self.connect(
+            CLIENT_LISTENER,
+            &format!("CONNECT {{\"verbose\":false,\"headers\":true}}\r\n{commands}"),
+        )
+    }
+
+    fn wait(&mut self, time: Duration) {
+        self.now += time;
+        self.reactor.run_at(&mut self.worker, self.now);
+    }
+
+    fn ask_bytes(&mut self, token: Token, bytes: &[u8]) -> Vec<u8> {
+        self.reactor.core().inject(token, bytes);
+        self.wait(Duration::ZERO);
+        self.reactor.core().take_output(token)
+    }
+
+    /// Sends `text`, and returns what the connection has been sent since the last call.
+    fn ask(&mut self, token: Token, text: &str) -> String {
+        String::from_utf8_lossy(&self.ask_bytes(token, text.as_bytes())).into_owned()
+    }
+
+    fn is_open(&mut self, token: Token) -> bool {
+        self.reactor.core().is_open(token)
+    }
+}
+
+#[test]
+fn a_client_is_understood_byte_by_byte() {
+    let mut rig = Rig::new("");
+    let client = rig.connect(CLIENT_LISTENER, "");
+    assert!(rig.ask(client, "").starts_with("INFO {"));
+    let script = "CONNECT {}\r\nSUB a.* 1\r\nPUB a.b r 2\r\nok\r\nPING\r\n";
+    let output: String = script.chars().map(|byte| rig.ask(client, &byte.to_string())).collect();
+    assert_eq!(output, "+OK\r\n+OK\r\n+OK\r\nMSG a.b 1 r 2\r\nok\r\nPONG\r\n");
+    assert_eq!(rig.ask(client, "NONSENSE\r\n"), "-ERR 'Unknown Protocol Operation'\r\n");
+    assert!(!rig.is_open(client) && !rig.server.global_account().has_interest(b"a.b"));
+}
+
+#[test]
+fn a_client_logs_in_with_the_right_password_and_in_time() {
+    let mut rig = Rig::new("authorization { user: u, password: p, timeout: 3 }");
+    let login = |password| {
+        format!("CONNECT {{\"user\":\"u\",\"pass\":\"{password}\",\"verbose\":false}}\r\nPING\r\n")
+    };
+    let [right, wrong, silent] = [(); 3].map(|()| rig.connect(CLIENT_LISTENER, ""));
+    assert!(rig.ask(right, &login("p")).contains("PONG\r\n"));
+    assert!(rig.ask(wrong, &login("q")).ends_with("-ERR 'Authorization Violation'\r\n"));
+    rig.wait(Duration::from_millis(2_999));
+    assert_eq!([right, wrong, silent].map(|client| rig.is_open(client)), [true, false, true]);
+    rig.wait(Duration::from_secs(1));
+    assert!(rig.ask(silent, "").ends_with("-ERR 'Authentication Timeout'\r\n"));
+    assert_eq!([right, silent].map(|client| rig.is_open(client)), [true, false]);
+}
+
+#[test]
+fn a_websocket_client_gets_frames_after_its_upgrade() {
+    let mut rig = Rig::new("websocket { port: 1, no_tls: true }");
+    let browser = rig.connect(WEBSOCKET_LISTENER, "");
+    let request = "GET / HTTP/1.1\r\nHost: h\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+                   Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
+    let response = rig.ask(browser, request);
+    assert!(
+        response.starts_with("HTTP/1.1 101 ") && response.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="),
+        "{response}"
+    );
+    let commands = b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\n";
+    let masked = commands.map(|byte| byte ^ 7);
+    rig.ask_bytes(
+        browser,
+        &[&[0x82, 0x80 | commands.len() as u8, 7, 7, 7, 7][..], &masked].concat(),
+    );
+    rig.client("PUB a 2\r\nok\r\n");
+    assert_eq!(rig.ask_bytes(browser, b""), b"\x82\x0fMSG a 1 2\r\nok\r\n");
+    let plain = rig.connect(WEBSOCKET_LISTENER, "");
+    assert!(rig.ask(plain, "GET / HTTP/1.1\r\nHost: h\r\n\r\n").starts_with("HTTP/1.1 400 "));
+    assert!(!rig.is_open(plain));
+}
+
+/// What follows an accepted CONNECT needs JetStream: see the tests of `mqtt::sessions`.
+#[test]
+fn an_mqtt_client_is_refused_with_the_reason_that_its_connect_deserves() {
+    let mut rig =
+        Rig::new("server_name: s\nmqtt { port: 1 }\nauthorization { user: u, password: p }");
+    let connect = |level: u8| {
+        [&b"\x10\x13\0\x04MQTT"[..], &[level], b"\xc2\0\0\0\x01c\0\x01u\0\x01q"].concat()
+    };
+    for (packet, answer) in [
+        (connect(9), &b"\x20\x02\0\x01"[..]),
+        (connect(4), b"\x20\x02\0\x05"),
+        (b"\xc0\0".to_vec(), b""),
+    ] {
+        let device = rig.connect(MQTT_LISTENER, "");
+        assert_eq!(rig.ask_bytes(device, &packet), answer, "{packet:?}");
+        assert!(!rig.is_open(device));
+    }
+}
+
+#[test]
+fn an_http_request_is_published() {
+    let mut rig = Rig::new("http_gateway { listen: 1, no_tls: true }");
+    let (subscriber, curl) = (rig.client("SUB a 1\r\n"), rig.connect(HTTP_LISTENER, ""));
+    let response = rig.ask(curl, "POST /pub/a HTTP/1.1\r\nHost: h\r\nContent-Length: 2\r\n\r\nok");
+    assert!(response.starts_with("HTTP/1.1 2"), "{response}");
+    assert_eq!(rig.ask(subscriber, ""), "MSG a 1 2\r\nok\r\n");
+}
+
+#[test]
+fn a_route_exchanges_interest_and_messages_and_forwards_nothing_that_it_got() {
+    let mut rig = Rig::new("cluster { name: C, port: 1 }");
+    let hello = |id| {
+        format!(
+            "CONNECT {{\"name\":\"{id}\",\"cluster\":\"C\"}}\r\nINFO {{\"server_id\":\"{id}\"}}\r\n"
+        )
+    };
+    let (route, other) =
+        (rig.connect(ROUTE_LISTENER, &hello("R")), rig.connect(ROUTE_LISTENER, &hello("O")));
+    rig.ask(route, "RS+ $G out\r\n");
+    rig.ask(other, "RS+ $G in\r\n");
+    let client = rig.client("SUB in 1\r\nPUB out r 2\r\nok\r\n");
+    assert_eq!(rig.ask(route, "RMSG $G in 2\r\nhi\r\n"), "RS+ $G in\r\nRMSG $G out r 2\r\nok\r\n");
+    assert_eq!(rig.ask(client, "UNSUB 1\r\n"), "MSG in 1 2\r\nhi\r\n");
+    assert_eq!(rig.ask(other, ""), "RS+ $G in\r\nRS- $G in\r\n");
+}
+
+#[test]
+fn a_gateway_hears_of_interest_and_reaches_only_the_queue_groups_that_it_names() {
+    let mut rig = Rig::new("gateway { name: A, port: 1 }");
+    let hello = "CONNECT {\"gateway\":\"B\"}\r\nINFO {\"gateway\":\"B\",\"server_id\":\"G\"}\r\n";
+    let gateway = rig.connect(GATEWAY_LISTENER, hello);
+    let client = rig.client("SUB a q 1\r\n");
+    assert!(
+        rig.ask(gateway, "RMSG $G a 2\r\nno\r\nRMSG $G a | q 2\r\nok\r\n")
+            .contains("RS+ $G a q 1\r\n")
+    );
+    assert_eq!(rig.ask(client, ""), "MSG a 1 2\r\nok\r\n");
+}
+
+#[test]
+fn a_leafnode_exchanges_interest_and_messages_and_gets_none_of_its_own_back() {
+    let mut rig = Rig::new("leafnodes { port: 1 }");
+    let leaf = rig.connect(LEAF_LISTENER, "CONNECT {\"name\":\"edge\"}\r\nLS+ a\r\n");
+    let client = rig.client("SUB a 1\r\n");
+    assert_eq!(rig.ask(leaf, "LMSG a 2\r\nup\r\n"), "LS+ a\r\n");
+    assert_eq!(rig.ask(client, "PUB a 4\r\ndown\r\n"), "MSG a 1 2\r\nup\r\nMSG a 1 4\r\ndown\r\n");
+    assert_eq!(rig.ask(leaf, ""), "LMSG a 4\r\ndown\r\n");
+}
+
+/// Who gets a message, and how it is written for each.
+mod delivery {
+    use super::*;
+
+    #[test]
+    fn every_subscriber_and_one_member_of_each_queue_group_gets_a_message() {
+        let mut rig = Rig::new("");
+        let subscribers = ["a.b", "a.*", ">", "a.c", "a.b q", "a.* q", "a.b r"]
+            .map(|to| rig.client(&format!("SUB {to} 1\r\n")));
+        rig.client(&"PUB a.b 0\r\n\r\n".repeat(100));
+        let [literal, star, all, other, first, second, alone] =
+            subscribers.map(|client| rig.ask(client, "").matches("MSG a.b 1 0\r\n").count());
+        assert_eq!(
+            [literal, star, all, other, first + second, alone],
+            [100, 100, 100, 0, 100, 100]
+        );
+        assert!(first > 0 && second > 0);
+    }
+
+    #[test]
+    fn each_receiver_gets_the_form_that_it_has_asked_for() {
+        let mut rig = Rig::new("");
+        let with_headers = rig.client("SUB a 1\r\nUNSUB 1 1\r\n");
+        let without = rig.connect(CLIENT_LISTENER, "CONNECT {\"verbose\":false}\r\nSUB a 2\r\n");
+        let publisher = rig.connect(
+            CLIENT_LISTENER,
+            "CONNECT {\"verbose\":false,\"headers\":true,\"echo\":false}\r\nSUB a 3\r\n",
+        );
+        assert_eq!(rig.ask(publisher, &"HPUB a 12 14\r\nNATS/1.0\r\n\r\nok\r\n".repeat(2)), "");
+        assert_eq!(rig.ask(with_headers, ""), "HMSG a 1 12 14\r\nNATS/1.0\r\n\r\nok\r\n");
+        assert_eq!(rig.ask(without, ""), "MSG a 2 2\r\nok\r\n".repeat(2));
+    }
+
+    #[test]
+    fn a_message_leaves_its_account_only_by_an_import_and_passes_no_denial() {
+        let mut rig = Rig::new(
+            r#"accounts {
+                 A { users: [{ user: a, password: p }], exports: [{ stream: "s.>" }] }
+                 B { users: [{ user: b, password: p, permissions: { subscribe: { deny: "from.s.secret" } } }]
+                     imports: [{ stream: { account: A, subject: "s.>" }, prefix: from }] } }"#,
+        );
+        let login =
+            |user| format!("CONNECT {{\"user\":\"{user}\",\"pass\":\"p\",\"verbose\":false}}\r\n");
+        let importer = rig.connect(CLIENT_LISTENER, &(login("b") + "SUB > 1\r\n"));
+        rig.connect(
+            CLIENT_LISTENER,
+            &(login("a") + "PUB own 0\r\n\r\nPUB s.secret 0\r\n\r\nPUB s.open 0\r\n\r\n"),
+        );
+        assert_eq!(rig.ask(importer, ""), "MSG from.s.open 1 0\r\n\r\n");
+    }
+}
