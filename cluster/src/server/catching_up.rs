@@ -171,7 +171,15 @@ impl Cluster {
             };
             (request.first_seq, request.last_seq) = (first.get(), last.get());
             request.min_applied = self.groups.handed_over(id).0;
-            let peers = || raft.members().peers.iter().copied().filter(|peer| *peer != self.own);
+            // A Go server answers only while it leads. Each request to a Go follower would wait for its timeout.
+            let system = &self.settings.system_account;
+            let mut peers = raft.members().peers.clone();
+            peers.retain(|peer| {
+                *peer != self.own
+                    && (Some(*peer) == copy.leader
+                        || turn.out.has_interest(system, repair::subject(*peer).as_bytes()))
+            });
+            let peers = || peers.iter().copied();
             let next = peers().filter(|peer| Some(*peer) > repair.peer).min().or(peers().min());
             let leader = copy.leader.filter(|leader| *leader != self.own && repair.peer.is_none());
             repair.peer = leader.or(next);

@@ -143,3 +143,25 @@ fn a_replica_is_unhealthy_from_the_moment_it_finds_damage_until_it_is_repaired()
     net.converge();
     assert_eq!(net.content("S"), payloads());
 }
+
+/// Every second request went to the Go follower, and waited three seconds for it.
+#[test]
+fn a_long_repair_does_not_wait_for_a_follower_that_serves_none() {
+    let mut net = Net::with_stream(json!({}));
+    net.ask(0, "s.a", "payload 00").expect("an acknowledgement");
+    net.fill(0..4_100);
+    net.ask(0, "s.a", "payload 01").expect("an acknowledgement");
+    net.ask(0, "s.a", "last").expect("an acknowledgement");
+    net.seconds(1);
+    net.compact_logs();
+    let follower = net.followers("S")[0];
+    net.kill(follower, false);
+    (0..2).for_each(|number| damage(&net, follower, number));
+    net.disk(follower).remove_file(Path::new("/js/A/streams/S/msgs/index.db")).ok();
+    net.without_subscriptions("$JSC.REPAIR.", |net| {
+        net.start(follower);
+        net.wait_until("the repair", |net| net.log().contains("is damaged on this server"));
+        net.seconds(2);
+    });
+    assert_eq!(counts(&mut net)[follower], (2, 0), "{}", net.log());
+}
