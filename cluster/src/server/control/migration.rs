@@ -48,7 +48,7 @@ pub(super) struct Migrations {
     groups: BTreeMap<u64, Migration>,
     due: BTreeSet<(Time, u64)>,
     /// The prefix of the subjects on which peers answer.
-    inbox: String,
+    pub inbox: String,
 }
 
 /// A request to check whether a replica is complete. Its first two fields also form a `HEALTHZ` request.
@@ -428,6 +428,10 @@ impl Cluster {
         }
         let migrations = &mut self.control.migrations;
         let Some(source) = subject.strip_prefix(&migrations.inbox) else { return false };
+        if let Some((super::old_leaders::REPLY_TOKEN, index)) = source.split_once('.') {
+            self.old_peer_answered(index, &message.payload, turn);
+            return true;
+        }
         let answer: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
         if let Some((id, peer)) = source.split_once('.')
             && let (Ok(id), Some(peer)) = (id.parse(), peer_of(peer))

@@ -3,6 +3,7 @@
 //! On the meta leader:
 //! - [`stream_requests`], [`consumer_requests`], [`admin`]: requests become proposals;
 //! - [`reconciling`]: changes of peers, and healing;
+//! - [`old_leaders`]: changes of peers that wait for a group leader of version 2.14;
 //! - [`results`]: assignments that a server could not carry out.
 //!
 //! On every server:
@@ -24,6 +25,7 @@ mod hosting;
 mod info;
 mod leadership;
 mod migration;
+mod old_leaders;
 mod orphans;
 mod reconciling;
 mod reports;
@@ -65,6 +67,7 @@ pub(super) struct Control {
     migrations: Migrations,
     /// Why assignments could not be carried out on this server, for `/healthz`.
     failures: BTreeMap<Asset, String>,
+    old_leaders: old_leaders::OldLeaders,
     orphans: Orphans,
     servers: Servers,
     restores: Vec<restoring::Restore>,
@@ -90,6 +93,7 @@ impl Control {
             assets: Assets::default(),
             migrations: Migrations::new(random),
             failures: BTreeMap::new(),
+            old_leaders: old_leaders::OldLeaders::default(),
             orphans: Orphans::default(),
             servers: Servers::default(),
             restores: Vec::new(),
@@ -174,6 +178,7 @@ impl Cluster {
         self.tick_servers(turn);
         self.tick_accounts(turn);
         self.tick_leaderless(turn);
+        self.tick_old_leaders(turn);
         self.tick_orphans(turn);
         self.tick_observers(turn);
         self.tick_balance(turn);

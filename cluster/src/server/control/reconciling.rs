@@ -129,11 +129,16 @@ impl Cluster {
         }
     }
 
-    fn remap_consumers(&mut self, stream: &StreamAssignment) -> Vec<Op> {
-        let mut ops = self.plan_with(&Loads::new(), |planner, planned| {
+    /// The operations that bring a stream's consumers onto its target peers, whatever versions those run.
+    pub(super) fn remap_with_desired_states(&mut self, stream: &StreamAssignment) -> Vec<Op> {
+        self.plan_with(&Loads::new(), |planner, planned| {
             let found = planned.stream(stream.account(), stream.name());
             found.map_or_else(Vec::new, |found| planner.remap_consumers(found, stream))
-        });
+        })
+    }
+
+    fn remap_consumers(&mut self, stream: &StreamAssignment) -> Vec<Op> {
+        let mut ops = self.remap_with_desired_states(stream);
         for op in &mut ops {
             if let Op::AssignConsumer(consumer) = op {
                 self.fit_to_old_peers(consumer, stream);
@@ -170,7 +175,17 @@ impl Cluster {
             let current = stream.and_then(|stream| stream.consumers.get(&new.name));
             !current.is_some_and(|current| self.follows_in_the_old_way(current, old))
         });
+        // A leader of version 2.14 takes the old peers out of the RAFT group without waiting for the consumers. Its
+        // successor then asks to unassign those peers, which would delete the consumers' replicas on them.
+        let hosts_consumer = |peer: PeerId| {
+            stream.is_some_and(|stream| stream.consumers.values().any(|c| c.group.has(peer)))
+        };
+        let is_early = self.has_old_peer(&old.group)
+            && request.meta_peers.as_ref().is_some_and(|peers| {
+                old.group.peers.iter().any(|peer| !peers.contains(peer) && hosts_consumer(*peer))
+            });
         let next = self.next_group('S', &old.group, old.replicas(), request, settled);
+        let next = next.filter(|_| !is_early);
         let update = next.map(|group| Op::UpdateStream(old.with_group(group)));
         self.propose_ops(update.into_iter().chain(consumers).collect(), turn);
     }

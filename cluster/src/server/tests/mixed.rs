@@ -3,12 +3,13 @@
 
 use super::features::{back_up, restore};
 use super::net::Net;
-use super::script::{SECOND, error_code, numbers};
-use crate::meta::assignment::ConsumerAssignment;
+use super::script::{SECOND, error_code, numbers, text};
+use crate::meta::assignment::{ConsumerAssignment, Proposed};
 use crate::meta::convergence::{Asset, Reconcile};
-use crate::meta::group::Group;
+use crate::meta::group::{Desired, Group};
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
+use crate::raft::types::PeerId;
 use serde_json::{Value, json};
 use std::io::Read;
 
@@ -274,4 +275,143 @@ fn a_stream_that_moves_off_all_its_peers_keeps_its_quorum() {
     net.api(0, "STREAM.UPDATE.S", &config.to_string());
     assert_nothing_is_lost(&mut net);
     assert!(hosts(&net).iter().all(|host| !before.contains(host)), "{before:?}");
+}
+
+fn peer(server: usize) -> PeerId {
+    peer_id(&format!("s{server}"))
+}
+
+/// The group with a desired state on these servers, as a Go meta leader of version 2.15 begins a change.
+fn desiring(group: &Group, servers: &[usize], replicas: usize) -> Group {
+    let desired = Desired {
+        id: "begun".to_owned(),
+        peers: servers.iter().copied().map(peer).collect(),
+        cluster: "C".to_owned(),
+        scale_down: servers.len() > replicas,
+        ..Desired::default()
+    };
+    Group { desired: Some(Box::new(desired)), preferred: None, ..group.clone() }
+}
+
+fn begin_stream_change(net: &mut Net, servers: &[usize], replicas: usize) {
+    let old = net.assignment("S");
+    let mut config = old.stream.config.clone();
+    config.num_replicas = replicas as i64;
+    let mut new = old.with_group(desiring(&old.group, servers, replicas));
+    new.stream = Proposed::new(config);
+    net.propose_to_meta(&Op::UpdateStream(new));
+}
+
+/// Answers `RAFTZ` for ten seconds in the name of an old server, which says of every group that it is in `state`.
+fn answer_raftz(net: &mut Net, server: usize, state: &str) {
+    let requests = net.subscribe_as_system(server, &format!("$SYS.REQ.SERVER.ID{server}.RAFTZ"));
+    for _ in 0..40 {
+        net.run_for(std::time::Duration::from_millis(250));
+        for request in net.take(requests) {
+            let body: Value = serde_json::from_slice(&request.payload).expect("JSON");
+            let group = json!({ "id": peer(server).to_string(), "state": state, "applied": 9, "pindex": 9 });
+            let answer =
+                json!({ "data": { "A": { body["group"].as_str().expect("a name"): group } } });
+            net.publish_as_system(server, &text(&request.reply), "", answer.to_string().as_bytes());
+        }
+    }
+    net.unsubscribe(requests);
+}
+
+/// Such changes stayed unfinished, also after this server had become the meta leader.
+#[test]
+fn a_desired_state_that_an_old_leader_ignores_is_rewritten() {
+    for (before, after, moves) in
+        [(3, 5, false), (3, 2, false), (3, 3, true), (1, 3, false), (1, 1, true)]
+    {
+        let mut net = Net::new(6);
+        net.add_stream(json!({ "num_replicas": before }));
+        net.add_consumer(json!({}));
+        net.fill(0..10);
+        assert_eq!(net.consume("c", 4), numbers(0..4));
+        let (leader, present) = (net.leader_of("S"), hosts(&net));
+        claim_old_version(&mut net, &[leader]);
+        // An old leader never asks for the next step.
+        net.drop_messages(".RECONCILE", None);
+        let others = (0..6).filter(|server| !present.contains(server));
+        let kept = present.iter().copied().filter(|_| !moves);
+        let target: Vec<usize> = kept.chain(others).take(after.max(before)).collect();
+        begin_stream_change(&mut net, &target, after);
+        answer_raftz(&mut net, leader, "FOLLOWER");
+        assert_eq!(net.assignment("S").group.desired.is_some(), before > 1);
+        answer_raftz(&mut net, leader, "LEADER");
+        assert_nothing_is_lost(&mut net);
+        let hosts = hosts(&net);
+        assert!(
+            hosts.len() == after && hosts.iter().all(|host| target.contains(host)),
+            "{hosts:?}"
+        );
+        assert_eq!(net.hosts("S.c"), hosts);
+    }
+}
+
+#[test]
+fn a_consumers_desired_state_that_an_old_leader_ignores_is_rewritten() {
+    let mut net = filled(3);
+    let leader = net.consumer_leader();
+    claim_old_version(&mut net, &[leader]);
+    net.drop_messages(".RECONCILE", None);
+    let mut consumer = (**net.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
+    let mut config = consumer.consumer.config.clone();
+    config.num_replicas = 1;
+    consumer.consumer = Proposed::new(config);
+    consumer.group = desiring(&consumer.group, &[0, 1, 2], 1);
+    net.propose_to_meta(&Op::AssignConsumer(consumer));
+    answer_raftz(&mut net, leader, "LEADER");
+    assert_nothing_is_lost(&mut net);
+    assert_eq!(net.hosts("S.c").len(), 1);
+}
+
+/// Version 2.14 has stopped replicating by then, so no other peer has all messages.
+#[test]
+fn a_stream_that_an_old_leader_was_told_to_scale_to_one_replica_stays_on_that_leader() {
+    let mut net = filled(3);
+    let leader = net.leader_of("S");
+    claim_old_version(&mut net, &[leader]);
+    net.drop_messages("STREAM.ASSIGNMENT.RECONCILE", None);
+    begin_stream_change(&mut net, &[0, 1, 2], 1);
+    // The consumer cannot arrive, and the stream's assignment has to stay as it is meanwhile.
+    net.drop_messages(".C-R3F-", None);
+    let begun = net.assignment("S").group;
+    answer_raftz(&mut net, leader, "LEADER");
+    assert_eq!(net.assignment("S").group, begun);
+    net.drop_nothing();
+    net.drop_messages("STREAM.ASSIGNMENT.RECONCILE", None);
+    answer_raftz(&mut net, leader, "LEADER");
+    assert_nothing_is_lost(&mut net);
+    assert_eq!((hosts(&net), net.hosts("S.c")), (vec![leader], vec![leader]));
+}
+
+/// A leader of version 2.14 had handed over a moving stream and dropped the old peers from its RAFT group. Its
+/// successor had them unassigned while the consumer still needed them.
+#[test]
+fn a_peer_beside_an_old_one_is_not_unassigned_while_it_hosts_a_consumer() {
+    let mut net = filled(3);
+    let leader = net.leader_of("S");
+    let (stays, old) = ([leader, (leader + 1) % 3], (leader + 2) % 3);
+    claim_old_version(&mut net, &[old]);
+    net.drop_messages(".C-R3F-", None);
+    begin_stream_change(&mut net, &stays, 2);
+    net.seconds(1);
+    let desired = net.assignment("S").group.desired.expect("the consumer holds it up");
+    let meta_peers = Some(stays.map(peer).to_vec());
+    let request =
+        Reconcile { id: desired.id, term: desired.term, meta_peers, ..Reconcile::default() };
+    let stream = Asset { account: "A".to_owned(), stream: "S".to_owned(), consumer: None };
+    net.publish_as_system(
+        leader,
+        "$SYS.JSC.STREAM.ASSIGNMENT.RECONCILE",
+        "",
+        &request.encode(&stream),
+    );
+    net.seconds(1);
+    assert_eq!(net.hosts("S.c"), [0, 1, 2]);
+    net.drop_nothing();
+    assert_nothing_is_lost(&mut net);
+    assert!(!hosts(&net).contains(&old));
 }
