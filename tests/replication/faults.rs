@@ -2,9 +2,10 @@
 //!
 //! With `NATS_PEER_BIN` and `NATS_PEERS` they run on mixed clusters, or on Go servers alone (docs/replacing.md).
 
-use crate::harness::{Cluster, Disk, Layout, Workload, eventually};
+use crate::harness::{Cluster, Disk, Layout, Workload, eventually, is_wanted};
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 #[test]
@@ -31,17 +32,36 @@ fn five_servers_lose_nothing_when_paused_cut_off_or_all_killed() {
     workload.check(&cluster);
 }
 
-/// Changes every file below `dir` that has content.
-fn damage(dir: &Path, change: fn(&mut Vec<u8>)) -> usize {
+/// The kinds of files that are damaged.
+const KINDS: [&str; 4] = ["blocks", "indexes", "logs", "snapshots"];
+
+type Damage = fn(&mut Vec<u8>);
+
+const DAMAGES: [(&str, Damage); 2] = [
+    ("flip", |bytes| {
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 0x10;
+    }),
+    ("truncate", |bytes| bytes.truncate(bytes.len() / 2)),
+];
+
+fn kind_of(file: &Path) -> Option<&'static str> {
+    let is_raft = file.components().any(|part| part.as_os_str() == "_js_");
+    match file.extension().and_then(|extension| extension.to_str()) {
+        Some("blk") => Some(if is_raft { "logs" } else { "blocks" }),
+        Some("db") => Some("indexes"),
+        _ => file.parent()?.ends_with("snapshots").then_some("snapshots"),
+    }
+}
+
+/// Changes every file of these kinds below `dir` that has content; returns their number.
+fn damage(dir: &Path, kinds: &[&str], change: Damage) -> usize {
     let one = |path: PathBuf| {
         if path.is_dir() {
-            return damage(&path, change);
+            return damage(&path, kinds, change);
         }
-        let is_data =
-            path.extension().is_some_and(|extension| extension == "blk" || extension == "db")
-                || path.parent().is_some_and(|parent| parent.ends_with("snapshots"));
         let mut bytes = std::fs::read(&path).expect("read");
-        if !is_data || bytes.is_empty() {
+        if !kind_of(&path).is_some_and(|kind| kinds.contains(&kind)) || bytes.is_empty() {
             return 0;
         }
         change(&mut bytes);
@@ -57,22 +77,64 @@ fn damage(dir: &Path, change: fn(&mut Vec<u8>)) -> usize {
 /// Message blocks, indexes, RAFT logs and snapshots of one server at a time.
 #[test]
 fn flipped_bits_and_truncated_files_of_a_minority_are_repaired() {
-    let flip: fn(&mut Vec<u8>) = |bytes| {
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 0x10;
-    };
-    let truncate: fn(&mut Vec<u8>) = |bytes| bytes.truncate(bytes.len() / 2);
     let mut cluster = Cluster::start(3);
     let workload = Workload::start(&cluster);
-    for change in [flip, truncate] {
+    for (_, change) in DAMAGES {
         workload.wait_until_current(&cluster);
         let leader = cluster.stream_leader("ORDERS");
         cluster.stop(leader);
-        assert!(damage(cluster.nodes[leader].store.path(), change) > 0);
+        assert!(damage(cluster.nodes[leader].store.path(), &KINDS, change) > 0);
         cluster.launch(leader);
     }
     workload.wait_until_current(&cluster);
     workload.check(&cluster);
+}
+
+/// Damages one kind of files on server 0, while the others lead. This server repairs them, and then leads everything.
+/// A Go server does not: it gets an empty directory after it has run beside the others, or failed to start.
+fn damage_the_first_server(kind: &str, change: Damage) {
+    let mut cluster = Cluster::start(3);
+    let workload = Workload::with_all_retentions(&cluster, 3);
+    workload.wait_until_current(&cluster);
+    // A clean stop writes indexes and snapshots, and leaves next to nothing in the logs.
+    if kind == "logs" {
+        cluster.kill(0)
+    } else {
+        cluster.stop(0)
+    }
+    assert!(damage(cluster.nodes[0].store.path(), &[kind], change) > 0);
+    workload.wait_for_progress();
+    if cluster.nodes[0].program.is_none() {
+        cluster.launch(0);
+        workload.wait_until_current(&cluster);
+        workload.assets().for_each(|asset| cluster.make_leader(&asset, 0));
+    } else {
+        if catch_unwind(AssertUnwindSafe(|| cluster.launch(0))).is_err() {
+            eprintln!("the Go server does not start");
+        }
+        (0..3).for_each(|_| workload.wait_for_progress());
+        cluster.wipe(0);
+        cluster.launch(0);
+    }
+    workload.wait_until_current(&cluster);
+    workload.check(&cluster);
+}
+
+/// A case is named `<kind>_<damage>`. `NATS_PEERS=1,2` damages this server beside Go servers, `NATS_PEERS=0` a Go server.
+#[test]
+#[ignore = "takes minutes, and is meant for NATS_PEER_BIN: see docs/replacing.md"]
+fn damaged_files_in_a_mixed_cluster_lose_nothing() {
+    let mut failed = Vec::new();
+    for (kind, (how, change)) in KINDS.iter().flat_map(|kind| DAMAGES.map(|damage| (kind, damage)))
+    {
+        let name = format!("{kind}_{how}");
+        if is_wanted(&name) {
+            let is_ok = catch_unwind(|| damage_the_first_server(kind, change)).is_ok();
+            eprintln!("case {name}: {}", if is_ok { "ok" } else { "FAILED" });
+            failed.extend((!is_ok).then_some(name));
+        }
+    }
+    assert!(failed.is_empty(), "{failed:?}");
 }
 
 /// Go servers get `sync_interval: always` from `NATS_PEER_SYNC`; without it they lose what they have confirmed.

@@ -5,18 +5,30 @@
 //! goes on during the operation. `NATS_CASES` keeps the cases whose names contain one of its texts (`move,_01`).
 //!
 //! Go servers of 2.14 and 2.15 cannot finish each other's changes of peers. With both in the cluster, this server
-//! becomes the meta leader when cases have waited for [`STALL`], and must then finish them without a loss.
+//! becomes the meta leader when such changes have waited for [`STALL`], and must then finish them without a loss. All
+//! other operations must succeed under any meta leader.
 
-use crate::harness::{Client, Cluster, Layout, eventually, payloads, peer_programs};
+use crate::harness::{Client, Cluster, Layout, eventually, is_wanted, payloads, peer_programs};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::io::Read;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 /// Between two messages of the publisher.
 const PACE: Duration = Duration::from_millis(500);
-/// After this time a case is taken to wait for another meta leader.
-const STALL: Duration = Duration::from_secs(40);
+/// After this time a change of peers is taken to wait for another meta leader.
+const STALL: Duration = Duration::from_secs(15);
+/// How many cases run at a time.
+const BATCH: usize = 18;
+/// The operations from this index on change peers.
+const FIRST_CHANGE_OF_PEERS: usize = 5;
+
+/// The stages of a case.
+const PREPARING: u8 = 0;
+const OPERATING: u8 = 1;
+const CHECKING: u8 = 2;
 
 /// Changes a stream. Returns the API's error if the change is refused.
 type Operation = fn(&mut Case<'_>) -> Result<(), String>;
@@ -77,24 +89,22 @@ impl<'a> Case<'a> {
 
     /// Makes a server the leader of the stream, or of its consumer if `suffix` is `.<consumer>`.
     fn lead(&mut self, suffix: &str, server: usize) {
-        let (kind, name) = (if suffix.is_empty() { "STREAM" } else { "CONSUMER" }, &self.name);
-        let wanted = &self.cluster.nodes[server].name;
-        eventually(&format!("{wanted} leads {name}{suffix}"), || {
-            let info = self.client.try_api(&format!("{kind}.INFO.{name}{suffix}"), &Value::Null)?;
-            if info["cluster"]["leader"] == *wanted {
-                return Ok(());
-            }
-            let body = json!({ "placement": { "preferred": wanted } });
-            self.client.try_api(&format!("{kind}.LEADER.STEPDOWN.{name}{suffix}"), &body)?;
-            // A request during the election would only start another one.
-            std::thread::sleep(PACE);
-            Err(info["cluster"].to_string())
-        });
+        self.cluster.make_leader(&format!("{}{suffix}", self.name), server);
     }
 
     /// Waits until the stream is on peers that `is` accepts, and its consumer on the same.
     fn settle(&self, is: impl Fn(&[usize]) -> bool) -> Vec<usize> {
-        let peers = self.cluster.settled_on(&self.name, |p| p.len() == self.replicas() && is(p));
+        // A follower of version 2.14 calls itself the only replica as soon as the configuration has one.
+        let hosts = || {
+            let has_files = |n: &usize| {
+                let streams = self.cluster.nodes[*n].store.path().join("jetstream/A/streams");
+                streams.join(&self.name).exists()
+            };
+            self.cluster.running().into_iter().filter(has_files).collect::<Vec<_>>()
+        };
+        let fits =
+            |peers: &[usize]| peers.len() == self.replicas() && is(peers) && peers == hosts();
+        let peers = self.cluster.settled_on(&self.name, fits);
         self.cluster.settled_on(&format!("{}.c", self.name), |own| own == peers)
     }
 
@@ -226,6 +236,9 @@ fn mirror_a_work_queue(case: &mut Case<'_>) -> Result<(), String> {
 
 /// Replaces the stream by its backup.
 fn back_up_and_restore(case: &mut Case<'_>) -> Result<(), String> {
+    // Go 2.15 leaves the consumers out of a backup if the request to create the stream was repeated before the
+    // first of them, until the stream is updated.
+    case.update(json!({ "description": "backed up" }))?;
     let (mut receiver, inbox) =
         (case.cluster.client(case.leaders[0]), format!("backup.{}", case.name));
     receiver.subscribe(&inbox);
@@ -241,6 +254,29 @@ fn back_up_and_restore(case: &mut Case<'_>) -> Result<(), String> {
     }
     case.api("STREAM.DELETE", "", Value::Null).ok();
     let request = json!({ "config": backup["config"], "state": backup["state"] });
+    // A Go meta leader may pick a server of version 2.14 for an archive of 2.15, which it cannot read.
+    let is_new_archive = !is_tar(&chunks.concat());
+    let has_go_meta_leader = case.cluster.nodes[case.cluster.meta_leader()].program.is_some();
+    let may_fail = is_new_archive && has_go_meta_leader && peer_programs().len() > 1;
+    eventually("a restore", || {
+        let outcome = restore(case, &request, &chunks);
+        if let Err(error) = &outcome {
+            assert!(may_fail, "the backup is lost: {error}");
+            eprintln!("case {}: restores again after: {error}", case.name);
+            case.api("STREAM.DELETE", "", Value::Null).ok();
+        }
+        outcome
+    });
+    Ok(())
+}
+
+fn is_tar(archive: &[u8]) -> bool {
+    let mut unpacked = Vec::new();
+    minlz::Reader::new(archive).read_to_end(&mut unpacked).expect("S2");
+    unpacked.get(257..262) == Some(b"ustar")
+}
+
+fn restore(case: &mut Case<'_>, request: &Value, chunks: &[Vec<u8>]) -> Result<(), String> {
     // A second request would find the name in use.
     let call = format!("$JS.API.STREAM.RESTORE.{}", case.name);
     let started = case.client.request(&call, &request.to_string()).json();
@@ -253,7 +289,7 @@ fn back_up_and_restore(case: &mut Case<'_>) -> Result<(), String> {
                 .ok_or(String::new())
         });
         if let Some(error) = answer.json()["error"]["description"].as_str() {
-            return Err(format!("the backup is lost: {error}"));
+            return Err(error.to_owned());
         }
     }
     Ok(())
@@ -291,6 +327,7 @@ fn run(
     name: &str,
     (kind, replicas, operation): (&str, usize, Operation),
     leaders: [usize; 2],
+    stage: &AtomicU8,
 ) -> Result<(), String> {
     let tag = if replicas == 1 { format!("s{}", leaders[0]) } else { "old".to_owned() };
     let config = json!({ "name": name, "num_replicas": replicas, "placement": { "tags": [tag] } });
@@ -320,11 +357,10 @@ fn run(
                 assert_eq!(earlier, None, "a sequence was acknowledged twice");
             }
         });
+        stage.store(OPERATING, Ordering::Relaxed);
         operation(&mut case)
     });
-    if outcome.is_err() && kind == "restore" {
-        return outcome;
-    }
+    stage.store(CHECKING, Ordering::Relaxed);
     for (next, server) in (3..).zip(case.settle(|_| true)) {
         case.lead("", server);
         case.lead(".c", server);
@@ -350,53 +386,82 @@ fn every_operation_works_whoever_leads() {
         node.extra = format!("server_tags: [s{n}, {}]", if n < 3 { "old" } else { "new" });
     }
     cluster.start_all();
-    let (cluster, wanted) = (&cluster, std::env::var("NATS_CASES").unwrap_or_default());
-    let (kinds, mut failed) = (programs.len().min(3), Vec::new());
-    for [meta, stream, consumer] in
-        (0..kinds.pow(3)).map(|n| [n / kinds / kinds, n / kinds % kinds, n % kinds])
-    {
-        let names = OPERATIONS.map(|operation| format!("{}_{meta}{stream}{consumer}", operation.0));
-        let mut cases: Vec<_> = names.iter().zip(OPERATIONS).collect();
-        cases.retain(|(name, _)| wanted.split(',').any(|part| name.contains(part)));
-        if cases.is_empty() {
-            continue;
+    let (cluster, kinds, mut failed) = (&cluster, programs.len().min(3), Vec::new());
+    let (others, changes) = OPERATIONS.split_at(FIRST_CHANGE_OF_PEERS);
+    for meta in 0..kinds {
+        for (operations, may_stall) in [(others, false), (changes, kinds == 3 && meta != 0)] {
+            let mut cases = Vec::new();
+            for [stream, consumer] in (0..kinds * kinds).map(|n| [n / kinds, n % kinds]) {
+                cases.extend(operations.iter().map(|operation| Planned {
+                    name: format!("{}_{meta}{stream}{consumer}", operation.0),
+                    operation: *operation,
+                    leaders: [stream, consumer],
+                    stage: AtomicU8::new(PREPARING),
+                }));
+            }
+            cases.retain(|case| is_wanted(&case.name));
+            for batch in cases.chunks(BATCH) {
+                make_meta_leader(cluster, meta);
+                failed.extend(run_batch(cluster, batch, may_stall));
+            }
         }
-        make_meta_leader(cluster, meta);
-        std::thread::scope(|scope| {
-            let start = |(name, operation): (&String, _)| {
-                let (thread, case) = (std::thread::Builder::new().name(name.clone()), name.clone());
-                let run = move || run(cluster, &case, operation, [stream, consumer]);
-                (thread.spawn_scoped(scope, run).expect("a thread"), name.clone())
-            };
-            let cases: Vec<_> = cases.into_iter().map(start).collect();
-            let mut stalled = Vec::new();
-            if kinds == 3 && meta != 0 {
-                let until = Instant::now() + STALL;
-                while Instant::now() < until && !cases.iter().all(|case| case.0.is_finished()) {
-                    std::thread::sleep(PACE);
-                }
-                stalled.extend(cases.iter().filter(|c| !c.0.is_finished()).map(|c| c.1.clone()));
-                if !stalled.is_empty() {
-                    make_meta_leader(cluster, 0);
-                }
-            }
-            for (case, name) in cases {
-                let late =
-                    if stalled.contains(&name) { " (after S0 became the meta leader)" } else { "" };
-                match case.join() {
-                    Ok(Ok(())) => eprintln!("case {name}: ok{late}"),
-                    Ok(Err(error)) => eprintln!("case {name}: refused: {error}"),
-                    Err(_) => {
-                        eprintln!("case {name}: FAILED{late}");
-                        print_lines_with(cluster, &name);
-                        failed.push(name);
-                    }
-                }
-            }
-        });
     }
     assert_eq!(print_lines_with(cluster, "bad forwarded proposal"), 0);
     assert!(failed.is_empty(), "{failed:?}");
+}
+
+/// A case before it runs.
+struct Planned {
+    name: String,
+    operation: (&'static str, usize, Operation),
+    leaders: [usize; 2],
+    stage: AtomicU8,
+}
+
+/// Runs cases at the same time; returns the names of those that fail.
+fn run_batch(cluster: &Cluster, cases: &[Planned], may_stall: bool) -> Vec<String> {
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for case in cases {
+            let run = || run(cluster, &case.name, case.operation, case.leaders, &case.stage);
+            let thread = std::thread::Builder::new().name(case.name.clone());
+            threads.push((case, thread.spawn_scoped(scope, run).expect("a thread")));
+        }
+        let at = |stage| -> Vec<&String> {
+            let running = threads.iter().filter(|(_, thread)| !thread.is_finished());
+            let found = running.filter(|(case, _)| case.stage.load(Ordering::Relaxed) == stage);
+            found.map(|(case, _)| &case.name).collect()
+        };
+        let mut stalled = Vec::new();
+        if may_stall {
+            while !at(PREPARING).is_empty() {
+                std::thread::sleep(PACE);
+            }
+            let until = Instant::now() + STALL;
+            while Instant::now() < until && !at(OPERATING).is_empty() {
+                std::thread::sleep(PACE);
+            }
+            stalled = at(OPERATING);
+            if !stalled.is_empty() {
+                make_meta_leader(cluster, 0);
+            }
+        }
+        let mut failed = Vec::new();
+        for (Planned { name, .. }, thread) in threads {
+            let late =
+                if stalled.contains(&name) { " (after S0 became the meta leader)" } else { "" };
+            match thread.join() {
+                Ok(Ok(())) => eprintln!("case {name}: ok{late}"),
+                Ok(Err(error)) => eprintln!("case {name}: refused: {error}"),
+                Err(_) => {
+                    eprintln!("case {name}: FAILED{late}");
+                    print_lines_with(cluster, name);
+                    failed.push(name.clone());
+                }
+            }
+        }
+        failed
+    })
 }
 
 fn make_meta_leader(cluster: &Cluster, server: usize) {

@@ -2,9 +2,10 @@
 
 use super::{Client, Port, Proxy, eventually};
 use crate::support::Server;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// The accounts of a [`Layout`] that names no others. Every password is `p`.
 pub const ACCOUNTS: &str = "accounts {
@@ -20,6 +21,11 @@ const ROUTES_TO_A_PEER: usize = 4;
 /// The other server binaries that `NATS_PEER_BIN` names.
 pub fn peer_programs() -> Vec<PathBuf> {
     std::env::var_os("NATS_PEER_BIN").iter().flat_map(std::env::split_paths).collect()
+}
+
+/// Whether `NATS_CASES` is unset, or has a text (`move,_01`) that the name of this case contains.
+pub fn is_wanted(case: &str) -> bool {
+    std::env::var("NATS_CASES").unwrap_or_default().split(',').any(|part| case.contains(part))
 }
 
 /// What a cluster looks like. Changes take effect when a server starts.
@@ -444,6 +450,24 @@ impl Cluster {
                     && is(&self.peers_in(info))
             });
         self.peers_in(&info)
+    }
+
+    /// Makes a server the leader of a stream or consumer (`"S.c"`).
+    #[track_caller]
+    pub fn make_leader(&self, asset: &str, server: usize) {
+        let kind = if asset.contains('.') { "CONSUMER" } else { "STREAM" };
+        let (mut client, wanted) = (self.client(server), &self.nodes[server].name);
+        eventually(&format!("{wanted} leads {asset}"), || {
+            let info = client.try_api(&format!("{kind}.INFO.{asset}"), &Value::Null)?;
+            if info["cluster"]["leader"] == *wanted {
+                return Ok(());
+            }
+            let body = json!({ "placement": { "preferred": wanted } });
+            client.try_api(&format!("{kind}.LEADER.STEPDOWN.{asset}"), &body)?;
+            // A request during the election would only start another one.
+            std::thread::sleep(Duration::from_millis(500));
+            Err(info["cluster"].to_string())
+        });
     }
 
     /// Waits until a stream of the account `A` has a leader that runs; returns its number.

@@ -27,7 +27,7 @@ mod workload;
 #[allow(unused_imports)]
 pub use client::{Client, Message, error_code};
 #[allow(unused_imports)]
-pub use cluster::{ACCOUNTS, Cluster, Layout, Node, peer_programs};
+pub use cluster::{ACCOUNTS, Cluster, Layout, Node, is_wanted, peer_programs};
 #[allow(unused_imports)]
 pub use disk::Disk;
 #[allow(unused_imports)]

@@ -136,6 +136,12 @@ impl Workload {
         self.queues.iter().flat_map(of)
     }
 
+    /// The names of the streams and of their consumers (`S.c`).
+    pub fn assets(&self) -> impl Iterator<Item = String> + use<> {
+        let consumers = self.consumers().map(|(stream, name)| format!("{stream}.{name}"));
+        self.streams().map(str::to_owned).chain(consumers)
+    }
+
     /// Waits until every kind of client has had ten more operations confirmed.
     #[track_caller]
     pub fn wait_for_progress(&self) {
@@ -162,8 +168,7 @@ impl Workload {
     #[track_caller]
     pub fn wait_until_current(&self, cluster: &Cluster) {
         self.wait_for_progress();
-        let consumers = self.consumers().map(|(stream, name)| format!("{stream}.{name}"));
-        for asset in self.streams().map(str::to_owned).chain(consumers) {
+        for asset in self.assets() {
             cluster.settled_peers(&asset, self.replicas);
         }
     }
@@ -367,10 +372,16 @@ fn payload(response: &Value) -> Option<String> {
 /// All messages of a stream by sequence.
 pub fn payloads(client: &mut Client, stream: &str) -> BTreeMap<u64, String> {
     let info = client.api_ok(&format!("STREAM.INFO.{stream}"), Value::Null);
-    let sequences = 1..=info["state"]["last_seq"].as_u64().expect("a sequence");
-    let get = |sequence| {
+    let last = info["state"]["last_seq"].as_u64().expect("a sequence");
+    let mut get = |sequence| {
         let found = client.api(&format!("STREAM.MSG.GET.{stream}"), json!({ "seq": sequence }));
         Some((sequence, payload(&found)?))
     };
-    sequences.filter_map(get).collect()
+    let mut all: BTreeMap<_, _> = (1..=last).filter_map(&mut get).collect();
+    // A Go follower that knows no leader answers for the info too, and can be behind. Only leaders return messages.
+    all.extend((last + 1..).map_while(get));
+    if all.keys().any(|sequence| *sequence > last) {
+        eprintln!("the info of {stream} was behind: {}", info["cluster"]);
+    }
+    all
 }
