@@ -134,7 +134,7 @@ impl Cluster {
                 return;
             };
             let Some(desired) = &consumer.group.desired else { return };
-            // A server refuses a consumer whose stream it does not host yet.
+            // Its stream goes first.
             if !desired.peers.iter().all(|peer| stream.group.has(*peer)) {
                 return;
             }

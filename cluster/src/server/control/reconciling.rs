@@ -122,8 +122,12 @@ impl Cluster {
         self.propose(Op::AssignConsumer(new), turn);
     }
 
+    /// Gives a consumer's change the form of version 2.14, which assigns new peers at once. It keeps its desired state
+    /// until its stream is assigned to them: a server refuses a consumer whose stream it does not host.
     fn fit_to_old_peers(&mut self, consumer: &mut ConsumerAssignment, stream: &StreamAssignment) {
-        if consumer.group.desired.is_some() && self.has_old_peer(&stream.group) {
+        let Some(desired) = &consumer.group.desired else { return };
+        let is_hosted = desired.peers.iter().all(|peer| stream.group.has(*peer));
+        if is_hosted && self.has_old_peer(&stream.group) {
             let replicas = consumer_replicas(&consumer.consumer.config, &stream.stream.config);
             self.plan_without_loads(|p| p.without_desired_state(&mut consumer.group, replicas));
         }

@@ -337,6 +337,12 @@ fn a_desired_state_that_an_old_leader_ignores_is_rewritten() {
         let kept = present.iter().copied().filter(|_| !moves);
         let target: Vec<usize> = kept.chain(others).take(after.max(before)).collect();
         begin_stream_change(&mut net, &target, after);
+        net.seconds(1);
+        let successor = (net.meta_leader().expect("a meta leader") + 1) % 6;
+        net.make_meta_leader(successor);
+        let stream = net.assignment("S").group;
+        let consumer = &net.assignments().consumer("A", "S", "c").expect("a consumer").group;
+        assert!(consumer.peers.iter().all(|peer| stream.has(*peer)), "they would refuse it");
         answer_raftz(&mut net, leader, "FOLLOWER");
         assert_eq!(net.assignment("S").group.desired.is_some(), before > 1);
         answer_raftz(&mut net, leader, "LEADER");
