@@ -91,7 +91,8 @@ fn flipped_bits_and_truncated_files_of_a_minority_are_repaired() {
 }
 
 /// Damages one kind of files on server 0, while the others lead. This server repairs them, and then leads everything.
-/// A Go server does not: it gets an empty directory after it has run beside the others, or failed to start.
+/// A Go server does not: once it has run beside the others, or failed to start, this server replaces it with an empty
+/// directory.
 fn damage_the_first_server(kind: &str, change: Damage) {
     let mut cluster = Cluster::start(3);
     let workload = Workload::with_all_retentions(&cluster, 3);
@@ -114,6 +115,7 @@ fn damage_the_first_server(kind: &str, change: Damage) {
         }
         (0..3).for_each(|_| workload.wait_for_progress());
         cluster.wipe(0);
+        cluster.nodes[0].program = None;
         cluster.launch(0);
     }
     workload.wait_until_current(&cluster);

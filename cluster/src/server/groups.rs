@@ -98,6 +98,8 @@ pub(super) struct Groups {
     lone_jobs: VecDeque<(u64, LogJob)>,
     /// See [`Groups::next_work`].
     shared_first: bool,
+    /// See [`Groups::gives_way`].
+    jobs_ahead: u8,
     openings: VecDeque<Opening>,
     news: VecDeque<(u64, News)>,
     /// Groups with committed entries that were not handed up.
@@ -133,6 +135,7 @@ impl Groups {
             logs: VecDeque::new(),
             lone_jobs: VecDeque::new(),
             shared_first: false,
+            jobs_ahead: 0,
             openings: VecDeque::new(),
             news: VecDeque::new(),
             ready: BTreeSet::new(),
@@ -509,6 +512,13 @@ impl Groups {
         } else {
             self.lone_work().or_else(|| self.shared_work(now)).or_else(|| self.lone_work())
         }
+    }
+
+    /// Whether a waiting job of the engine goes ahead of the groups' work, as every fourth one does. A server that is
+    /// short of processor time always has a log to write.
+    pub fn gives_way(&mut self) -> bool {
+        self.jobs_ahead = (self.jobs_ahead + 1) % 4;
+        self.jobs_ahead == 0
     }
 
     fn lone_work(&mut self) -> Option<GroupWork> {

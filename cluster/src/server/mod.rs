@@ -343,6 +343,12 @@ impl Member {
     /// The next job. The caller runs it on any thread, then passes it to [`Member::finish`].
     pub fn next_job(&mut self, now: Timestamp) -> Option<Work> {
         // RAFT jobs go first, because quorums wait for them.
+        if self.engine.has_jobs()
+            && self.cluster.as_deref_mut().is_some_and(|cluster| cluster.groups.gives_way())
+            && let Some(job) = self.engine.next_job()
+        {
+            return Some(Work(Kind::Streams(job)));
+        }
         let groups = self.cluster.as_deref_mut().and_then(|cluster| cluster.groups.next_work(now));
         let groups = groups.map(|work| Work(Kind::Groups(work)));
         groups.or_else(|| Some(Work(Kind::Streams(self.engine.next_job()?))))

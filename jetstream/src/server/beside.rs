@@ -34,6 +34,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 pub(super) const LONG_BODY: usize = 16 << 10;
 /// The most tasks that run at once; the other threads stay free to sync streams.
 const MOST_TASKS: usize = 2;
+/// The most jobs that start while a task could.
+const MOST_AHEAD_OF_TASK: usize = 8;
 /// The most stores that run their upkeep at once.
 const MOST_UPKEEP: usize = 2;
 /// The most waiting messages of a stream that are processed in one turn.
@@ -94,6 +96,8 @@ impl Task {
 pub(super) struct Tasks {
     accounts: VecDeque<(String, VecDeque<Job>)>,
     running: usize,
+    /// Jobs that have started since a task could have.
+    passed: usize,
 }
 
 impl Tasks {
@@ -109,10 +113,17 @@ impl Tasks {
         !self.accounts.is_empty() && self.running < MOST_TASKS
     }
 
+    /// The next task if it has let enough other jobs pass; otherwise counts one more of those.
+    pub fn next_overdue(&mut self) -> Option<Job> {
+        self.passed += usize::from(self.has_next());
+        if self.passed > MOST_AHEAD_OF_TASK { self.next() } else { None }
+    }
+
     pub fn next(&mut self) -> Option<Job> {
         if !self.has_next() {
             return None;
         }
+        self.passed = 0;
         let (account, mut jobs) = self.accounts.pop_front()?;
         let job = jobs.pop_front();
         if !jobs.is_empty() {

@@ -167,9 +167,10 @@ impl JetStream {
         self.held + self.held_answers > MAX_HELD_ANSWERS || self.has_too_much_waiting()
     }
 
-    /// The next job that no thread has taken yet. Stream syncs go first: publishers wait for them.
+    /// The next job that no thread has taken yet. Stream syncs go first: publishers wait for them. A server
+    /// that is short of processor time always has a sync to start, so now and then a task goes ahead.
     pub fn next_job(&mut self) -> Option<Job> {
-        if let Some(job) = self.jobs.pop_front() {
+        if let Some(job) = self.tasks.next_overdue().or_else(|| self.jobs.pop_front()) {
             return Some(job);
         }
         if self.writing < MAX_WRITING

@@ -461,3 +461,32 @@ fn the_consumer_of_an_interest_stream_has_its_configuration_on_every_disk() {
     net.seconds(1);
     assert!((0..3).all(|server| !net.disk(server).exists(path)));
 }
+
+/// The server started one job at a time, and always had a log or a stream to sync: the archive waited for a minute.
+#[test]
+fn a_restore_goes_on_while_its_server_is_short_of_processor_time() {
+    let mut net = Net::with_stream(json!({}));
+    let server = net.leader_of("S");
+    let single = |name: &str| json!({ "name": name, "num_replicas": 1, "placement": { "tags": [format!("s{server}")] } });
+    net.add_stream(single("ONE"));
+    let request = json!({ "config": single("NEW"), "state": {} });
+    let started = net.api(server, "STREAM.RESTORE.NEW", &request.to_string());
+    let taken = net.subscribe(server, "taken");
+    net.saturated = Some(server);
+    for turn in 0..100 {
+        net.publish(server, "s.a", "ack", "", "replicated");
+        net.publish(server, "ONE", "ack", "", "single");
+        if turn == 0 {
+            net.publish(
+                server,
+                started["deliver_subject"].as_str().expect("a subject"),
+                "taken",
+                "",
+                "chunk",
+            );
+        }
+        net.run_for(Duration::from_millis(5));
+        net.run_one_job(server);
+    }
+    assert_eq!(net.take(taken).len(), 1);
+}

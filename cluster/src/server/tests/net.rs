@@ -244,6 +244,8 @@ pub(super) struct Net {
     told: Timestamp,
     /// The servers that claim version 2.14 in their statistics.
     pub old_servers: Vec<usize>,
+    /// A server that starts jobs only in [`Net::run_one_job`].
+    pub saturated: Option<usize>,
     /// The timers and thresholds of all servers.
     settings: Settings,
     /// What differs between them. A change takes effect at the next start; one of tags with the next statistics.
@@ -277,6 +279,7 @@ impl Net {
             clients: 0,
             starts: seed,
             old_servers: Vec::new(),
+            saturated: None,
             settings,
             profiles,
             told: now,
@@ -518,8 +521,9 @@ impl Net {
                 let Some(member) = &mut self.members[server] else { continue };
                 let mut port = Port { router: &mut self.router, server };
                 member.start_commit(self.now, &mut port);
-                while let Some(work) =
-                    self.members[server].as_mut().and_then(|m| m.next_job(self.now))
+                while self.saturated != Some(server)
+                    && let Some(work) =
+                        self.members[server].as_mut().and_then(|m| m.next_job(self.now))
                 {
                     idle = false;
                     if let Some(job) =

@@ -62,6 +62,13 @@ impl Net {
         }
     }
 
+    /// Runs the next job of a server, if it has one.
+    pub fn run_one_job(&mut self, server: usize) {
+        if let Some(work) = self.members[server].as_mut().and_then(|m| m.next_job(self.now)) {
+            self.advance(server, super::Pending::Job(work));
+        }
+    }
+
     /// Puts a server into lame duck mode, and tells the others as a real one does.
     pub fn drain(&mut self, server: usize) {
         let member = self.members[server].as_mut().expect("it runs");
