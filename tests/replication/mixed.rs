@@ -308,7 +308,20 @@ fn scale_consumer(case: &mut Case<'_>) -> Result<(), String> {
 fn move_to_new(case: &mut Case<'_>) -> Result<(), String> {
     let tag =
         if case.replicas() == 1 { format!("s{}", 3 + case.leaders[1]) } else { "new".to_owned() };
-    case.update(json!({ "placement": { "tags": [tag] } }))?;
+    let mut config = case.config.clone();
+    config["placement"] = json!({ "tags": [tag] });
+    // A meta leader of version 2.14 accepts a repeated request, and a single replica then stops on its way.
+    let (client, name) = (&mut case.client, &case.name);
+    let response = eventually("the move begins", || {
+        let info = client.try_api(&format!("STREAM.INFO.{name}"), &Value::Null)?;
+        if info["config"]["placement"] == config["placement"] {
+            return Ok(info);
+        }
+        client.try_api(&format!("STREAM.UPDATE.{name}"), &config)
+    });
+    if let Some(refusal) = response["error"]["description"].as_str() {
+        return Err(refusal.to_owned());
+    }
     case.settle(|peers| peers.iter().all(|peer| *peer >= 3));
     Ok(())
 }
