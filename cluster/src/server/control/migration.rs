@@ -48,7 +48,7 @@ pub(super) struct Migrations {
     groups: BTreeMap<u64, Migration>,
     due: BTreeSet<(Time, u64)>,
     /// The prefix of the subjects on which peers answer.
-    inbox: String,
+    pub inbox: String,
 }
 
 /// A request to check whether a replica is complete. Its first two fields also form a `HEALTHZ` request.
@@ -69,7 +69,12 @@ impl Migrations {
     }
 
     pub fn subjects(&self, own: PeerId) -> [String; 2] {
-        [format!("{CHECK_PREFIX}{own}"), format!("{}*.*", self.inbox)]
+        [format!("{CHECK_PREFIX}{own}"), self.answers()]
+    }
+
+    /// The subjects on which peers answer this shard.
+    pub fn answers(&self) -> String {
+        format!("{}*.*", self.inbox)
     }
 
     pub fn deadline(&self) -> Option<Time> {
@@ -428,6 +433,10 @@ impl Cluster {
         }
         let migrations = &mut self.control.migrations;
         let Some(source) = subject.strip_prefix(&migrations.inbox) else { return false };
+        if let Some((super::old_leaders::REPLY_TOKEN, index)) = source.split_once('.') {
+            self.old_peer_answered(index, &message.payload, turn);
+            return true;
+        }
         let answer: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
         if let Some((id, peer)) = source.split_once('.')
             && let (Ok(id), Some(peer)) = (id.parse(), peer_of(peer))

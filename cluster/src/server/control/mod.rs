@@ -3,6 +3,7 @@
 //! On the meta leader:
 //! - [`stream_requests`], [`consumer_requests`], [`admin`]: requests become proposals;
 //! - [`reconciling`]: changes of peers, and healing;
+//! - [`old_leaders`]: changes of peers that wait for a group leader of version 2.14;
 //! - [`results`]: assignments that a server could not carry out.
 //!
 //! On every server:
@@ -26,6 +27,7 @@ mod hosting;
 mod info;
 mod leadership;
 mod migration;
+mod old_leaders;
 mod orphans;
 mod reconciling;
 mod reports;
@@ -69,6 +71,7 @@ pub(super) struct Control {
     migrations: Migrations,
     /// Why assignments could not be carried out on this server, for `/healthz`.
     failures: BTreeMap<Asset, String>,
+    old_leaders: old_leaders::OldLeaders,
     orphans: Orphans,
     servers: Servers,
     restores: Vec<restoring::Restore>,
@@ -95,6 +98,7 @@ impl Control {
             confirmations: Confirmations::default(),
             migrations: Migrations::new(random),
             failures: BTreeMap::new(),
+            old_leaders: old_leaders::OldLeaders::default(),
             orphans: Orphans::default(),
             servers: Servers::default(),
             restores: Vec::new(),
@@ -116,6 +120,7 @@ impl Control {
             ["STATSZ", "SHUTDOWN", "LAMEDUCK"].map(|event| format!("$SYS.SERVER.*.{event}"));
         let mut subjects = events.to_vec();
         subjects.push(format!("{}>", usage::PREFIX));
+        subjects.push(self.migrations.answers());
         subjects
     }
 
@@ -191,6 +196,7 @@ impl Cluster {
             self.groups.notice_lost_leaders(turn.time, turn.out);
             self.groups.reopen_due(turn.time, turn.now);
             self.tick_servers(turn);
+            self.tick_old_leaders(turn);
             self.sweep_orphans(turn);
             self.tick_usage(turn);
         } else {

@@ -125,18 +125,27 @@ impl Cluster {
         self.propose(Op::AssignConsumer(new), turn);
     }
 
+    /// Gives a consumer's change the form of version 2.14, which assigns new peers at once. It keeps its desired state
+    /// until its stream is assigned to them: a server refuses a consumer whose stream it does not host.
     fn fit_to_old_peers(&mut self, consumer: &mut ConsumerAssignment, stream: &StreamAssignment) {
-        if consumer.group.desired.is_some() && self.has_old_peer(&stream.group) {
+        let Some(desired) = &consumer.group.desired else { return };
+        let is_hosted = desired.peers.iter().all(|peer| stream.group.has(*peer));
+        if is_hosted && self.has_old_peer(&stream.group) {
             let replicas = consumer_replicas(&consumer.consumer.config, &stream.stream.config);
             self.plan_without_loads(|p| p.without_desired_state(&mut consumer.group, replicas));
         }
     }
 
-    fn remap_consumers(&mut self, stream: &StreamAssignment) -> Vec<Op> {
-        let mut ops = self.plan_with(&Loads::new(), |planner, planned| {
+    /// The operations that bring a stream's consumers onto its target peers, whatever versions those run.
+    pub(super) fn remap_with_desired_states(&mut self, stream: &StreamAssignment) -> Vec<Op> {
+        self.plan_with(&Loads::new(), |planner, planned| {
             let found = planned.stream(stream.account(), stream.name());
             found.map_or_else(Vec::new, |found| planner.remap_consumers(found, stream))
-        });
+        })
+    }
+
+    fn remap_consumers(&mut self, stream: &StreamAssignment) -> Vec<Op> {
+        let mut ops = self.remap_with_desired_states(stream);
         for op in &mut ops {
             if let Op::AssignConsumer(consumer) = op {
                 self.fit_to_old_peers(consumer, stream);
@@ -173,7 +182,17 @@ impl Cluster {
             let current = stream.and_then(|stream| stream.consumers.get(&new.name));
             !current.is_some_and(|current| self.follows_in_the_old_way(current, old))
         });
+        // A leader of version 2.14 takes the old peers out of the RAFT group without waiting for the consumers. Its
+        // successor then asks to unassign those peers, which would delete the consumers' replicas on them.
+        let hosts_consumer = |peer: PeerId| {
+            stream.is_some_and(|stream| stream.consumers.values().any(|c| c.group.has(peer)))
+        };
+        let is_early = self.has_old_peer(&old.group)
+            && request.meta_peers.as_ref().is_some_and(|peers| {
+                old.group.peers.iter().any(|peer| !peers.contains(peer) && hosts_consumer(*peer))
+            });
         let next = self.next_group('S', &old.group, old.replicas(), request, settled);
+        let next = next.filter(|_| !is_early);
         let update = next.map(|group| Op::UpdateStream(old.with_group(group)));
         self.propose_ops(update.into_iter().chain(consumers).collect(), turn);
     }

@@ -260,6 +260,8 @@ pub(super) struct Net {
     told: Timestamp,
     /// The servers that claim version 2.14 in their statistics.
     pub old_servers: Vec<usize>,
+    /// A server whose streams start jobs only in [`Net::run_one_job`].
+    pub saturated: Option<usize>,
     /// The timers and thresholds of all servers.
     settings: Settings,
     /// What differs between them. A change takes effect at the next start; one of tags with the next statistics.
@@ -294,6 +296,7 @@ impl Net {
             clients: 0,
             starts: seed,
             old_servers: Vec::new(),
+            saturated: None,
             settings,
             profiles,
             told: now,
@@ -612,7 +615,7 @@ impl Net {
     fn pass(&mut self, server: usize, shard: usize) -> bool {
         let mut is_busy = false;
         self.drive(server, shard, |member, now, port| member.start_commit(now, port));
-        while let Some(work) = self.members[server][shard].next_job(self.now) {
+        while (self.saturated != Some(server) || shard == META_SHARD) && let Some(work) = self.members[server][shard].next_job(self.now) {
             is_busy = true;
             if let Some(job) =
                 self.router.transit.defer(server, Pending::Job(shard, work), self.now)

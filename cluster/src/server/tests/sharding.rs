@@ -53,7 +53,7 @@ fn streams_are_spread_over_the_shards_and_found_again_when_their_number_changes(
     }
     assert_all_served(&mut net, 16);
     net.profiles.iter_mut().zip([1, 5, 2]).for_each(|(profile, shards)| profile.shards = shards);
-    net.restart_all(true);
+    net.restart_all(false);
     assert_all_served(&mut net, 16);
     assert!(!net.log().contains("orphan"), "{}", net.log());
 }
@@ -90,6 +90,9 @@ fn servers_without_meta_state_offer_the_streams_of_all_shards() {
 fn leaders_spread_by_the_surplus_of_all_shards() {
     let mut net = with_streams([16; 3], 6, 3);
     net.stop(2);
+    // Simulated servers keep their ids. A real one comes back with a new id, which starts the balancing.
+    let earlier = json!({ "server": { "name": "s2", "id": "OLD", "cluster": "C", "flags": 1 } });
+    net.publish_as_system(0, "$SYS.SERVER.OLD.STATSZ", "", earlier.to_string().as_bytes());
     net.seconds(12);
     net.start(2);
     net.seconds(30);

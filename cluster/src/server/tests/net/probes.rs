@@ -62,6 +62,14 @@ impl Net {
         (0..self.servers()).for_each(|server| self.set_account(server, &facts));
     }
 
+    /// Runs the next job of a server, if it has one.
+    pub fn run_one_job(&mut self, server: usize) {
+        let (shard, now) = (self.holder(server, "S"), self.now);
+        if let Some(work) = self.member(server).next_job(now) {
+            self.advance(server, super::Pending::Job(shard, work));
+        }
+    }
+
     /// Puts a server into lame duck mode, and tells the others as a real one does.
     pub fn drain(&mut self, server: usize) {
         self.drive_all(server, |member, now, out| member.enter_lame_duck(now, out));
