@@ -1,4 +1,5 @@
-"""The nats command line tool as operators use it: streams, consumers, buckets, backups, checks."""
+"""The nats command line tool as operators use it: streams, consumers, buckets, backups, checks. Also the tools that
+watch and manage a cluster: see `watchers.py` and `reconcile.go`."""
 
 import asyncio
 import contextlib
@@ -9,6 +10,7 @@ import sys
 import tempfile
 
 from harness import STEP_SECONDS, Cluster, Server, run_all
+from watchers import check_exporter, check_surveyor, keda_leader_and_lag
 
 
 class Tool:
@@ -347,6 +349,30 @@ async def cluster_backup_and_restore(_):
                 await asyncio.sleep(0.1)
 
 
+async def cluster_as_other_tools_see_it(_):
+    async with clustered() as (cluster, nats, _):
+        reconcile = await asyncio.create_subprocess_exec(f"{sys.path[0]}/reconcile", cluster.url)
+        assert await reconcile.wait() == 0, "jsm.go"
+
+        await nats("stream", "add", "S", "--subjects", "s.>", "--replicas", "3", "--defaults")
+        await nats("consumer", "add", "S", "C", "--pull", "--wait", "1h", "--defaults")
+        await nats("pub", "s.a", "message", "-J", "--count", "10", "-q")
+        await nats("consumer", "next", "S", "C", "--count", "3", "--no-ack")
+        await nats("consumer", "next", "S", "C")
+        while (await nats.json("consumer", "info", "S", "C", "-j"))["num_ack_pending"] != 3:
+            await asyncio.sleep(0.05)
+        for steps_down in [False, True]:
+            if steps_down:
+                await nats("consumer", "cluster", "step-down", "S", "C")
+            leader = (await settled(nats, "consumer", "info", "S", "C"))["leader"]
+            for name in cluster.servers:
+                assert await keda_leader_and_lag(cluster, name) == (leader, 9)
+        await cluster.healthy()
+        leaders = {"stream": (await settled(nats, "stream", "info", "S"))["leader"], "consumer": leader}
+        await check_exporter(cluster, leaders)
+        await check_surveyor(cluster, leaders)
+
+
 async def servers_of_a_cluster(_):
     with socket.create_server(("127.0.0.1", 0)) as free:
         seed = f"127.0.0.1:{free.getsockname()[1]}"
@@ -374,7 +400,7 @@ async def servers_of_a_cluster(_):
 SCENARIOS = [
     streams, mirrors_and_sources, batches_and_schedules, consumers, buckets_of_keys,
     buckets_of_objects, backup_and_restore, benchmarks, servers_of_a_cluster,
-    cluster_leaders, cluster_reports, cluster_buckets, cluster_backup_and_restore,
+    cluster_leaders, cluster_reports, cluster_buckets, cluster_backup_and_restore, cluster_as_other_tools_see_it,
 ]
 
 if __name__ == "__main__":
