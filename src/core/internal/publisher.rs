@@ -159,6 +159,7 @@ impl Publisher {
     /// Hands over everything that was published.
     pub fn hand_over(&mut self) {
         self.fanout.count_replies();
+        self.server.stats.link_traffic.add(&self.fanout.take_forwarded());
         if self.stager.is_empty() {
             return;
         }

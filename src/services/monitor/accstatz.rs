@@ -58,6 +58,11 @@ impl AccountStat {
             DataStats { msgs: load(msgs), bytes: load(bytes), gateways, routes, leafs }
         };
         let (connections, traffic) = (account.client_count(), &account.traffic);
+        // The account's own counters have what came from links, but not what went to them.
+        let (msgs, bytes) =
+            sent.iter().fold((0, 0), |(msgs, bytes), link| (msgs + link.msgs, bytes + link.bytes));
+        let mut sent = data(&traffic.out_messages, &traffic.out_bytes, sent);
+        (sent.msgs, sent.bytes) = (sent.msgs + msgs, sent.bytes + bytes);
         let leafnodes = account.leafnodes.load(Ordering::Relaxed);
         AccountStat {
             acc: account.name.clone(),
@@ -66,7 +71,7 @@ impl AccountStat {
             leafnodes,
             total_conns: connections + leafnodes,
             num_subscriptions: u32::try_from(account.sublist().count()).unwrap_or(u32::MAX),
-            sent: data(&traffic.out_messages, &traffic.out_bytes, sent),
+            sent,
             received: data(&traffic.in_messages, &traffic.in_bytes, received),
             slow_consumers: load(&account.slow_consumers),
         }
