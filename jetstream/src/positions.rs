@@ -92,11 +92,10 @@ impl SourcePositions {
         }
     }
 
-    /// Sets the position of a source that was found out in another way.
+    /// Sets the position of a source that was found out in another way. A leader's snapshot may name a source before
+    /// the configuration does; the next [`SourcePositions::follow`] keeps or forgets it.
     pub fn set(&mut self, index_name: &str, position: SourcePosition) {
-        if let Some(known) = self.sources.get_mut(index_name.as_bytes()) {
-            *known = position;
-        }
+        self.sources.insert(index_name.as_bytes().to_vec(), position);
     }
 
     /// The position of a source, if anything of it was stored.

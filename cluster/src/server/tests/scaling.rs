@@ -349,6 +349,23 @@ fn new_replicas_learn_from_a_snapshot_where_sources_go_on() {
     assert_eq!(net.content("T"), ["0", "5"]);
 }
 
+/// The position was once dropped, and the source copied its messages again.
+#[test]
+fn a_source_that_is_added_goes_on_where_a_snapshot_has_said() {
+    let mut net = Net::with_stream(json!({}));
+    net.add_stream(json!({ "name": "T" }));
+    net.fill(0..10);
+    // The state of a replica that has got the snapshot before the assignment with the source.
+    for server in 0..3 {
+        let member = net.member(server);
+        let replica = member.hosted("A", "T").and_then(|id| member.replica(id)).expect("a replica");
+        let position = jetstream::positions::SourcePosition { sequence: 7, ..Default::default() };
+        replica.store().set_source_position("S > >", position);
+    }
+    net.edit("T", json!({ "sources": [{ "name": "S" }] }));
+    assert_eq!(net.content("T"), numbers(7..10));
+}
+
 #[test]
 fn the_info_of_a_stream_shows_what_its_scale_up_waits_for() {
     let mut net = half_consumed(Net::new(3), replicas(1), json!({}));
