@@ -196,8 +196,13 @@ fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> 
     bench.measure("file/fill", || bulk.fill(messages))?;
     close_without_index(server, store)?;
     let limits = Some([(UNTIERED.to_owned(), AccountLimits::UNLIMITED)].into());
-    let facts =
-        AccountFacts { name: "BULK".to_owned(), limits, is_system: false, asks_elsewhere: false };
+    let facts = AccountFacts {
+        name: "BULK".to_owned(),
+        limits,
+        is_system: false,
+        asks_elsewhere: false,
+        owns_cluster_traffic: false,
+    };
     bench.measure("file/open_without_index", || set_accounts(server, vec![facts]))?;
     bulk.expect_messages(messages)?;
     let archive = bench.measure("file/snapshot", || bulk.snapshot())?;

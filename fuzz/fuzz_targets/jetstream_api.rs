@@ -109,7 +109,7 @@ fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> JetStream {
         name: "$G".to_owned(),
         limits: Some(limits),
         is_system: false,
-        asks_elsewhere: false,
+        asks_elsewhere: false, owns_cluster_traffic: false,
     };
     engine.add_account(facts, now, world).expect("nothing is promised");
     engine

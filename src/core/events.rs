@@ -72,6 +72,9 @@ const FLAG_JETSTREAM: u64 = 1;
 /// Snapshots of streams in binary form are understood.
 const FLAG_BINARY_SNAPSHOT: u64 = 2;
 
+/// RAFT groups follow `cluster_traffic: owner` (spec 08a §2).
+const FLAG_ACCOUNT_TRAFFIC: u64 = 4;
+
 impl ServerInfo {
     /// The block of message number `seq`.
     pub fn stamp(server: &ServerCore, seq: u64) -> ServerInfo {
@@ -92,9 +95,11 @@ impl ServerInfo {
             metadata: options.server_metadata.clone(),
             feature_flags: feature_flags(&options),
             jetstream,
-            // Not the flag 4: Go peers would move the groups of an account with `cluster_traffic: owner` into
-            // that account, where this server does not listen (spec 08a §2).
-            flags: if jetstream { FLAG_JETSTREAM | FLAG_BINARY_SNAPSHOT } else { 0 },
+            flags: if jetstream {
+                FLAG_JETSTREAM | FLAG_BINARY_SNAPSHOT | FLAG_ACCOUNT_TRAFFIC
+            } else {
+                0
+            },
             seq,
             time: Time::utc(SystemTime::now()),
         }

@@ -367,17 +367,6 @@ fn the_system_account_administers_another_domain_only_by_naming_it() {
     }
 }
 
-/// Go peers once were told that this server follows the option, which would have split their groups.
-#[test]
-fn cluster_traffic_in_the_owners_account_is_reported_as_unsupported() {
-    let accounts = ACCOUNTS.replace("jetstream: enabled", "jetstream: { cluster_traffic: owner }");
-    let cluster = Cluster::start_with(Layout { accounts, ..Layout::of(2) });
-    cluster.wait_for_log(0, "`cluster_traffic: owner` of account \"A\" is not supported");
-    let created = cluster.client(0).create_stream(json!({ "name": "S", "num_replicas": 2 }));
-    assert_eq!(created["cluster"]["traffic_account"], "SYS");
-    assert_eq!(cluster.system(0).request("$SYS.REQ.SERVER.PING", "").json()["server"]["flags"], 3);
-}
-
 /// The hub once did not know an account that has another name on the leafnode.
 #[test]
 fn leafnodes_that_extend_a_domain_use_its_accounts_and_administer_its_servers() {
@@ -404,4 +393,57 @@ fn a_route_that_is_listed_twice_counts_once_towards_the_first_election() {
     let servers = [0, 1]
         .map(|n| Server::start_program(None, &cluster.config(n).replace("routes: [", &again)));
     Client::connect(servers[0].address(), "a").api_ok("INFO", Value::Null);
+}
+
+#[test]
+fn a_leafnode_without_the_system_account_mirrors_a_bucket_of_its_hub() {
+    let (hub, port) = hub("domain: hub");
+    let leaf = single_leaf("L", Some("domain: edge"), ACCOUNTS, remotes(&port, &[("a", "A")], ""));
+    let (mut centre, mut edge) = (hub.client(1), leaf.client(0));
+    centre.create_stream(
+        json!({ "name": "S", "num_replicas": 2, "max_msgs_per_subject": 10, "allow_direct": true }),
+    );
+    api_in(&mut edge, "hub", "INFO", Value::Null);
+    let origin = json!({ "name": "S", "external": { "api": "$JS.hub.API" } });
+    edge.create_stream(
+        json!({ "name": "M", "mirror": origin, "max_msgs_per_subject": 10, "mirror_direct": true }),
+    );
+    (1..=20).for_each(|n| assert_eq!(centre.publish("S", "m"), n));
+    edge.api_until("STREAM.INFO.M", |info| {
+        info["state"]["last_seq"] == 20 && info["state"]["messages"] == 10
+    });
+
+    // A backup crosses the connection too.
+    edge.subscribe("backup");
+    hub.wait_for_interest(0, "A", "backup");
+    api_in(
+        &mut edge,
+        "hub",
+        "STREAM.SNAPSHOT.S",
+        json!({ "deliver_subject": "backup", "chunk_size": 1_024 }),
+    );
+    let mut bytes = 0;
+    let end = loop {
+        let chunk = edge.next_message();
+        if chunk.payload.is_empty() {
+            break chunk;
+        }
+        bytes += chunk.payload.len();
+        edge.send(&chunk.reply, "", &[], b"");
+    };
+    assert!(bytes > 0 && end.status().is_none_or(|status| status == 204), "{end:?}");
+}
+
+#[test]
+fn a_replicated_mirror_in_a_leaf_cluster_starts_at_a_huge_sequence() {
+    let (hub, port) = hub("domain: hub");
+    let mut edge = leaves(2, "domain: edge", remotes(&port, &[("a", "A")], ""));
+    edge.start_all();
+    hub.client(1).create_stream(json!({ "name": "S", "first_seq": 1_000_000_000 }));
+    assert_eq!(hub.client(1).publish("S", "m"), 1_000_000_000);
+    let (mut client, origin) =
+        (edge.client(0), json!({ "name": "S", "external": { "api": "$JS.hub.API" } }));
+    api_in(&mut client, "hub", "INFO", Value::Null);
+    client.create_stream(json!({ "name": "M", "num_replicas": 2, "mirror": origin }));
+    assert_eq!(wait_for_messages(&mut client, "M", 1)["state"]["first_seq"], 1_000_000_000);
 }

@@ -22,10 +22,12 @@ mod extensions;
 mod faults;
 mod forming;
 mod health;
+mod layouts;
 mod members;
 mod mixed;
 mod monitoring;
 mod mqtt;
 mod peers;
+mod traffic;
 
 use support::connect_line;

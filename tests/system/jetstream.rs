@@ -176,7 +176,7 @@ fn statistics_and_queues_tell_of_jetstream() {
     let answer = answer.json();
     assert_eq!(
         (&answer["server"]["jetstream"], &answer["server"]["flags"]),
-        (&json!(true), &json!(3))
+        (&json!(true), &json!(7))
     );
     let told = &answer["statsz"]["jetstream"];
     assert_eq!(

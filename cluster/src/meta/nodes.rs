@@ -65,6 +65,8 @@ pub struct Node {
     pub tags: Vec<String>,
     /// Whether JetStream runs there.
     pub jetstream: bool,
+    /// Its statistics say that it cannot follow `cluster_traffic: owner`.
+    pub needs_system_account: bool,
     /// Its capacity and usage, once it has reported them.
     pub room: Option<(Capacity, Usage)>,
     /// Whether it is online.
@@ -99,6 +101,7 @@ impl Node {
             domain: server.domain,
             tags: server.tags.into_iter().flatten().map(|tag| tag.to_lowercase()).collect(),
             jetstream: server.jetstream || server.flags & RUNS_JETSTREAM != 0,
+            needs_system_account: server.flags & FOLLOWS_CLUSTER_TRAFFIC == 0,
             room: running.config.zip(running.stats),
             online: true,
             seen: now,
@@ -168,6 +171,8 @@ struct Running {
 
 /// The bit of `flags` that says that JetStream runs.
 const RUNS_JETSTREAM: u64 = 1;
+/// The bit that says that the server can replicate in the account of a stream.
+const FOLLOWS_CLUSTER_TRAFFIC: u64 = 4;
 
 impl Nodes {
     /// A server.

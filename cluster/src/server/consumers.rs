@@ -23,6 +23,7 @@ const ASK_AGAIN: Time = Time::from_secs(30);
 pub(super) struct ConsumerCopy {
     /// The consumer's id in the engine.
     pub consumer: u64,
+    pub account: String,
     label: String,
     /// The name of its group.
     pub group: String,
@@ -63,6 +64,7 @@ impl Cluster {
         self.groups_of.insert(id, number);
         let copy = ConsumerCopy {
             consumer: id,
+            account: account.to_owned(),
             label: format!("'{account} > {stream} > {name}'"),
             group: group.name.clone(),
             leads: None,
@@ -75,6 +77,7 @@ impl Cluster {
         };
         self.replication.consumer_groups.insert(group.name.clone(), number);
         self.consumers.insert(number, copy);
+        self.choose_traffic_account(number, turn);
     }
 
     /// Leaves a consumer's group and removes its log.

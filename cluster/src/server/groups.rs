@@ -1,8 +1,8 @@
 //! The RAFT groups that this server is a member of: their messages, their logs, and what they have agreed on.
 //!
-//! Messages are NATS messages in the system account, under subjects that name the group (spec 08a §2). What
-//! is to be written to the logs is collected and done by other threads ([`Groups::next_work`]); the logs of
-//! groups that write at the same time share their syncs.
+//! Messages are NATS messages under subjects that name the group (spec 08a §2), in the account that [`super::traffic`]
+//! chooses. What is to be written to the logs is collected and done by other threads ([`Groups::next_work`]); the
+//! logs of groups that write at the same time share their syncs.
 
 use super::unapplied::Unapplied;
 use super::work::Opening;
@@ -52,6 +52,10 @@ pub(super) enum News {
 
 struct Group {
     name: String,
+    /// The account that carries its messages.
+    account: Arc<str>,
+    /// It is subscribed to the subjects of a leader.
+    leads: bool,
     raft: Raft,
     log: GroupLog,
     deadline: Time,
@@ -75,6 +79,7 @@ struct Group {
 /// A group while its log is being opened.
 struct Unopened {
     name: String,
+    account: Arc<str>,
     config: Config,
     options: LogOptions,
 }
@@ -82,7 +87,7 @@ struct Unopened {
 /// See the module.
 pub(super) struct Groups {
     /// The system account.
-    account: String,
+    account: Arc<str>,
     journal: Arc<Journal>,
     groups: BTreeMap<u64, Group>,
     opening: BTreeMap<u64, Unopened>,
@@ -90,8 +95,8 @@ pub(super) struct Groups {
     logs_due: BTreeSet<(Timestamp, u64)>,
     /// Groups whose logs failed for a full disk, and when to open them again.
     reopening: BTreeMap<u64, Time>,
-    /// Leaders whose inboxes this server has seen interest in.
-    reachable: BTreeSet<PeerId>,
+    /// Leaders whose inboxes this server has seen interest in, by account.
+    reachable: BTreeSet<(PeerId, Arc<str>)>,
     /// Groups whose logs have something to write or read.
     logs: VecDeque<u64>,
     /// Jobs that wait for their own files. Each gets a thread, so that shared syncs do not wait behind them.
@@ -115,6 +120,10 @@ fn subject(kind: &str, group: &str) -> String {
     format!("$NRG.{kind}.{group}")
 }
 
+fn subscribe(account: &str, id: u64, subject: &str, out: &mut dyn Outside) {
+    out.subscribe(account, ClientId(id), subject, None, Target::Group(id));
+}
+
 fn inbox(subject: &Bytes) -> Option<Inbox> {
     (!subject.is_empty()).then(|| Inbox(subject.clone()))
 }
@@ -122,7 +131,7 @@ fn inbox(subject: &Bytes) -> Option<Inbox> {
 impl Groups {
     pub fn new(account: &str, journal: Arc<Journal>) -> Groups {
         Groups {
-            account: account.to_owned(),
+            account: account.into(),
             journal,
             groups: BTreeMap::new(),
             opening: BTreeMap::new(),
@@ -145,7 +154,8 @@ impl Groups {
     /// Has a group opened under an id that nobody else has. [`News::Opened`] tells when that is done.
     pub fn open(&mut self, id: u64, config: Config, opening: Opening) {
         let (name, options) = (opening.name().to_owned(), opening.options().clone());
-        self.opening.insert(id, Unopened { name, config, options });
+        let account = self.account.clone();
+        self.opening.insert(id, Unopened { name, account, config, options });
         self.openings.push_back(opening);
     }
 
@@ -168,7 +178,7 @@ impl Groups {
                 return self.news.push_back((id, News::Failed(error.to_string())));
             }
         };
-        let Unopened { name, config, options } = unopened;
+        let Unopened { name, account, config, options } = unopened;
         for warning in log.take_warnings() {
             out.log(Level::Warn, &warning);
         }
@@ -177,7 +187,7 @@ impl Groups {
             earlier.raft.note_losses(&mut recovered);
         }
         for kind in ["V", "AE"] {
-            self.subscribe(id, &subject(kind, &name), out);
+            subscribe(&account, id, &subject(kind, &name), out);
         }
         let mut effects = Effects::default();
         let mut raft = Raft::new(config.clone(), &recovered, now, &mut effects);
@@ -199,6 +209,8 @@ impl Groups {
         let group = Group {
             entries_subject: subject("AE", &name),
             name,
+            account,
+            leads: false,
             raft,
             log,
             deadline: Time::MAX,
@@ -224,7 +236,8 @@ impl Groups {
         if config.managed {
             config.assigned.clone_from(&group.raft.members().peers);
         }
-        self.opening.insert(id, Unopened { name: group.name.clone(), config, options });
+        let (name, account) = (group.name.clone(), group.account.clone());
+        self.opening.insert(id, Unopened { name, account, config, options });
         self.reopening.insert(id, now + REOPEN_AFTER);
         out.unsubscribe_all(Target::Group(id));
         self.news.push_back((id, News::Leader(None)));
@@ -245,17 +258,21 @@ impl Groups {
         let (mut seen, mut lost) = (BTreeSet::new(), BTreeSet::new());
         for group in self.groups.values() {
             let Some((leader, inbox)) = group.raft.leader_inbox() else { continue };
+            // Each account counts for itself: a wildcard subscription of a client looks like a leader's inbox.
+            let leader = (leader, group.account.clone());
             if seen.contains(&leader) {
                 continue;
             }
-            if out.has_interest(&self.account, &inbox.0) {
+            if out.has_interest(&group.account, &inbox.0) {
                 seen.insert(leader);
             } else if self.reachable.contains(&leader) {
                 lost.insert(leader);
             }
         }
-        for leader in lost.difference(&seen) {
-            let led = self.groups.iter().filter(|(_, group)| group.raft.leader() == Some(*leader));
+        for (leader, account) in lost.difference(&seen) {
+            let led = self.groups.iter().filter(|(_, group)| {
+                group.raft.leader() == Some(*leader) && group.account == *account
+            });
             for id in led.map(|(id, _)| *id).collect::<Vec<_>>() {
                 self.step(id, Input::Unreachable(*leader), now, out);
             }
@@ -286,8 +303,33 @@ impl Groups {
         (is_exact && applied > start).then(|| (applied, applied.0 - start.0))
     }
 
-    fn subscribe(&self, id: u64, subject: &str, out: &mut dyn Outside) {
-        out.subscribe(&self.account, ClientId(id), subject, None, Target::Group(id));
+    /// The account that carries the messages of a group.
+    pub fn traffic_account(&self, id: u64) -> &str {
+        let unopened = self.opening.get(&id).map(|unopened| &unopened.account);
+        unopened.or_else(|| Some(&self.groups.get(&id)?.account)).unwrap_or(&self.account)
+    }
+
+    /// The members of a group, or its assigned peers until its log is open.
+    pub fn peers(&self, id: u64) -> &[PeerId] {
+        match self.raft(id) {
+            Some(raft) => &raft.members().peers,
+            None => self.opening.get(&id).map_or(&[], |unopened| &unopened.config.assigned),
+        }
+    }
+
+    /// Moves the messages of a group to another account.
+    pub fn move_traffic(&mut self, id: u64, account: &str, now: Time, out: &mut dyn Outside) {
+        if let Some(unopened) = self.opening.get_mut(&id) {
+            unopened.account = account.into();
+        } else if let Some(group) = self.groups.get_mut(&id) {
+            out.unsubscribe_all(Target::Group(id));
+            group.account = account.into();
+            let kinds: &[&str] = if group.leads { &["V", "AE", "P", "RP"] } else { &["V", "AE"] };
+            for kind in kinds {
+                subscribe(account, id, &subject(kind, &group.name), out);
+            }
+            self.call(id, now, out, Raft::transport_changed);
+        }
     }
 
     /// Makes the next [`Groups::leave`] of a group leave its log on the disk.
@@ -611,7 +653,7 @@ impl Groups {
             }
         }
         for message in &messages {
-            send(&self.account, id, group, message, out);
+            send(&group.account, id, group, message, out);
         }
         if has_work {
             self.note_work(id);
@@ -639,24 +681,26 @@ impl Groups {
                 News::Restore(snapshot)
             }
             Event::Leading(term) => {
+                group.leads = true;
                 for kind in ["P", "RP"] {
-                    self.subscribe(id, &subject(kind, &name), out);
+                    subscribe(&group.account, id, &subject(kind, &name), out);
                 }
                 News::Leads(term)
             }
             Event::NotLeading(_) => {
+                group.leads = false;
                 for kind in ["P", "RP"] {
-                    out.unsubscribe(&self.account, &subject(kind, &name), Target::Group(id));
+                    out.unsubscribe(&group.account, &subject(kind, &name), Target::Group(id));
                 }
                 News::Follows
             }
             Event::Leader(leader) => News::Leader(leader),
             Event::Subscribe(Inbox(inbox)) => {
-                return self.subscribe(id, &String::from_utf8_lossy(&inbox), out);
+                return subscribe(&group.account, id, &String::from_utf8_lossy(&inbox), out);
             }
             Event::Unsubscribe(Inbox(inbox)) => {
                 let subject = String::from_utf8_lossy(&inbox);
-                return out.unsubscribe(&self.account, &subject, Target::Group(id));
+                return out.unsubscribe(&group.account, &subject, Target::Group(id));
             }
             Event::Removed => News::Removed,
             Event::Notice(notice) => return tell(&name, &notice, out),

@@ -5,7 +5,9 @@
 //! servers host them, and this server runs those assigned to it.
 //!
 //! - [`groups`]: the RAFT groups that the server is in;
+//! - [`traffic`]: the account that carries their messages;
 //! - [`meta`]: the meta group, which agrees on the assignments;
+//! - [`strangers`]: the meta group of another cluster behind a wrong route;
 //! - [`control`]: requests that change assignments, and how each server carries out the changes;
 //! - [`streams`]: replicated streams;
 //! - [`consumers`]: replicated consumers;
@@ -19,7 +21,7 @@
 //! - [`relay`]: how requests of clients reach the other servers, and answers come back;
 //! - [`lists`]: gathering info from other servers for stream and consumer lists.
 //!
-//! Servers communicate only by messages in the system account. Nothing here has a thread or a socket: a whole cluster
+//! Servers communicate only by NATS messages. Nothing here has a thread or a socket: a whole cluster
 //! runs in one test.
 
 mod applying;
@@ -36,9 +38,11 @@ mod relay;
 mod repair;
 mod requests;
 mod settings;
+mod strangers;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod traffic;
 mod unapplied;
 mod watching;
 mod work;
@@ -89,6 +93,7 @@ struct Cluster {
     meta: Meta,
     control: Control,
     nodes: Nodes,
+    strangers: strangers::Strangers,
     relay: Relay,
     lists: Lists,
     /// The local replicas of streams, by group id.
@@ -190,6 +195,7 @@ impl Member {
             meta,
             control,
             nodes,
+            strangers: strangers::Strangers::default(),
             relay,
             lists,
             copies: BTreeMap::new(),
@@ -278,12 +284,16 @@ impl Member {
         match target {
             Target::Group(id) => {
                 let Incoming { subject, reply, payload, .. } = &message;
-                if !cluster.refuses_forwarded(id, &message, &mut turn) {
+                if !cluster.refuses_forwarded(id, &message, &mut turn)
+                    && !cluster.ignores_stranger(id, &message, &mut turn)
+                {
                     cluster.groups.received(id, subject, reply, payload, turn.time, turn.out);
                 }
             }
             Target::Cluster => cluster.heard(&message, &mut turn),
             Target::Api => cluster.request(account, message, requester, &mut turn),
+            // A stream on `$NRG.>` would store its own replication, and replicate that again without end.
+            Target::Publish(_) if message.subject.starts_with(b"$NRG.") => return,
             // Changes caused by these messages are proposed at the end of the turn.
             _ => return turn.engine.received(target, account, message, requester, now, turn.out),
         }

@@ -19,7 +19,7 @@ use jetstream::error::StoreError;
 use jetstream::filter::SubjectFilter;
 use jetstream::server::{Incoming, Level};
 use jetstream::store;
-use jetstream::stream::Stream;
+use jetstream::stream::{Change, Stream};
 use jetstream::types::StreamSequence;
 
 /// With this many uncommitted entries in a group, small proposals wait for the next commit.
@@ -63,9 +63,15 @@ impl Cluster {
     ) {
         let changes = turn.engine.replica(stream).map(Stream::take_proposals).unwrap_or_default();
         let name = self.copies.get(&id).map_or("", |copy| &copy.name);
+        let is_message =
+            |change: &&Change| matches!(change, Change::Message(_) | Change::Batched(..));
+        let messages = changes.iter().filter(is_message).count();
         let ops = changes.into_iter().map(|change| StreamOp::of(change, name));
         match encode_all(ops.chain(last)) {
-            Ok(entries) => self.propose_all(id, entries, turn),
+            Ok(entries) => {
+                self.count_replicated(id, messages, &entries, turn);
+                self.propose_all(id, entries, turn);
+            }
             // The stream counts them as in flight until it stops leading.
             Err(_) => self.give_up_leadership(id, turn),
         }

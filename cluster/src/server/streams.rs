@@ -116,6 +116,7 @@ impl Cluster {
             failure: None,
         };
         self.copies.insert(id, copy);
+        self.choose_traffic_account(id, turn);
     }
 
     /// Leaves a stream's group and removes its log.

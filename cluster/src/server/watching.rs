@@ -71,6 +71,11 @@ impl Cluster {
         }
         self.replication.check_due = turn.time + INTERVAL;
         self.replication.checks += 1;
+        let groups: Vec<u64> = self.copies.keys().chain(self.consumers.keys()).copied().collect();
+        // Before the next check, which would take a leader that has moved for one that is gone.
+        for id in &groups {
+            self.choose_traffic_account(*id, turn);
+        }
         self.groups.notice_lost_leaders(turn.time, turn.out);
         self.groups.reopen_due(turn.time, turn.now);
         self.check_catch_ups(turn);
@@ -78,7 +83,6 @@ impl Cluster {
         self.scrub(turn);
         let period = (self.settings.compaction.interval.as_millis() / INTERVAL.as_millis()).max(1);
         let checks = self.replication.checks;
-        let groups: Vec<u64> = self.copies.keys().chain(self.consumers.keys()).copied().collect();
         for id in groups {
             if self.copies.contains_key(&id) {
                 self.watch_stream(id, turn);

@@ -27,6 +27,8 @@ pub struct AccountFacts {
     pub is_system: bool,
     /// It imports another account's API. Unless it may use JetStream itself, this server offers it no API.
     pub asks_elsewhere: bool,
+    /// `cluster_traffic: owner`: its streams and consumers replicate in this account, not in the system account.
+    pub owns_cluster_traffic: bool,
 }
 
 /// An account of the server, with the streams that this shard holds.
@@ -34,6 +36,7 @@ pub(super) struct Account {
     pub limits: Tiers,
     pub enabled: bool,
     pub is_system: bool,
+    pub owns_cluster_traffic: bool,
     /// The engine is subscribed to the API in this account.
     pub has_api: bool,
     pub streams: BTreeMap<String, u64>,
@@ -115,7 +118,7 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        let AccountFacts { name, limits, is_system, asks_elsewhere } = facts;
+        let AccountFacts { name, limits, is_system, asks_elsewhere, owns_cluster_traffic } = facts;
         let enabled = limits.is_some();
         let context = ConsumerContext {
             account: name.clone(),
@@ -129,6 +132,7 @@ impl JetStream {
             limits: Tiers::new(),
             enabled,
             is_system,
+            owns_cluster_traffic,
             has_api: false,
             streams: BTreeMap::new(),
             offline: BTreeMap::new(),
@@ -142,6 +146,11 @@ impl JetStream {
         if enabled && self.settings.clustered.is_none() {
             self.recover_account(&name, opened, now, out);
         }
+    }
+
+    /// Whether an account has JetStream and asks to carry its own replication traffic.
+    pub fn owns_cluster_traffic(&self, account: &str) -> bool {
+        self.accounts.get(account).is_some_and(|found| found.enabled && found.owns_cluster_traffic)
     }
 
     /// Subscribes to the API in an account, or unsubscribes.

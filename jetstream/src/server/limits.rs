@@ -81,6 +81,7 @@ impl JetStream {
         let same_tiers = account.limits.keys().eq(limits.keys());
         let recovers = enabled && !account.enabled && account.streams.is_empty();
         account.enabled = enabled;
+        account.owns_cluster_traffic = facts.owns_cluster_traffic;
         self.accounts_changed = true;
         account.set_limits(limits, self.shard.count);
         self.set_api(name, enabled || !facts.asks_elsewhere, out);

@@ -149,6 +149,9 @@ pub trait Outside {
     /// [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers ignores it.
     fn limit_rate(&mut self, _account: &str, _stream: &str, _config: Option<&StreamConfig>) {}
 
+    /// Adds what a stream has replicated through the system account to the statistics of the stream's account.
+    fn count_replicated(&mut self, _account: &str, _messages: usize, _bytes: usize) {}
+
     /// Whether the shard has delivered for long enough in this turn. A driver without a clock never says so.
     fn is_turn_over(&self) -> bool {
         false

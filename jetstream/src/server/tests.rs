@@ -159,6 +159,7 @@ impl Bench {
                 limits: limits.clone(),
                 is_system: *name == "$SYS",
                 asks_elsewhere: false,
+                owns_cluster_traffic: false,
             };
             let added = bench.engine.add_account(facts, bench.now, &mut bench.world);
             added.expect("the server has room");
@@ -463,6 +464,7 @@ fn promises_to_accounts_must_be_kept() {
             limits: tiers(limits),
             is_system: false,
             asks_elsewhere: false,
+            owns_cluster_traffic: false,
         };
         engine.add_account(facts, Timestamp::from_seconds(1), &mut World::default())
     };

@@ -32,6 +32,8 @@ pub struct Trust {
     pub default_permissions: Option<Arc<Permissions>>,
     /// Its JetStream limits; `None` if it may not use JetStream.
     pub jetstream: Option<Tiers>,
+    /// `cluster_traffic: owner`: its streams and consumers replicate in this account.
+    pub owns_cluster_traffic: bool,
     /// The auth callout settings for its users.
     pub external: Option<ExternalAuthorization>,
 }

@@ -3,7 +3,7 @@
 use super::routing::ApiRouter;
 use crate::base::logging::{About, line};
 use crate::base::nkey::{self, KeyType};
-use crate::core::account::Account;
+use crate::core::account::{Account, TrafficBatch};
 use crate::core::delivery::Kind;
 use crate::core::internal::{
     Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Watch,
@@ -378,6 +378,16 @@ impl Outside for Driver<'_> {
             .map(|config| (config.subjects.clone(), RateLimit::of_stream(config).0))
             .unwrap_or_default();
         account.rate_limits.set_stream_limit(stream, &subjects, limit);
+    }
+
+    fn count_replicated(&mut self, account: &str, messages: usize, bytes: usize) {
+        let Some(account) = self.subscriptions.accounts.get(account) else { return };
+        let sent = TrafficBatch {
+            out_messages: i64::try_from(messages).unwrap_or(0),
+            out_bytes: i64::try_from(bytes).unwrap_or(0),
+            ..TrafficBatch::default()
+        };
+        account.link_traffic.routes.add(&sent);
     }
 
     fn is_turn_over(&self) -> bool {

@@ -18,8 +18,8 @@ mod store_lock;
 pub mod survey;
 mod worker;
 
+pub(crate) use settings::facts;
 pub use settings::{StartError, check as check_options};
-pub(crate) use settings::{facts, report_cluster_traffic};
 
 use crate::base::config::options::jetstream::JetStreamOptions;
 use crate::base::histogram::{Histogram, Snapshot};

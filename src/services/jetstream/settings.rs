@@ -163,17 +163,6 @@ pub(super) fn meta_compaction(o: &JetStreamOptions) -> MetaCompaction {
     MetaCompaction { entries: o.meta_compact, bytes: o.meta_compact_size }
 }
 
-/// Logs that an account asks for `cluster_traffic: owner`. The server goes on: the account's streams work, and
-/// their replication uses the system account, also on Go peers.
-pub(crate) fn report_cluster_traffic(server: &ServerCore, options: &Options, account: &str) {
-    if options.jetstream.enabled && is_clustered(options) {
-        server.log.errorf(format_args!(
-            "JetStream `cluster_traffic: owner` of account {account:?} is not supported: \
-             its replication uses the system account"
-        ));
-    }
-}
-
 /// The size of a new meta group: one server for each configured route, and for each URL of another
 /// cluster's gateway. Names are not resolved.
 fn expected_servers(options: &Options) -> u32 {
@@ -333,7 +322,14 @@ pub(super) fn stored_bytes(dir: &Path) -> i64 {
 /// What JetStream has to know of an account.
 pub(crate) fn facts(account: &Account, limits: Option<Tiers>, is_system: bool) -> AccountFacts {
     let asks_elsewhere = !is_system && account.imports_service(b"$JS.API.INFO");
-    AccountFacts { name: account.name.clone(), limits, is_system, asks_elsewhere }
+    let owns_cluster_traffic = account.trust().is_some_and(|trust| trust.owns_cluster_traffic);
+    AccountFacts {
+        name: account.name.clone(),
+        limits,
+        is_system,
+        asks_elsewhere,
+        owns_cluster_traffic,
+    }
 }
 
 /// The accounts that may use JetStream, and those that may not: the system's is among these.
@@ -347,6 +343,7 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountFac
     let with_operators = server.authenticator().operators().is_some();
     for account in server.accounts() {
         let is_system = account.name == system;
+        let found = configured.iter().find(|a| a.name == account.name);
         let limits = if is_system {
             None
         } else if with_operators {
@@ -354,10 +351,6 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountFac
         } else if configured.is_empty() {
             Some(everybody(AccountLimits::UNLIMITED))
         } else {
-            let found = configured.iter().find(|a| a.name == account.name);
-            if found.is_some_and(|a| a.owns_cluster_traffic) {
-                report_cluster_traffic(server, options, &account.name);
-            }
             found.and_then(|a| a.jetstream.as_ref()).map(|l| {
                 everybody(AccountLimits {
                     max_memory: l.max_memory,
@@ -371,7 +364,9 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountFac
                 })
             })
         };
-        all.push(facts(&account, limits, is_system));
+        let mut facts = facts(&account, limits, is_system);
+        facts.owns_cluster_traffic |= found.is_some_and(|a| a.owns_cluster_traffic);
+        all.push(facts);
     }
     all.sort_by(|a, b| a.name.cmp(&b.name));
     all

@@ -102,7 +102,7 @@ impl From<GroupReport> for Group {
             voted_for: report.vote.map(|vote| vote.to_string()),
             pterm: report.last_term,
             pindex: report.last_index,
-            system_account: true,
+            system_account: report.in_system_account,
             traffic_account: report.traffic_account,
             ipq_proposal_len: 0,
             ipq_entry_len: 0,

@@ -62,6 +62,7 @@ pub fn trust(operators: &Operators, claims: &AccountClaims, token: &str) -> Trus
         disallow_bearer: a.limits.disallow_bearer,
         default_permissions: defaults.map(|p| Arc::new(Permissions::compile(&p).0)),
         jetstream: jetstream_limits(claims),
+        owns_cluster_traffic: a.cluster_traffic == "owner",
         external: a.has_external_authorization().then(|| a.authorization.clone()),
     }
 }

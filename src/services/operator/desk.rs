@@ -16,7 +16,6 @@ use crate::core::auth::operators::Operators;
 use crate::core::auth::token_user::{AccountFetcher, Done};
 use crate::core::delivery::Kind;
 use crate::core::internal::{self, Context, Inbox, Mail, Wake};
-use crate::services::jetstream::report_cluster_traffic;
 use crate::services::server::ServerServices;
 use jiff::Timestamp;
 use loading::{Loading, Then};
@@ -482,9 +481,6 @@ impl Desk {
 
     fn apply(&mut self, claims: &AccountClaims, token: &str) {
         let server = self.server.clone();
-        if claims.account.cluster_traffic == "owner" {
-            report_cluster_traffic(&server, &server.options(), &claims.base.subject);
-        }
         let account = server.account_registry().get_or_make(&claims.base.subject);
         let cluster = server.options().cluster.name.clone();
         let applier = Applier {

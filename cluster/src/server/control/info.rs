@@ -83,8 +83,8 @@ impl Cluster {
             raft_group: running.group.clone(),
             leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
             leader_since: running.leads.map(|(_, since)| since),
-            system_account: true,
-            traffic_account: self.settings.system_account.clone(),
+            system_account: self.groups.traffic_account(id) == self.settings.system_account,
+            traffic_account: self.groups.traffic_account(id).to_owned(),
             replicas,
             desired: self.desired_info(id, group).map(Box::new),
         }

@@ -85,6 +85,8 @@ pub struct GroupReport {
     pub asset: Asset,
     /// The account in which the members talk to each other.
     pub traffic_account: String,
+    /// Whether that is the system account.
+    pub in_system_account: bool,
     /// This server's peer id.
     pub id: PeerId,
     /// The role of the member.
@@ -339,7 +341,8 @@ impl Cluster {
         Some(GroupReport {
             name: name.to_owned(),
             asset: asset.clone(),
-            traffic_account: self.settings.system_account.clone(),
+            traffic_account: self.groups.traffic_account(id).to_owned(),
+            in_system_account: self.groups.traffic_account(id) == self.settings.system_account,
             id: self.own,
             state: raft.state(),
             size: raft.members().cluster_size,

@@ -307,7 +307,13 @@ impl Net {
         let limits = profile.account_limits();
         for (name, limits, is_system) in [(SYSTEM, None, true), (ACCOUNT, limits, false)] {
             let name = name.to_owned();
-            let facts = AccountFacts { name, limits, is_system, asks_elsewhere: false };
+            let facts = AccountFacts {
+                name,
+                limits,
+                is_system,
+                asks_elsewhere: false,
+                owns_cluster_traffic: profile.owns_cluster_traffic,
+            };
             engine.add_account(facts, self.now, &mut port).expect("there is room");
         }
         let settings = Settings {
@@ -317,7 +323,10 @@ impl Net {
             tags: profile.all_tags(server),
             cluster: profile.cluster,
             system_account: SYSTEM.to_owned(),
-            expected_servers: self.members.len() as u32,
+            expected_servers: match self.settings.expected_servers {
+                0 => self.members.len() as u32,
+                expected => expected,
+            },
             ..self.settings.clone()
         };
         let mut member = Member::alone(engine);
@@ -477,7 +486,7 @@ impl Net {
             let version = if self.old_servers.contains(&server) { "2.14.5" } else { "2.15.0" };
             let statistics = json!({
                 "server": { "name": name(server), "id": format!("ID{server}"), "cluster": profile.cluster,
-                            "ver": version, "flags": 3, "tags": profile.all_tags(server) },
+                            "ver": version, "flags": profile.flags, "tags": profile.all_tags(server) },
                 "statsz": { "jetstream": {
                     "config": { "max_memory": profile.max_memory, "max_storage": profile.max_store },
                     "stats": { "memory": 0, "storage": 0 } } },

@@ -188,8 +188,13 @@ fn streams_that_several_threads_open_come_back() {
     }));
     let mut world = World::default();
     let limits = tiers(AccountLimits::UNLIMITED);
-    let facts =
-        AccountFacts { name: "$G".to_owned(), limits, is_system: false, asks_elsewhere: false };
+    let facts = AccountFacts {
+        name: "$G".to_owned(),
+        limits,
+        is_system: false,
+        asks_elsewhere: false,
+        owns_cluster_traffic: false,
+    };
     engine.add_account(facts, bench.now, &mut world).expect("the server has room");
     assert!(world.log.iter().all(|line| !line.contains("rror")), "{:?}", world.log);
     let mut bench = Bench { engine, world, ..bench };

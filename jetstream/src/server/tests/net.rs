@@ -251,7 +251,13 @@ impl Net {
 
     fn add_accounts(&mut self) {
         for (name, limits) in self.accounts.clone() {
-            let facts = AccountFacts { name, limits, is_system: false, asks_elsewhere: false };
+            let facts = AccountFacts {
+                name,
+                limits,
+                is_system: false,
+                asks_elsewhere: false,
+                owns_cluster_traffic: false,
+            };
             let added = self.engine.add_account(facts, self.now, &mut self.router);
             added.expect("the server has room");
         }

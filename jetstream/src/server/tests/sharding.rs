@@ -13,7 +13,13 @@ struct Server {
 }
 
 fn facts(name: &str, limits: Option<Tiers>) -> AccountFacts {
-    AccountFacts { name: name.to_owned(), limits, is_system: name == "$SYS", asks_elsewhere: false }
+    AccountFacts {
+        name: name.to_owned(),
+        limits,
+        is_system: name == "$SYS",
+        asks_elsewhere: false,
+        owns_cluster_traffic: false,
+    }
 }
 
 /// The `nth` name of a stream of `$G` that belongs to a shard.

@@ -55,7 +55,13 @@ impl Net {
         for (server, member) in self.members.iter_mut().enumerate() {
             let Some(member) = member else { continue };
             let (name, limits) = (ACCOUNT.to_owned(), Some(tiers.clone()));
-            let facts = AccountFacts { name, limits, is_system: false, asks_elsewhere: false };
+            let facts = AccountFacts {
+                name,
+                limits,
+                is_system: false,
+                asks_elsewhere: false,
+                owns_cluster_traffic: false,
+            };
             let mut port = Port { router: &mut self.router, server };
             member.set_account(facts, self.now, &mut port).expect("there is room");
             member.accounts_changed(self.now, &mut port);

@@ -21,6 +21,10 @@ pub(in super::super) struct Profile {
     pub max_store: i64,
     /// The limits of the account; `None` turns its JetStream off.
     pub limits: Option<AccountLimits>,
+    /// The account has `cluster_traffic: owner`.
+    pub owns_cluster_traffic: bool,
+    /// The `flags` in its statistics.
+    pub flags: u64,
     /// The other clusters, the nearest first.
     pub nearest: Vec<String>,
     /// Changes further settings of the engine.
@@ -35,6 +39,8 @@ impl Default for Profile {
             max_memory: 1 << 30,
             max_store: 1 << 40,
             limits: Some(AccountLimits::UNLIMITED),
+            owns_cluster_traffic: false,
+            flags: 7,
             nearest: Vec::new(),
             configure: |_| {},
         }
@@ -86,7 +92,13 @@ impl Net {
             profile.limits = Some(limits);
             let Some(member) = &mut self.members[server] else { continue };
             let (name, limits) = (ACCOUNT.to_owned(), profile.account_limits());
-            let facts = AccountFacts { name, limits, is_system: false, asks_elsewhere: false };
+            let facts = AccountFacts {
+                name,
+                limits,
+                is_system: false,
+                asks_elsewhere: false,
+                owns_cluster_traffic: profile.owns_cluster_traffic,
+            };
             let mut port = Port { router: &mut self.router, server };
             member.set_account(facts, self.now, &mut port).expect("there is room");
         }

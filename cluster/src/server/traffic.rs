@@ -1,0 +1,45 @@
+//! Which account carries the RAFT messages of a stream or consumer (spec 08a §2).
+//!
+//! The system account does, unless the asset's account has `cluster_traffic: owner` and all members of the group can
+//! follow that. Each member decides for itself, by the same rule as a Go server. Members that disagree do not hear
+//! each other, as in a partition.
+
+use super::{Cluster, Turn};
+use bytes::Bytes;
+
+impl Cluster {
+    /// Moves the group of a stream or consumer to the account that it belongs in now.
+    pub(super) fn choose_traffic_account(&mut self, id: u64, turn: &mut Turn<'_>) {
+        let of_stream = self.copies.get(&id).map(|copy| &copy.account);
+        let Some(owner) = of_stream.or_else(|| Some(&self.consumers.get(&id)?.account)) else {
+            return;
+        };
+        // A member that has not been heard from does not count: it may never come back.
+        let objects = |peer| self.nodes.get(peer).is_some_and(|node| node.needs_system_account);
+        let is_owned = turn.engine.owns_cluster_traffic(owner)
+            && !self.groups.peers(id).iter().copied().filter(|peer| *peer != self.own).any(objects);
+        let account = if is_owned { owner } else { &self.settings.system_account };
+        if self.groups.traffic_account(id) != account {
+            self.groups.move_traffic(id, account, turn.time, turn.out);
+        }
+    }
+
+    /// Shows a stream's account what it sends to the followers through the system account. The routes count what goes
+    /// through the account itself.
+    pub(super) fn count_replicated(
+        &self,
+        id: u64,
+        messages: usize,
+        entries: &[Bytes],
+        turn: &mut Turn<'_>,
+    ) {
+        if messages > 0
+            && self.groups.traffic_account(id) == self.settings.system_account
+            && let Some(copy) = self.copies.get(&id)
+        {
+            let followers = self.groups.peers(id).len().saturating_sub(1);
+            let bytes: usize = entries.iter().map(Bytes::len).sum();
+            turn.out.count_replicated(&copy.account, messages * followers, bytes * followers);
+        }
+    }
+}
