@@ -71,6 +71,7 @@ fn no_new_clients_are_taken_while_the_present_ones_are_served() {
     assert!(!output.contains("Closing existing clients"), "{output}");
 }
 
+/// Scenario 6, with `clients_that_understand_it_are_told` and the URLs in tests/cluster/route_mesh.rs.
 #[test]
 fn clients_are_closed_one_after_the_other() {
     let mut server = Server::start(QUICK);

@@ -142,3 +142,72 @@ fn servers_with_one_name_in_different_domains_both_keep_their_jetstream() {
         request L/x $JS.API.INFO => *#1 *.domain=edge *.streams=0
         request L/x $JS.hub.API.INFO => streams=1"#);
 }
+
+#[test]
+fn a_pull_request_crosses_an_import_on_each_side_of_a_leafnode() {
+    run(r#"let next $JS.hub.API.CONSUMER.MSG.NEXT
+        start H hub jetstream=hub \
+            account=JS{jetstream: enabled, exports: [{ service: "$JS.API.CONSUMER.MSG.NEXT.>", response: stream }]} \
+            account=IU{imports: [{ service: { account: JS, subject: "$JS.API.CONSUMER.MSG.NEXT.*.*" } }]}
+        start L remote=iu@H{account: X} account=X{exports: [{ service: "%next.>", response: stream }]} \
+            account=Y{imports: [{ service: { account: X, subject: "%next.*.*" } }]}
+        request H/js $JS.API.STREAM.CREATE.S {"name":"S"} => config
+        request H/js $JS.API.CONSUMER.CREATE.S.c {"stream_name":"S","config":{"durable_name":"c"}} => name=c
+        request L/y %next.S.c {"no_wait":true} => _header~404
+        request H/js S 1 => seq=1
+        request H/js S 2 => seq=2
+        client y L/y
+        y> SUB in 1
+        y> PUB %next.S.c in 1|2
+        y~ |1
+        y~ |2
+        y> PUB %next.S.c in 22|{"expires":2000000000}
+        request H/js $JS.API.CONSUMER.INFO.S.c => num_waiting=1
+        y> UNSUB 1
+        request H/js $JS.API.CONSUMER.INFO.S.c => num_waiting=0"#);
+}
+
+#[test]
+fn a_consumer_on_a_leafnode_delivers_behind_the_gateway_of_its_hub() {
+    run(r#"start A gateway=A accounts=SYS,X
+        start B gateway=B:A hub accounts=SYS,X
+        start L remote=x@B jetstream
+        request L $JS.API.STREAM.CREATE.S {"name":"S"} => config
+        request L S one => seq=1
+        request A/x S two => seq=2
+        client a A/x
+        a> SUB push 1
+        request L $JS.API.CONSUMER.CREATE.S.c {"stream_name":"S","config":{"durable_name":"c","deliver_subject":"push"}} => name=c
+        a~ MSG S 1 $JS.ACK.S.c.1.1.1.
+        a~ MSG S 1 $JS.ACK.S.c.1.2.2."#);
+}
+
+/// Each server that has the import makes one more copy.
+#[test]
+fn imports_along_a_chain_of_domains_add_up_and_a_mirror_gets_each_message_once() {
+    run(r#"let accounts account=F{jetstream: enabled, exports: [{ stream: "F.>" }]} \
+            account=T{jetstream: enabled, imports: [{ stream: { account: F, subject: "F.>" } }]}
+        start CLOUD hub jetstream=cloud %accounts
+        start EU remote=f@CLOUD{account: F} remote=t@CLOUD{account: T} jetstream=eu %accounts
+        start AP hub remote=f@CLOUD{account: F} remote=t@CLOUD{account: T} jetstream=ap %accounts
+        start CN remote=f@AP{account: F} remote=t@AP{account: T} jetstream=cn %accounts
+        sub f CN/f F.EU.>
+        sub t CN/t F.EU.>
+        pub EU/f F.EU.data => f t t t t
+        request CLOUD/f $JS.API.STREAM.CREATE.S {"name":"S"} => config
+        request CN/f S one => seq=1
+        request CN/f $JS.cloud.API.INFO => streams=1
+        request CN/f $JS.API.STREAM.CREATE.M {"name":"M","mirror":{"name":"S","external":{"api":"$JS.cloud.API"}}} => config
+        request EU/f S two => seq=2
+        request CN/f $JS.API.STREAM.INFO.M => state.messages=2 state.last_seq=2"#);
+}
+
+#[test]
+fn the_denials_between_domains_do_not_pile_up_when_a_leafnode_reconnects() {
+    run(r#"start H hub jetstream=hub accounts=SYS
+        start L remote=sys@H{account: SYS, deny_exports: [secret]} jetstream=edge accounts=SYS
+        leafs L=1
+        restart H
+        leafs H=1
+        see L /varz leaf.remotes.*.deny.exports.*#1"#);
+}

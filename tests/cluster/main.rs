@@ -40,6 +40,7 @@ mod peers;
 mod rights;
 mod route_mesh;
 mod route_protocol;
+mod rushing;
 mod scenarios;
 mod script;
 mod secure;

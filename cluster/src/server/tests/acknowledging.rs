@@ -342,8 +342,9 @@ fn pause(net: &mut Net, seconds: u64) -> Value {
 
 #[test]
 fn a_pause_ends_on_time_whoever_leads_and_each_change_has_one_advisory() {
-    let mut net = Net::with_stream(json!({}));
-    let advisories = net.subscribe(0, "$JS.EVENT.ADVISORY.CONSUMER.PAUSE.S.c");
+    let mut net = Net::super_cluster(&[3, 1]);
+    net.add_stream(json!({}));
+    let advisories = net.subscribe(3, "$JS.EVENT.ADVISORY.CONSUMER.PAUSE.S.c");
     let told = |net: &mut Net, seconds| -> Vec<bool> {
         net.seconds(seconds);
         net.take(advisories)

@@ -146,3 +146,32 @@ fn a_malformed_entry_stops_its_group_and_shows_in_the_health_check() {
         assert_has!(net.send("T", "", "other groups go on"), { "seq": 1 });
     }
 }
+
+#[test]
+fn an_operation_behind_the_removal_of_a_peer_in_one_entry_is_applied() {
+    use crate::raft::types::{Entry, EntryKind};
+    use crate::replica::{consumer, stream};
+    let mut net = Net::with_stream(json!({}));
+    net.add_consumer(json!({}));
+    net.fill(0..3);
+    assert_eq!(net.fetch("c", 2).len(), 2);
+    let delete = stream::Delete { asked: stream::Asked::default(), sequence: 3, no_erase: true };
+    let of_stream =
+        stream::encode_all([stream::StreamOp::Delete(delete)].into_iter()).expect("an entry");
+    let of_consumer = consumer::encode_all(&[jetstream::consumers::ConsumerOp::Acked {
+        consumer: 1.into(),
+        stream: 1.into(),
+    }]);
+    for (asset, operations) in [("S", of_stream), ("S.c", of_consumer)] {
+        let removal = Entry { kind: EntryKind::RemovePeer, data: "stranger".into() };
+        let normal = operations.into_iter().map(|data| Entry { kind: EntryKind::Normal, data });
+        net.with_leader(asset, |raft, time, effects| {
+            let entries = [removal].into_iter().chain(normal);
+            raft.propose(raft.hard_state().term, entries, time, effects).expect("it leads");
+        });
+    }
+    assert_eq!(net.content("S"), numbers(0..2));
+    // A leader knows its own operations before they are committed, so it shows this one only as a follower.
+    net.step_down("S.c");
+    net.assert_on_replicas("S.c", json!({ "num_ack_pending": 1 }));
+}

@@ -484,3 +484,57 @@ fn a_stream_larger_than_the_window_of_a_catch_up_moves_to_a_distant_cluster() {
     assert_eq!(net.info_of("S")["cluster"]["name"], "C1");
     assert_eq!(net.content("S").len(), 18);
 }
+
+#[test]
+fn a_replica_catches_up_while_publishers_go_on_and_the_leader_stays() {
+    let mut net = Net::with_stream(json!({}));
+    let (leader, away) = (net.leading("S"), net.followers("S")[0]);
+    net.stop(away);
+    net.send_all(&[("s.a", "", "x".repeat(8_000).as_str()); 300]);
+    net.discard_log(Some("S"));
+    net.transit().delay = Duration::from_millis(20);
+    net.start(away);
+    let mut count = 300;
+    while !net.log().contains("Catchup for stream 'A > S' complete") {
+        (0..5).for_each(|_| net.publish(leader, "s.a", "", "", "more"));
+        count += 5;
+        assert!(count < 5_000, "{}", net.log());
+        net.run_for(Duration::from_millis(20));
+    }
+    assert_eq!((net.leading("S"), net.content("S").len()), (leader, count));
+}
+
+#[test]
+fn copies_in_another_cluster_start_behind_a_purge_and_go_on_after_an_interruption() {
+    let mut net = Net::super_cluster(&[3, 3]);
+    net.add_stream(json!({ "placement": { "cluster": "C0" } }));
+    net.fill(0..10);
+    net.api(0, "STREAM.PURGE.S", "");
+    net.fill(10..15);
+    for copy in [
+        json!({ "name": "M", "mirror": { "name": "S" } }),
+        json!({ "name": "T", "sources": [{ "name": "S" }] }),
+    ] {
+        net.add_stream(merged(copy, json!({ "placement": { "cluster": "C1" } })));
+    }
+    assert_eq!((net.extent("M"), net.extent("T")), (vec![5, 11, 15], vec![5, 1, 5]));
+    for name in ["M", "T"] {
+        net.publish(0, &format!("$JS.API.STREAM.LEADER.STEPDOWN.{name}"), "nobody", "", "");
+    }
+    net.fill(15..25);
+    net.seconds(15);
+    assert_eq!((net.content("M"), net.content("T")), (numbers(10..25), numbers(10..25)));
+}
+
+#[test]
+fn a_consumer_counts_what_is_pending_on_many_subjects_after_acknowledgements_and_a_purge() {
+    let mut net = Net::with_stream(json!({}));
+    net.add_consumer(json!({ "filter_subject": "s.*" }));
+    flood(&mut net, 1_000, |n| format!("s.{n}"));
+    assert_eq!(net.info_of("S.c")["num_pending"], 1_000);
+    assert_eq!(drain(&mut net, "c", 25).len(), 25);
+    assert_eq!(net.info_of("S.c")["num_pending"], 975);
+    net.call_ok("STREAM.PURGE.S", json!({ "keep": 400 }));
+    assert_eq!(net.info_of("S.c")["num_pending"], 400);
+    assert_eq!(error_code(&net.call("STREAM.PURGE.S", json!({ "keep": 1, "seq": 900 }))), 10003);
+}

@@ -185,3 +185,16 @@ fn erase_of_an_encrypted_message_is_a_removal() {
     rig.lose_index();
     assert_eq!(rig.sequences(), left);
 }
+
+#[test]
+fn the_key_of_a_block_goes_with_its_last_message() {
+    let mut rig = rig(Cipher::Aes, |_| {});
+    for n in 0..101 {
+        rig.put(&format!("x.{n}"), "a payload that fills blocks soon");
+    }
+    rig.store().sync().unwrap();
+    assert!(rig.files(".key").len() > 10);
+    (0..101).for_each(|n| assert!(rig.remove(n * 37 % 101 + 1)));
+    rig.upkeep();
+    assert_eq!((rig.files(".key").len(), rig.files(".blk").len()), (1, 1));
+}

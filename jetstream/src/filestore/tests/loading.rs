@@ -433,3 +433,19 @@ fn purge_of_a_subject_leaves_no_more_loaded_than_the_cache_holds() {
     assert!(rig.spans().len() > 40);
     assert!(rig.loaded().len() <= 5, "{:?}", rig.loaded());
 }
+
+#[test]
+fn purge_of_many_messages_does_not_write_or_sync_for_each() {
+    let mut rig = Rig::new();
+    rig.put("first", "");
+    rig.put_many("many", 500);
+    rig.put("last", "");
+    rig.store().sync().unwrap();
+    let before = rig.disk.calls();
+    let request = crate::store::PurgeRequest { filter: filter("many"), below: seq(0), keep: 0 };
+    assert_eq!(rig.store().purge_matching(&request), Ok(500));
+    rig.store().sync().unwrap();
+    assert!(rig.disk.calls() - before < 30, "{}", rig.disk.calls() - before);
+    rig.lose_index();
+    assert_eq!(rig.sequences(), [1, 502]);
+}

@@ -1042,3 +1042,37 @@ fn who_listens_to_everything_is_no_receiver() {
     let inbox = net.subscribe("d.c");
     assert_eq!(net.take(inbox).len(), 4);
 }
+
+#[test]
+fn the_subjects_of_a_stream_come_in_pages_of_a_hundred_thousand() {
+    let mut net = Net::new();
+    net.stream(json!({"name": "S", "subjects": ["s.*"], "storage": "memory"}));
+    (0..=100_000).for_each(|n| net.send(&format!("s.{n}"), ""));
+    for (offset, count) in [(0, 100_000), (100_000, 1)] {
+        let info = net.api("STREAM.INFO.S", json!({"subjects_filter": ">", "offset": offset}));
+        assert_eq!(info["total"], 100_001);
+        assert_eq!(info["state"]["subjects"].as_object().map(serde_json::Map::len), Some(count));
+    }
+}
+
+#[test]
+fn a_key_keeps_its_revision_while_the_blocks_of_its_bucket_are_compacted() {
+    let mut net = Net::new();
+    net.stream(json!({"name": "KV", "subjects": ["kv.*"], "max_msgs_per_subject": 1}));
+    let (mut revisions, value) = ([0_u64; 3], "x".repeat(50_000));
+    for round in 0..200 {
+        // One key changes seldom, and stays behind in a block that is otherwise dead.
+        let key = if round % 90 == 0 { 2 } else { round % 2 };
+        let expected = revisions[key].to_string();
+        let ack = net.publish_with(
+            &format!("kv.{key}"),
+            &[("Nats-Expected-Last-Subject-Sequence", &expected)],
+            &value,
+        );
+        assert!(ack["error"].is_null(), "{ack}");
+        revisions[key] = ack["seq"].as_u64().expect("a sequence");
+        net.seconds(1);
+    }
+    assert_eq!(net.messages("KV"), 3);
+    assert!(net.disk().used() < 6_000_000, "{}", net.disk().used());
+}

@@ -3,10 +3,11 @@
 //! Only one server, the unlucky one, ever loses what it has synced: the promise holds while a majority keeps its disks.
 
 use super::Coverage;
-use crate::server::tests::net::Net;
+use crate::server::tests::net::{Net, Profile};
 use jetstream::disk::{Disk, Fault as DiskFault};
 use jetstream::random::Random;
 use jetstream::time::Timestamp;
+use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
 
@@ -62,6 +63,19 @@ pub(super) const NAMES: [&str; 13] = [
     "flipped bit",
     "step-down",
 ];
+
+/// The changes of peers in the coverage.
+pub(super) const MOVES: [&str; 4] = ["scale", "move", "evacuate", "cancel"];
+
+/// Five servers: the first three have the tag `low`, the last three `high`.
+pub(super) fn profiles() -> Vec<Profile> {
+    let tags: [&[&str]; 5] = [&["low"], &["low"], &["low", "high"], &["high"], &["high"]];
+    let profile = |tags: &[&str]| Profile {
+        tags: tags.iter().map(ToString::to_string).collect(),
+        ..Profile::default()
+    };
+    tags.map(profile).into()
+}
 
 const USUAL_JOB: Duration = Duration::from_millis(4);
 
@@ -211,6 +225,36 @@ impl Faults {
                 net.start(server);
             }
         }
+    }
+
+    /// Now and then asks for other peers of a stream, whatever is under way. Needs the servers of [`profiles`].
+    pub fn move_streams(&mut self, net: &mut Net, coverage: &mut Coverage) {
+        let Some(leader) = net.meta_leader().filter(|_| self.random.below(20) == 0) else { return };
+        let stream = ["LOG", "KV", "QUEUE", "COPY"][self.random.below(4) as usize];
+        let Some(assigned) = net.assignments().stream("A", stream) else { return };
+        let mut config = json!(assigned.assignment.stream.config);
+        let choice = self.random.below(MOVES.len() as u64) as usize;
+        // Never fewer than three replicas: the unlucky server may lose its disk.
+        let (call, body) = match MOVES[choice] {
+            "scale" => {
+                let replicas = if config["num_replicas"] == 3 { 5 } else { 3 };
+                (config["num_replicas"], config["placement"]) = (json!(replicas), Value::Null);
+                ("UPDATE", config.to_string())
+            }
+            "move" => {
+                let tag = ["low", "high"][self.random.below(2) as usize];
+                config["placement"] = json!({ "tags": [tag] });
+                ("UPDATE", config.to_string())
+            }
+            "evacuate" => (
+                "PEER.EVACUATE",
+                json!({ "peer": format!("s{}", self.random.below(5)) }).to_string(),
+            ),
+            _ => ("CANCEL_MOVE", String::new()),
+        };
+        net.note(&format!("{} {stream}: {body}", MOVES[choice]));
+        *coverage.entry(MOVES[choice]).or_default() += 1;
+        net.publish(leader, &format!("$JS.API.STREAM.{call}.{stream}"), "nobody", "", &body);
     }
 
     /// Ends all faults.

@@ -1,12 +1,13 @@
 //! Whole servers from one seed (CLUSTER.md §8): real engines and stores on simulated disks, clients whose histories
 //! are checked, and a random few of the faults. First safety under faults, then progress after healing.
 //!
-//! `SIMULATION_SEEDS=200..300` chooses the seeds. A failure prints its seed, and the end of the servers' logs.
+//! `SIMULATION_SEEDS=200..300` chooses the seeds, and `MOVING_SEEDS` those in which streams also change their peers.
+//! A failure prints its seed, and the end of the servers' logs.
 
 mod clients;
 mod faults;
 
-use super::net::Net;
+use super::net::{Net, Profile};
 use crate::raft::Parameters;
 use crate::server::{Compaction, Scrub, Settings};
 use clients::Clients;
@@ -67,11 +68,21 @@ fn settings(random: &mut Random) -> Settings {
     Settings { raft, compaction, scrub, ..Settings::default() }
 }
 
+/// An error while a stream or consumer changes its peers.
+fn check_peers(net: &Net) -> Result<(), String> {
+    net.meta_leader().ok_or("no meta leader")?;
+    let mut groups = net.assignments().all().flat_map(|stream| {
+        stream.consumers.values().map(|consumer| &consumer.group).chain([&stream.assignment.group])
+    });
+    groups.find(|group| group.desired.is_some()).map_or(Ok(()), |group| Err(format!("{group:?}")))
+}
+
 /// Runs one seed; returns a hash of all that the servers have logged and the clients have seen.
-fn run(seed: u64, coverage: &mut Coverage) -> u64 {
+fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
     let mut random = Random::new(seed);
-    let servers = if random.below(6) == 0 { 5 } else { 3 };
-    let mut net = Net::with(servers, settings(&mut random), seed << 16);
+    let servers = if random.below(6) == 0 || moves { 5 } else { 3 };
+    let profiles = if moves { faults::profiles() } else { vec![Profile::default(); servers] };
+    let mut net = Net::of(profiles, settings(&mut random), seed << 16);
     let mut faults = Faults::choose(servers, Random::new(random.next()));
     let mut clients = Clients::start(&mut net, faults.spares_memory(), Random::new(random.next()));
     let outcome = catch_unwind(AssertUnwindSafe(|| {
@@ -79,11 +90,14 @@ fn run(seed: u64, coverage: &mut Coverage) -> u64 {
         for _ in 0..ROUNDS {
             clients.act(&mut net, true, coverage);
             faults.strike(&mut net, coverage);
+            if moves {
+                faults.move_streams(&mut net, coverage);
+            }
             net.run_for(ROUND);
         }
         faults.heal(&mut net);
         let until = net.now.saturating_add(HEALED_WITHIN);
-        while let Err(why) = clients.check_end(&mut net) {
+        while let Err(why) = check_peers(&net).and_then(|()| clients.check_end(&mut net)) {
             assert!(net.now < until, "not healed: {why}");
             for _ in 0..10 {
                 clients.act(&mut net, false, coverage);
@@ -102,18 +116,30 @@ fn run(seed: u64, coverage: &mut Coverage) -> u64 {
     xxh64(log.as_bytes(), clients.trace())
 }
 
-#[test]
-fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
-    let seeds = std::env::var("SIMULATION_SEEDS").unwrap_or_else(|_| "0..100".to_owned());
+/// Runs the seeds that a variable names; returns their number and their coverage.
+fn run_seeds(variable: &str, usual: &str, moves: bool) -> (usize, Coverage) {
+    let seeds = std::env::var(variable).unwrap_or_else(|_| usual.to_owned());
     let (first, end) = seeds.split_once("..").expect("a range of seeds");
     let seeds = first.parse::<u64>().expect("a seed")..end.parse().expect("a seed");
     let mut coverage = Coverage::new();
     let mut fails =
-        |seed: &u64| catch_unwind(AssertUnwindSafe(|| run(*seed, &mut coverage))).is_err();
+        |seed: &u64| catch_unwind(AssertUnwindSafe(|| run(*seed, moves, &mut coverage))).is_err();
     let failed: Vec<u64> = seeds.clone().filter(&mut fails).take(5).collect();
     println!("{coverage:#?}");
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
-    if seeds.count() >= 100 {
+    (seeds.count(), coverage)
+}
+
+#[test]
+fn nothing_acknowledged_is_lost_or_doubled_while_streams_move() {
+    let (count, coverage) = run_seeds("MOVING_SEEDS", "0..12", true);
+    assert!(count < 12 || faults::MOVES.iter().all(|name| coverage.contains_key(name)));
+}
+
+#[test]
+fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
+    let (count, coverage) = run_seeds("SIMULATION_SEEDS", "0..100", false);
+    if count >= 100 {
         let expected = RARE_PATHS.iter().chain(&faults::NAMES).chain(&clients::OUTCOMES);
         let unseen: Vec<_> =
             expected.filter(|name| coverage.get(*name).is_none_or(|n| *n == 0)).collect();
@@ -124,6 +150,10 @@ fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
 #[test]
 fn a_seed_runs_the_same_way_twice() {
     for seed in [1, 2] {
-        assert_eq!(run(seed, &mut Coverage::new()), run(seed, &mut Coverage::new()), "seed {seed}");
+        assert_eq!(
+            run(seed, false, &mut Coverage::new()),
+            run(seed, false, &mut Coverage::new()),
+            "seed {seed}"
+        );
     }
 }
