@@ -1046,8 +1046,9 @@ fn who_listens_to_everything_is_no_receiver() {
 #[test]
 fn the_subjects_of_a_stream_come_in_pages_of_a_hundred_thousand() {
     let mut net = Net::new();
+    net.restart_with(crate::server::Settings::new("/js", 1 << 30, 1 << 30));
     net.stream(json!({"name": "S", "subjects": ["s.*"], "storage": "memory"}));
-    (0..=100_000).for_each(|n| net.send(&format!("s.{n}"), ""));
+    net.store_directly("S", (0..=100_000).map(|n| format!("s.{n}")));
     for (offset, count) in [(0, 100_000), (100_000, 1)] {
         let info = net.api("STREAM.INFO.S", json!({"subjects_filter": ">", "offset": offset}));
         assert_eq!(info["total"], 100_001);

@@ -330,6 +330,17 @@ impl Net {
         self.run();
     }
 
+    /// Puts empty messages into a stream's store, which is much quicker than publishing them.
+    pub fn store_directly(&mut self, stream: &str, subjects: impl Iterator<Item = String>) {
+        let id = self.engine.stream_id("$G", stream).expect("a stream");
+        let store = self.engine.streams.get_mut(&id).expect("a stream").stream.store();
+        for subject in subjects {
+            let message =
+                crate::store::NewMessage { subject: subject.as_bytes(), ..Default::default() };
+            store.store_message(message, self.now).expect("room");
+        }
+    }
+
     pub fn disk(&self) -> &SimDisk {
         &self.disk
     }

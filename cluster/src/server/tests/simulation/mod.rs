@@ -38,6 +38,9 @@ const RARE_PATHS: [&str; 9] = [
     "is repaired",
 ];
 
+/// Counts the rounds in which peers change: a request for that may be refused.
+const CHANGING: &str = "rounds with a change of peers";
+
 /// How often each rare event has happened.
 type Coverage = BTreeMap<&'static str, u64>;
 
@@ -92,6 +95,8 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
             faults.strike(&mut net, coverage);
             if moves {
                 faults.move_streams(&mut net, coverage);
+                let is_changing = net.meta_leader().is_some() && check_peers(&net).is_err();
+                *coverage.entry(CHANGING).or_default() += u64::from(is_changing);
             }
             net.run_for(ROUND);
         }
@@ -134,6 +139,7 @@ fn run_seeds(variable: &str, usual: &str, moves: bool) -> (usize, Coverage) {
 fn nothing_acknowledged_is_lost_or_doubled_while_streams_move() {
     let (count, coverage) = run_seeds("MOVING_SEEDS", "0..12", true);
     assert!(count < 12 || faults::MOVES.iter().all(|name| coverage.contains_key(name)));
+    assert!(count < 12 || coverage[CHANGING] > u64::from(ROUNDS), "too few moves were under way");
 }
 
 #[test]
