@@ -6,7 +6,9 @@
 //!
 //! - [`shards`]: one shard runs the meta group, the others the streams;
 //! - [`groups`]: the RAFT groups that the server is in;
+//! - [`traffic`]: the account that carries their messages;
 //! - [`meta`]: the meta group, which agrees on the assignments;
+//! - [`strangers`]: the meta group of another cluster behind a wrong route;
 //! - [`control`]: requests that change assignments, and how each server carries out the changes;
 //! - [`streams`]: replicated streams;
 //! - [`consumers`]: replicated consumers;
@@ -20,7 +22,7 @@
 //! - [`relay`]: how requests of clients reach the other servers, and answers come back;
 //! - [`lists`]: gathering info from other servers for stream and consumer lists.
 //!
-//! Servers communicate only by messages in the system account. Nothing here has a thread or a socket: a whole cluster
+//! Servers communicate only by NATS messages. Nothing here has a thread or a socket: a whole cluster
 //! runs in one test.
 
 mod applying;
@@ -38,9 +40,11 @@ mod repair;
 mod requests;
 mod settings;
 mod shards;
+mod strangers;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod traffic;
 mod unapplied;
 mod watching;
 mod work;
@@ -93,6 +97,7 @@ struct Cluster {
     meta: Meta,
     control: Control,
     nodes: Nodes,
+    strangers: strangers::Strangers,
     relay: Relay,
     lists: Lists,
     /// The local replicas of streams, by group id.
@@ -167,6 +172,7 @@ impl Member {
             meta: Meta::default(),
             control,
             nodes,
+            strangers: strangers::Strangers::default(),
             relay,
             lists,
             copies: BTreeMap::new(),
@@ -254,13 +260,17 @@ impl Member {
         match target {
             Target::Group(id) => {
                 let Incoming { subject, reply, payload, .. } = &message;
-                if !cluster.refuses_forwarded(id, &message, &mut turn) {
+                if !cluster.refuses_forwarded(id, &message, &mut turn)
+                    && !cluster.ignores_stranger(id, &message, &mut turn)
+                {
                     cluster.groups.received(id, subject, reply, payload, turn.time, turn.out);
                 }
             }
             Target::Cluster => cluster.heard(&message, &mut turn),
             Target::Api => cluster.request(account, message, requester, &mut turn),
             Target::Forwarded => cluster.forwarded(&message, &mut turn),
+            // A stream on `$NRG.>` would store its own replication, and replicate that again without end.
+            Target::Publish(_) if message.subject.starts_with(b"$NRG.") => return,
             // Changes caused by these messages are proposed at the end of the turn.
             _ => return turn.engine.received(target, account, message, requester, now, turn.out),
         }

@@ -683,8 +683,8 @@ impl Consumer {
         }
     }
 
-    /// Checks what the engine relies on; in debug builds after every public entry.
-    fn check_invariants(&self) {
+    /// Checks what the engine relies on; in debug builds. Its shard calls this after every entry.
+    pub(crate) fn check_invariants(&self) {
         if cfg!(debug_assertions) && !self.is_silent() {
             self.progress.check_invariants();
             self.redelivery.check_invariants();

@@ -71,6 +71,16 @@ enum Node {
 
 type Names = BTreeMap<PathBuf, Node>;
 
+/// Removes a name and all names below it, which follow it in the order of paths.
+fn take_below(names: &mut Names, path: &Path) -> Vec<(PathBuf, Node)> {
+    let below = names.range(path.to_owned()..).take_while(|(name, _)| name.starts_with(path));
+    let taken: Vec<(PathBuf, Node)> = below.map(|(name, node)| (name.clone(), *node)).collect();
+    for (name, _) in &taken {
+        names.remove(name);
+    }
+    taken
+}
+
 #[derive(Debug, Clone)]
 enum NameChange {
     Link(PathBuf, Node),
@@ -185,18 +195,14 @@ fn apply_name(names: &mut Names, change: &NameChange) {
             names.insert(path.clone(), *node);
         }
         NameChange::Unlink(path) => {
-            names.retain(|name, _| !name.starts_with(path));
+            take_below(names, path);
         }
         NameChange::Rename(from, to) => {
-            let moved: Vec<(PathBuf, Node)> = names
-                .iter()
-                .filter(|(name, _)| name.starts_with(from))
-                .map(|(name, node)| (name.clone(), *node))
-                .collect();
+            let moved = take_below(names, from);
             if moved.is_empty() {
                 return;
             }
-            names.retain(|name, _| !name.starts_with(from) && !name.starts_with(to));
+            take_below(names, to);
             for (name, node) in moved {
                 let rest = name.strip_prefix(from).expect("filtered by this prefix");
                 let target = if rest.as_os_str().is_empty() { to.clone() } else { to.join(rest) };

@@ -31,7 +31,12 @@ impl JetStream {
                 let parent = self.consumers.get(consumer).map(|found| found.stream);
                 assert_eq!(parent, Some(*id), "consumer '{name}' of {}", entry.label());
             }
+            // A stream in the middle of long work checks itself when that has ended.
+            if entry.meanwhile.is_none() {
+                entry.stream.check_invariants();
+            }
         }
+        self.consumers.values().for_each(|entry| entry.consumer.check_invariants());
         let streams = || self.streams.values();
         let consumers: usize = streams().map(|entry| entry.consumers.len()).sum();
         assert_eq!(self.consumers.len(), consumers, "every consumer belongs to one stream");
@@ -40,9 +45,10 @@ impl JetStream {
         assert_eq!(self.held, streams().map(|entry| entry.held).sum::<usize>(), "held answers");
     }
 
-    /// Checks the invariants of a small shard in debug builds. Every entry of the driver begins with it.
+    /// Checks the invariants of a small shard in debug builds. The driver calls this after every call of the engine;
+    /// the entries for messages, jobs and time also begin with it.
     #[inline]
-    pub(super) fn debug_check(&self) {
+    pub fn debug_check(&self) {
         if cfg!(debug_assertions)
             && self.accounts.len() + self.streams.len() + self.consumers.len()
                 <= CHECKED_IN_EVERY_TURN

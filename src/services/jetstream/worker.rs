@@ -390,7 +390,9 @@ impl Worker {
     fn drive<T>(&mut self, call: impl FnOnce(&mut Member, Timestamp, &mut Driver<'_>) -> T) -> T {
         let Worker { engine, clock, subscriptions, publisher, .. } = self;
         let time = clock.tell(engine);
-        call(engine, time, &mut Driver::new(subscriptions, publisher))
+        let result = call(engine, time, &mut Driver::new(subscriptions, publisher));
+        engine.debug_check();
+        result
     }
 
     /// Starts a thread of this shard; shutdown waits for it.
@@ -446,6 +448,7 @@ impl Worker {
                 question(&mut *engine, time, &mut Driver::new(subscriptions, publisher));
             }
         }
+        self.engine.debug_check();
         self.publish_counts();
         self.publisher.hand_over();
         self.send_shard_messages();

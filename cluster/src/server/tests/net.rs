@@ -330,7 +330,13 @@ impl Net {
             let name = name.to_owned();
             self.set_account(
                 server,
-                &AccountFacts { name, limits, is_system, asks_elsewhere: false },
+                &AccountFacts {
+                    name,
+                    limits,
+                    is_system,
+                    asks_elsewhere: false,
+                    owns_cluster_traffic: profile.owns_cluster_traffic,
+                },
             );
         }
         let settings = Settings {
@@ -340,7 +346,10 @@ impl Net {
             tags: profile.all_tags(server),
             cluster: profile.cluster,
             system_account: SYSTEM.to_owned(),
-            expected_servers: self.members.len() as u32,
+            expected_servers: match self.settings.expected_servers {
+                0 => self.members.len() as u32,
+                expected => expected,
+            },
             ..self.settings.clone()
         };
         let shared = self.drive(server, META_SHARD, |engine, now, port| {
@@ -444,7 +453,9 @@ impl Net {
     ) -> T {
         self.woken.insert((server, shard));
         let member = self.members[server].get_mut(shard).expect("it runs");
-        call(member, self.now, &mut Port { router: &mut self.router, server, shard })
+        let result = call(member, self.now, &mut Port { router: &mut self.router, server, shard });
+        member.debug_check();
+        result
     }
 
     /// Calls all shards of a server, if it runs.
@@ -561,7 +572,7 @@ impl Net {
             let version = if self.old_servers.contains(&server) { "2.14.5" } else { "2.15.0" };
             let statistics = json!({
                 "server": { "name": name(server), "id": format!("ID{server}"), "cluster": profile.cluster,
-                            "ver": version, "flags": 3, "tags": profile.all_tags(server) },
+                            "ver": version, "flags": profile.flags, "tags": profile.all_tags(server) },
                 "statsz": { "jetstream": {
                     "config": { "max_memory": profile.max_memory, "max_storage": profile.max_store },
                     "stats": { "memory": 0, "storage": 0 } } },
@@ -615,7 +626,9 @@ impl Net {
     fn pass(&mut self, server: usize, shard: usize) -> bool {
         let mut is_busy = false;
         self.drive(server, shard, |member, now, port| member.start_commit(now, port));
-        while (self.saturated != Some(server) || shard == META_SHARD) && let Some(work) = self.members[server][shard].next_job(self.now) {
+        while (self.saturated != Some(server) || shard == META_SHARD)
+            && let Some(work) = self.members[server][shard].next_job(self.now)
+        {
             is_busy = true;
             if let Some(job) =
                 self.router.transit.defer(server, Pending::Job(shard, work), self.now)

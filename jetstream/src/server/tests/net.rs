@@ -251,7 +251,13 @@ impl Net {
 
     fn add_accounts(&mut self) {
         for (name, limits) in self.accounts.clone() {
-            let facts = AccountFacts { name, limits, is_system: false, asks_elsewhere: false };
+            let facts = AccountFacts {
+                name,
+                limits,
+                is_system: false,
+                asks_elsewhere: false,
+                owns_cluster_traffic: false,
+            };
             let added = self.engine.add_account(facts, self.now, &mut self.router);
             added.expect("the server has room");
         }
@@ -322,6 +328,17 @@ impl Net {
         assert!(matches!(stored, crate::stream::Published::Stored(_)), "{stored:?}");
         self.engine.mark_dirty(id);
         self.run();
+    }
+
+    /// Puts empty messages into a stream's store, which is much quicker than publishing them.
+    pub fn store_directly(&mut self, stream: &str, subjects: impl Iterator<Item = String>) {
+        let id = self.engine.stream_id("$G", stream).expect("a stream");
+        let store = self.engine.streams.get_mut(&id).expect("a stream").stream.store();
+        for subject in subjects {
+            let message =
+                crate::store::NewMessage { subject: subject.as_bytes(), ..Default::default() };
+            store.store_message(message, self.now).expect("room");
+        }
     }
 
     pub fn disk(&self) -> &SimDisk {

@@ -58,7 +58,13 @@ impl Net {
     /// Gives the account these limits on all running servers.
     pub fn set_tiers(&mut self, tiers: &Tiers) {
         let (name, limits) = (ACCOUNT.to_owned(), Some(tiers.clone()));
-        let facts = AccountFacts { name, limits, is_system: false, asks_elsewhere: false };
+        let facts = AccountFacts {
+            name,
+            limits,
+            is_system: false,
+            asks_elsewhere: false,
+            owns_cluster_traffic: false,
+        };
         (0..self.servers()).for_each(|server| self.set_account(server, &facts));
     }
 

@@ -23,6 +23,10 @@ pub(in super::super) struct Profile {
     pub max_store: i64,
     /// The limits of the account; `None` turns its JetStream off.
     pub limits: Option<AccountLimits>,
+    /// The account has `cluster_traffic: owner`.
+    pub owns_cluster_traffic: bool,
+    /// The `flags` in its statistics.
+    pub flags: u64,
     /// The other clusters, the nearest first.
     pub nearest: Vec<String>,
     /// Changes further settings of the engine.
@@ -38,6 +42,8 @@ impl Default for Profile {
             max_memory: 1 << 30,
             max_store: 1 << 40,
             limits: Some(AccountLimits::UNLIMITED),
+            owns_cluster_traffic: false,
+            flags: 7,
             nearest: Vec::new(),
             configure: |_| {},
         }
@@ -90,7 +96,13 @@ impl Net {
             let (name, limits) = (ACCOUNT.to_owned(), self.profiles[server].account_limits());
             self.set_account(
                 server,
-                &AccountFacts { name, limits, is_system: false, asks_elsewhere: false },
+                &AccountFacts {
+                    name,
+                    limits,
+                    is_system: false,
+                    asks_elsewhere: false,
+                    owns_cluster_traffic: self.profiles[server].owns_cluster_traffic,
+                },
             );
         }
     }
