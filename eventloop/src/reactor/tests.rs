@@ -33,7 +33,9 @@ impl Service for Lines {
             Some(("pause", _)) => io.pause(),
             Some(("flood", count)) => {
                 let target = self.target.as_ref().expect("a target");
-                io.stager.stage(target).0.buffer().resize(count.parse().expect("a number"), b'x');
+                let count = count.parse().expect("a number");
+                io.stager.stage(target).0.buffer().resize(count, b'x');
+                io.stager.account(count);
             }
             _ => io.reply().extend_from_slice(&bytes[..=end]),
         }
