@@ -331,6 +331,11 @@ impl Outside for Driver<'_> {
             let (gone, rest): (Interests, Interests) =
                 std::mem::take(held).into_iter().partition(|interest| interest.tag() == tag);
             *held = rest;
+            if let (Target::Group(id), Some(interest)) = (target, gone.first()) {
+                // The group is gone, or has left that account.
+                self.subscriptions.clients.remove(&(interest.account().name.clone(), ClientId(id)));
+                self.subscriptions.last_sender = None;
+            }
             if gone.len() > ENDED_AT_ONCE {
                 self.subscriptions.ending.extend(gone);
             } else {

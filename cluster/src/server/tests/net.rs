@@ -26,6 +26,8 @@ use sublist::subject::match_literal;
 
 const SYSTEM: &str = "$SYS";
 const ACCOUNT: &str = "A";
+/// The subjects that a Go server does not subscribe to.
+const OWN_PROTOCOLS: [&str; 4] = ["$JSC.KNOWS.", "$JSC.PULLS.", "$JSC.REPAIR.", "$JSC.STORED."];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum To {
@@ -359,6 +361,11 @@ impl Net {
         self.drive_all(server, |member, now, out| {
             member.join_cluster(settings.clone(), shared.clone(), seeds.next(), now, out);
         });
+        if profile.is_like_go {
+            let is_ours =
+                |subject: &str| OWN_PROTOCOLS.iter().any(|prefix| subject.starts_with(prefix));
+            self.router.subscriptions.retain(|s| s.server != server || !is_ours(&s.subject));
+        }
         // Servers tell of themselves when they start.
         self.told = Timestamp::from_seconds(0);
     }

@@ -19,6 +19,9 @@ pub(in super::super) struct Profile {
     pub tags: Vec<String>,
     /// The shards that hold streams.
     pub shards: usize,
+    /// The server speaks none of the protocols that we have added, as a Go server. How such a server differs within
+    /// RAFT is simulated in `crate::sim::reference`.
+    pub is_like_go: bool,
     pub max_memory: i64,
     pub max_store: i64,
     /// The limits of the account; `None` turns its JetStream off.
@@ -39,6 +42,7 @@ impl Default for Profile {
             cluster: "C".to_owned(),
             tags: Vec::new(),
             shards: 1,
+            is_like_go: false,
             max_memory: 1 << 30,
             max_store: 1 << 40,
             limits: Some(AccountLimits::UNLIMITED),

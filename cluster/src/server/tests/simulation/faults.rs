@@ -111,6 +111,10 @@ impl Faults {
         transit.random = Random::new(self.random.next());
         transit.delay = Duration::from_millis([1, 5, 25][self.random.below(3) as usize]);
         transit.job_time = (0..self.servers).map(|server| (server, USUAL_JOB)).collect();
+        if net.profiles[0].is_like_go {
+            // It confirms an entry without waiting for a sync.
+            net.transit().job_time.remove(&0);
+        }
     }
 
     /// Ends the faults whose time is over, and now and then begins another one.

@@ -2,7 +2,7 @@
 //! are checked, and a random few of the faults. First safety under faults, then progress after healing.
 //!
 //! `SIMULATION_SEEDS=200..300` chooses the seeds, and `MOVING_SEEDS` those in which streams also change their peers.
-//! A failure prints its seed, and the end of the servers' logs.
+//! A failure prints its seed, the end of the servers' logs (all of them with `SIMULATION_LOG=1`), and their groups.
 
 mod clients;
 mod faults;
@@ -80,12 +80,38 @@ fn check_peers(net: &Net) -> Result<(), String> {
     groups.find(|group| group.desired.is_some()).map_or(Ok(()), |group| Err(format!("{group:?}")))
 }
 
+/// The assigned groups, and each server's member of them.
+fn describe(net: &Net) -> String {
+    let mut lines = Vec::new();
+    for stream in net.meta_leader().into_iter().flat_map(|_| net.assignments().all()) {
+        let groups = stream
+            .consumers
+            .values()
+            .map(|consumer| &consumer.group)
+            .chain([&stream.assignment.group]);
+        lines.extend(groups.map(|group| format!("{}: {group:?}", stream.assignment.name())));
+    }
+    for server in 0..net.servers() {
+        let groups =
+            net.shards(server).iter().flat_map(|shard| shard.group_reports(|_, _| true, net.now));
+        lines.extend(groups.flatten().map(|group| format!("[{server}] {group:?}")));
+        lines.extend(
+            net.runs(server)
+                .then(|| format!("[{server}] health: {:?}", net.health_problem(server))),
+        );
+    }
+    lines.join("\n")
+}
+
 /// Runs one seed; returns a hash of all that the servers have logged and the clients have seen.
 fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
     let mut random = Random::new(seed);
     let servers = if random.below(6) == 0 || moves { 5 } else { 3 };
     let mut profiles = if moves { faults::profiles() } else { vec![Profile::default(); servers] };
     profiles.iter_mut().for_each(|profile| profile.shards = 1 + random.below(3) as usize);
+    if seed % 4 == 3 && !moves {
+        profiles[0].is_like_go = true;
+    }
     let mut net = Net::of(profiles, settings(&mut random), seed << 16);
     let mut faults = Faults::choose(servers, Random::new(random.next()));
     let mut clients = Clients::start(&mut net, faults.spares_memory(), Random::new(random.next()));
@@ -114,7 +140,9 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
     let log = net.log();
     if outcome.is_err() {
         let lines: Vec<&str> = log.lines().collect();
-        panic!("seed {seed} failed\n{}", lines[lines.len().saturating_sub(150)..].join("\n"));
+        let shown = if std::env::var_os("SIMULATION_LOG").is_some() { lines.len() } else { 150 };
+        let end = lines[lines.len().saturating_sub(shown)..].join("\n");
+        panic!("seed {seed} failed\n{end}\n{}", describe(&net));
     }
     for path in RARE_PATHS {
         *coverage.entry(path).or_default() += log.matches(path).count() as u64;
