@@ -41,6 +41,8 @@ pub(super) struct Progress {
     /// The request for the running purge.
     purge: Option<Asked>,
     pub catch_up: Option<CatchUp>,
+    /// The end of the last catch-up. No log here has the messages up to it, so only a sync of the store keeps them.
+    pub fetched: StreamSequence,
     /// Bytes of entries applied since the last snapshot.
     pub bytes: usize,
     /// The failure ends when the store takes messages again.

@@ -300,6 +300,8 @@ impl Cluster {
         }
         turn.engine.end_applying(copy.stream, turn.now, turn.out);
         if is_complete && failure.is_none() {
+            copy.progress.fetched = copy.progress.fetched.max(catch_up.last);
+            turn.engine.sync_through(copy.stream, copy.progress.fetched, turn.out);
             match catch_up.repair.take() {
                 Some(repair) => self.report_repair(id, &repair, turn),
                 None => turn

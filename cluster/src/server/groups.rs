@@ -18,7 +18,7 @@ use jetstream::error::StoreError;
 use jetstream::server::{ClientId, Level, Outgoing as Message, Outside, Spread, Target};
 use jetstream::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Bytes of entries that wait for the disk from which on a follower drops new ones and a leader proposes none.
@@ -115,6 +115,10 @@ pub(super) struct Groups {
     kept: Option<u64>,
     /// Directories that are to be removed.
     removals: VecDeque<(SharedDisk, PathBuf)>,
+    /// Directories that jobs are removing.
+    removing: Vec<PathBuf>,
+    /// Openings that wait for the removal of an earlier log: a server can leave a group and join it again at once.
+    postponed: Vec<Opening>,
 }
 
 /// The subjects under which all members of a group are reached.
@@ -151,6 +155,8 @@ impl Groups {
             leaving: BTreeMap::new(),
             kept: None,
             removals: VecDeque::new(),
+            removing: Vec::new(),
+            postponed: Vec::new(),
         }
     }
 
@@ -159,7 +165,25 @@ impl Groups {
         let (name, options) = (opening.name().to_owned(), opening.options().clone());
         let account = self.account.clone();
         self.opening.insert(id, Unopened { name, account, config, options });
-        self.openings.push_back(opening);
+        self.queue_opening(opening);
+    }
+
+    fn queue_opening(&mut self, opening: Opening) {
+        let doomed = self.leaving.values().chain(&self.removals).map(|(_, dir)| dir);
+        if doomed.chain(&self.removing).any(|dir| *dir == opening.options().dir) {
+            self.postponed.push(opening);
+        } else {
+            self.openings.push_back(opening);
+        }
+    }
+
+    fn removed(&mut self, dir: &Path) {
+        if let Some(at) = self.removing.iter().position(|other| other == dir) {
+            self.removing.swap_remove(at);
+        }
+        std::mem::take(&mut self.postponed)
+            .into_iter()
+            .for_each(|opening| self.queue_opening(opening));
     }
 
     /// A log was opened.
@@ -347,7 +371,10 @@ impl Groups {
 
     /// Leaves a group, and removes the directory of its log.
     pub fn leave(&mut self, id: u64, disk: SharedDisk, dir: PathBuf, out: &mut dyn Outside) {
-        let is_opening = self.opening.remove(&id).is_some() & self.reopening.remove(&id).is_none();
+        let is_postponed = self.postponed.extract_if(.., |opening| opening.id() == id).count() > 0;
+        let is_opening = self.opening.remove(&id).is_some()
+            & self.reopening.remove(&id).is_none()
+            & !is_postponed;
         let group = self.groups.remove(&id);
         let is_out = group.as_ref().is_some_and(|group| group.is_out) || is_opening;
         if let Some(group) = group {
@@ -569,7 +596,9 @@ impl Groups {
         } else if let Some(job) = self.lone_jobs.pop_front() {
             Some(GroupWork::Logs(vec![job], self.journal.clone()))
         } else {
-            self.removals.pop_front().map(|(disk, dir)| GroupWork::Remove(disk, dir))
+            let (disk, dir) = self.removals.pop_front()?;
+            self.removing.push(dir.clone());
+            Some(GroupWork::Remove(disk, dir))
         }
     }
 
@@ -598,7 +627,7 @@ impl Groups {
         let jobs = match work {
             GroupWork::Open(opening) => return self.opened(*opening, now, out),
             GroupWork::Logs(jobs, _) => jobs,
-            GroupWork::Remove(..) => return,
+            GroupWork::Remove(_, dir) => return self.removed(&dir),
         };
         for (id, job) in jobs {
             let Some(group) = self.groups.get_mut(&id) else {
@@ -758,7 +787,7 @@ impl GroupWork {
     pub fn run(&mut self) {
         match self {
             GroupWork::Open(opening) => opening.run(),
-            // Names of groups are not used twice: what cannot be removed harms nobody.
+            // What cannot be removed now is removed as an orphan after the next start.
             GroupWork::Remove(disk, dir) => drop(remove_dir_if_exists(disk.as_ref(), dir)),
             GroupWork::Logs(jobs, journal) => match jobs.as_mut_slice() {
                 [(_, job)] => job.run(),

@@ -43,6 +43,11 @@ impl Opening {
         Opening { id, options, now, opened: None }
     }
 
+    /// The group's id.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
     /// The group's name.
     pub fn name(&self) -> &str {
         &self.options.group

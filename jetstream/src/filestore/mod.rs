@@ -123,6 +123,8 @@ pub struct FileStoreOptions {
     pub random: Box<dyn RandomSource + Send>,
     /// The threads that scan the blocks if there is no valid index file.
     pub spread: Spread,
+    /// How many directories above `dir` may exist without being durable. The first sync makes them so.
+    pub unsynced_parents: usize,
 }
 
 impl fmt::Debug for FileStoreOptions {
@@ -147,6 +149,7 @@ impl FileStoreOptions {
             disk,
             dir: dir.into(),
             block_size: 0,
+            unsynced_parents: 0,
             cache_bytes: DEFAULT_CACHE_BYTES,
             cache_expire: DEFAULT_CACHE_EXPIRE,
             encryption: None,

@@ -133,7 +133,7 @@ impl FileStore {
             spare: Default::default(),
         };
         let is_new = !store.disk.exists(&store.paths.dir);
-        let changed = store.prepare_directories()?;
+        let changed = store.prepare_directories(options.unsynced_parents)?;
         if is_new {
             if let Err(error) = store.write_new_meta() {
                 // A partial directory would look like an unreadable stream.
@@ -177,11 +177,16 @@ impl FileStore {
     }
 
     /// Creates the missing directories. Returns the directories that gained entries and need a sync.
-    fn prepare_directories(&mut self) -> StoreResult<Vec<PathBuf>> {
+    fn prepare_directories(&mut self, unsynced_parents: usize) -> StoreResult<Vec<PathBuf>> {
         let dir = self.paths.dir.clone();
+        let is_unsynced = |level: usize| unsynced_parents > 0 && level <= unsynced_parents;
         let missing: Vec<PathBuf> = dir
             .ancestors()
-            .take_while(|above| !above.as_os_str().is_empty() && !self.disk.exists(above))
+            .enumerate()
+            .take_while(|(level, above)| {
+                !above.as_os_str().is_empty() && (is_unsynced(*level) || !self.disk.exists(above))
+            })
+            .map(|(_, above)| above)
             .filter(|above| above.parent().is_some())
             .map(Path::to_path_buf)
             .collect();

@@ -140,11 +140,27 @@ impl Files<'_> {
         created: DateTime,
         now: Timestamp,
     ) -> StoreResult<Box<dyn Store>> {
+        self.create_store(account, config, created, true, now)
+    }
+
+    /// The same for a new stream. Unless `are_parents_durable`, its first sync covers the account's directories too:
+    /// another stream may have created them, and a replica does not sync for minutes.
+    pub fn create_store(
+        &self,
+        account: &str,
+        config: &StreamConfig,
+        created: DateTime,
+        are_parents_durable: bool,
+        now: Timestamp,
+    ) -> StoreResult<Box<dyn Store>> {
         if config.storage == StorageType::Memory {
             return Ok(Box::new(MemoryStore::new(config.clone())?));
         }
         let dir = layout::stream(&self.settings.store_dir, account, &config.name);
-        Ok(Box::new(self.open_files(account, config, dir, created, now)?))
+        let mut options = self.options(account, dir, created);
+        // The account's directory, and `streams` in it.
+        options.unsynced_parents = if are_parents_durable { 0 } else { 2 };
+        Ok(Box::new(FileStore::open(options, config.clone(), now).map_err(|error| error.0)?))
     }
 
     /// Opens the store of a stream in that directory.
@@ -156,10 +172,15 @@ impl Files<'_> {
         created: DateTime,
         now: Timestamp,
     ) -> StoreResult<FileStore> {
+        FileStore::open(self.options(account, dir, created), config.clone(), now)
+            .map_err(|error| error.0)
+    }
+
+    fn options(&self, account: &str, dir: PathBuf, created: DateTime) -> FileStoreOptions {
         let mut options = FileStoreOptions::new(self.disk.clone(), dir, created, (self.secrets)());
         options.encryption = self.settings.encryption(account);
         options.spread = if self.is_serving { on_half(self.spread) } else { self.spread.clone() };
-        FileStore::open(options, config.clone(), now).map_err(|error| error.0)
+        options
     }
 
     /// Where the consumers of a stream keep their files.

@@ -7,6 +7,7 @@ use super::held::{Awaited, HeldAnswer};
 use super::{JetStream, Outside, StreamEntry};
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
+use crate::config::StorageType;
 use crate::error::{StoreError, StoreResult};
 use crate::store::{PurgeRequest, Scrubbed};
 use crate::stream::{Demand, LARGE, NotApplied, PurgedStore, QueueLimits, Standing, Stream};
@@ -275,10 +276,33 @@ impl JetStream {
     ) -> StoreResult<Vec<u8>> {
         let entry = self.streams.get_mut(&id).ok_or(StoreError::Closed)?;
         let state = entry.stream.agreed_state(self.settings.snapshot_sources)?;
+        self.hold_mark(id, mark, out);
+        Ok(state)
+    }
+
+    /// Whether a replica's messages up to `last` would survive a power loss without its log. If not, starts a sync.
+    pub fn sync_through(&mut self, id: u64, last: StreamSequence, out: &mut dyn Outside) -> bool {
+        let Some(entry) = self.streams.get_mut(&id).filter(|entry| !entry.rests()) else {
+            return false;
+        };
+        let last = last.min(entry.stream.last_sequence());
+        if entry.stream.config().storage == StorageType::Memory
+            || last.is_zero()
+            || (!entry.is_new && entry.stream.store().durable_sequence() >= last)
+        {
+            return true;
+        }
+        if entry.answers.is_empty() {
+            // No group has the id 0, so nobody waits for this mark.
+            self.hold_mark(id, 0, out);
+        }
+        false
+    }
+
+    fn hold_mark(&mut self, id: u64, mark: u64, out: &mut dyn Outside) {
         let call = Call::Stream { stream: "", call: StreamCall::Purge };
         let answer = HeldAnswer::new(&call, "", Bytes::new(), Vec::new()).into_mark(mark);
         self.hold(Awaited::Stream(id), answer, out);
-        Ok(state)
     }
 
     /// Runs one step of an interest or work-queue stream's review. Returns whether the next step can follow at once.

@@ -269,7 +269,18 @@ impl JetStream {
         }
         let dir = layout::stream(&self.settings.store_dir, account, &config.name);
         let has_leftovers = config.storage == StorageType::File && self.disk.exists(&dir);
-        let mut store = self.files().open_store(account, &config, created.to_date_time(), now);
+        let siblings =
+            self.accounts.get(account).into_iter().flat_map(|state| state.streams.values());
+        let has_durable_sibling = siblings
+            .filter_map(|id| self.streams.get(id))
+            .any(|entry| !entry.is_new && entry.stream.config().storage == StorageType::File);
+        let mut store = self.files().create_store(
+            account,
+            &config,
+            created.to_date_time(),
+            has_durable_sibling,
+            now,
+        );
         if has_leftovers {
             // The leftovers of another stream, or of an interrupted creation, have a different configuration or none.
             store = store.and_then(|mut store| {

@@ -26,6 +26,9 @@ const ACCOUNT_WAIT: Time = Time::from_secs(4);
 /// How often the claims of a missing account are requested again.
 const ACCOUNT_RETRY: Time = Time::from_secs(30);
 
+/// How soon assignments that have failed are tried again, at first and at least. The disk may have been full.
+const FAILURE_RETRY: (Time, Time) = (Time::from_secs(2), Time::from_secs(300));
+
 /// In the directory of a stream: see [`Cluster::note_last_log`].
 const LAST_LOG_FILE: &str = "last-log";
 
@@ -56,6 +59,8 @@ pub(super) struct Changes {
     missing_accounts: BTreeMap<String, Time>,
     /// Accounts with running streams.
     accounts: BTreeSet<String>,
+    /// While assignments have failed: when they are tried next, and how long that wait is.
+    retry: Option<(Time, Time)>,
 }
 
 impl Changes {
@@ -184,9 +189,36 @@ impl Cluster {
         }
     }
 
+    /// Queues the streams again whose assignments have failed, or those of their consumers.
+    pub(super) fn retry_failures(&mut self, turn: &Turn<'_>) {
+        let (changes, failures) = (&mut self.control.changes, &self.control.failures);
+        if failures.is_empty() {
+            changes.retry = None;
+            return;
+        }
+        let (due, wait) =
+            *changes.retry.get_or_insert((turn.time + FAILURE_RETRY.0, FAILURE_RETRY.0));
+        if turn.time < due {
+            return;
+        }
+        let wait = (wait * 2).min(FAILURE_RETRY.1);
+        changes.retry = Some((turn.time + wait, wait));
+        let streams: BTreeSet<Asset> =
+            failures.keys().map(|failed| asset(&failed.account, &failed.stream, None)).collect();
+        for Asset { account, stream, .. } in streams {
+            // A restore that has failed must not come back as an empty stream.
+            let assigned = self.meta.assignments().stream(&account, &stream);
+            if assigned.is_some_and(|found| found.assignment.restore_state.is_none())
+                && turn.engine.is_enabled(&account)
+            {
+                self.requeue(&account, Some(&stream));
+            }
+        }
+    }
+
     /// Clears the recorded failure of the assignment that a change replaces; removing a stream also clears those of its
-    /// consumers. Returns whether the assignment had failed.
-    fn forget_failures(&mut self, change: &Change) -> bool {
+    /// consumers. Returns why the assignment had failed.
+    fn forget_failures(&mut self, change: &Change) -> Option<String> {
         let (mut changed, failures) = (stream_of(change), &mut self.control.failures);
         match change {
             Change::Stream(..) => {}
@@ -197,7 +229,7 @@ impl Cluster {
                 changed.consumer = Some(consumer.name.clone());
             }
         }
-        failures.remove(&changed).is_some()
+        failures.remove(&changed)
     }
 
     fn follow(&mut self, change: &Change, origin: Origin, turn: &mut Turn<'_>) {
@@ -206,15 +238,15 @@ impl Cluster {
             let config = matches!(change, Change::Stream(..)).then_some(&stream.stream.config);
             turn.out.limit_rate(stream.account(), stream.name(), config);
         }
-        let had_failed = self.forget_failures(change);
+        let failure = self.forget_failures(change);
         match change {
             Change::Stream(new, old) => {
                 self.follow_stream(new, old.as_deref(), origin, turn);
                 let (account, name) = (new.account(), new.name());
-                if had_failed
-                    && (turn.engine.hosted(account, name).is_some()
-                        || turn.engine.is_opening(account, name))
-                {
+                let Some(failure) = failure else { return };
+                if turn.engine.is_opening(account, name) {
+                    self.control.failures.insert(asset(account, name, None), failure);
+                } else if turn.engine.hosted(account, name).is_some() {
                     // Its consumers were skipped while it did not run.
                     self.requeue(account, Some(name));
                 }

@@ -2,7 +2,7 @@
 //!
 //! [`convergence`] finds the next step; this module gives it the facts and takes the step. A new peer confirms
 //! a stream's snapshot in the RAFT log before it has fetched the messages that the snapshot stands for, so the
-//! leader asks each peer whether it has them before any other peer may leave.
+//! leader asks each peer whether it has them on disk before any other peer may leave.
 
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::{self, Asset, Kind, Member, Reconcile, Step, View};
@@ -421,10 +421,13 @@ impl Cluster {
         if subject.starts_with(CHECK_PREFIX) {
             let check: Check = serde_json::from_slice(&message.payload).unwrap_or_default();
             let id = self.group_of(&super::asset(&check.account, &check.stream, None), turn.engine);
-            let is_complete =
-                |replica: &Copy| replica.failure.is_none() && replica.progress.current_at.is_some();
+            let mut is_complete = |replica: &Copy| {
+                replica.failure.is_none()
+                    && replica.progress.current_at.is_some()
+                    && turn.engine.sync_through(replica.stream, replica.progress.fetched, turn.out)
+            };
             let applied = id
-                .filter(|id| self.copies.get(id).is_some_and(is_complete))
+                .filter(|id| self.copies.get(id).is_some_and(&mut is_complete))
                 .and_then(|id| self.groups.raft(id));
             if applied.is_some_and(|raft| raft.progress().1.0 >= check.applied.max(1)) {
                 self.send_answer(&message.reply, br#"{"data":{"status":"ok"}}"#, turn);

@@ -201,6 +201,7 @@ impl Cluster {
             self.tick_usage(turn);
         } else {
             self.tick_accounts(turn);
+            self.retry_failures(turn);
             self.tick_leaderless(turn);
             self.tick_orphans(turn);
             self.tick_observers(turn);

@@ -17,12 +17,13 @@ use crate::meta::op::Op;
 use crate::meta::planner::group_name;
 use crate::raft::Time;
 use crate::server::shards::META_SHARD;
-use crate::server::{Cluster, Turn, meta};
+use crate::server::{Cluster, Turn};
 use jetstream::config::{StorageType, StreamMeta};
-use jetstream::disk::Durability;
+use jetstream::disk::{Disk, Durability};
 use jetstream::server::Level;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use sublist::subject::subjects_collide;
 
 /// The directory of streams that were set aside, each named `<seconds since 1970>.<account>.<stream>`.
@@ -283,15 +284,18 @@ impl Cluster {
     pub(super) fn remove_stored_stream(&mut self, gone: &StreamAssignment, turn: &mut Turn<'_>) {
         let stored = turn.engine.stored_stream(gone.account(), gone.name());
         if stored.is_some_and(|stored| is_removed_by(stored.created, gone)) {
-            // Move it away first: a new stream of this name may be created before the removal has run. If the server
-            // stops in between, the next sweep finds an orphan from 1970.
-            let (disk, dir) =
-                (turn.engine.disk(), turn.engine.settings().store_dir.join(ORPHANS_DIR));
-            let (from, to) = (
-                turn.engine.stream_dir(gone.account(), gone.name()),
-                dir.join(format!("0.{}", self.random.id())),
-            );
-            match disk.create_dir_all(&dir).and_then(|()| disk.rename(&from, &to)) {
+            self.discard(vec![turn.engine.stream_dir(gone.account(), gone.name())], turn);
+        }
+    }
+
+    /// Removes directories in the background. They are moved away first, because their names may be used again before
+    /// that has happened. If the server stops in between, the next sweep finds orphans from 1970.
+    fn discard(&mut self, dirs: Vec<PathBuf>, turn: &mut Turn<'_>) {
+        let (disk, orphans) =
+            (turn.engine.disk(), turn.engine.settings().store_dir.join(ORPHANS_DIR));
+        for from in dirs {
+            let to = orphans.join(format!("0.{}", self.random.id()));
+            match move_dir(disk.as_ref(), &from, &to) {
                 Ok(()) => self.groups.remove_dir(disk.clone(), to),
                 Err(error) => turn
                     .out
@@ -345,7 +349,7 @@ impl Cluster {
             ORPHANS_DIR
         });
         let to = dir.join(format!("{}.{account}.{name}", seconds(turn)));
-        let moved = disk.create_dir_all(&dir).and_then(|()| disk.rename(&from, &to));
+        let moved = move_dir(disk.as_ref(), &from, &to);
         let to = to.display();
         let text = match moved {
             Err(error) => {
@@ -376,12 +380,11 @@ impl Cluster {
             alone.filter_map(|stream| Self::last_log(stream, turn)).collect();
         used.extend(last_logs.iter().map(String::as_str));
         let (dir, disk) = (self.logs_dir(turn), turn.engine.disk());
-        for entry in disk.list(&dir).unwrap_or_default() {
-            let is_log = entry.is_dir && entry.name != meta::NAME && entry.name.contains("-R");
-            if is_log && !used.contains(&*entry.name) {
-                self.groups.remove_dir(disk.clone(), dir.join(entry.name));
-            }
-        }
+        let mut logs = disk.list(&dir).unwrap_or_default();
+        logs.retain(|entry| {
+            entry.is_dir && entry.name.contains("-R") && !used.contains(&*entry.name)
+        });
+        self.discard(logs.into_iter().map(|entry| dir.join(entry.name)).collect(), turn);
     }
 
     pub(super) fn tick_orphans(&mut self, turn: &mut Turn<'_>) {
@@ -414,6 +417,14 @@ impl Cluster {
             }
         }
     }
+}
+
+/// Moves a directory for good: a power loss must not undo or repeat that when another one has taken its place.
+fn move_dir(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
+    let parent = to.parent().unwrap_or(to);
+    disk.create_dir_all(parent)?;
+    disk.rename(from, to)?;
+    disk.sync_dir(parent)
 }
 
 fn seconds(turn: &Turn<'_>) -> i64 {

@@ -72,3 +72,71 @@ fn a_stream_keeps_its_files_when_it_replaces_one_that_did_not_run() {
     net.seconds(1);
     assert!(net.disk(server).exists(&net.running(server).stream_dir("A", "S").join("meta.inf")));
 }
+
+/// The log of the first membership was removed by a job, which found that of the second in its place.
+#[test]
+fn a_server_leaves_a_group_and_joins_it_again_at_once() {
+    let mut net = Net::with_stream(json!({}));
+    net.fill(0..3);
+    let (follower, with) = (net.follower("S"), net.assignment("S"));
+    let mut without = with.clone();
+    without.group.peers.retain(|peer| *peer != net.cluster_of(follower).own);
+    let ops = [Op::UpdateStream(without), Op::UpdateStream(with)];
+    net.forge("", EntryKind::Normal, ops.iter().map(|op| op.encode().into()).collect());
+    net.converge();
+    net.fill(3..4);
+    assert_eq!((net.content("S").len(), net.stored_logs(follower).len()), (4, 1));
+}
+
+/// The new replicas had synced their logs, but not the messages that they had fetched from the old ones.
+#[test]
+fn a_stream_survives_a_power_loss_right_after_its_move() {
+    let mut net = Net::super_cluster(&[3, 3]);
+    net.add_stream(json!({ "placement": { "cluster": "C0" } }));
+    net.fill(0..10);
+    net.outdate_log("S");
+    net.edit("S", json!({ "placement": { "cluster": "C1" } }));
+    assert_eq!(net.hosts("S"), [3, 4, 5]);
+    net.restart_all(true);
+    assert_eq!(net.content("S").len(), 10);
+}
+
+/// The first stream of an account creates the account's directory, and its followers sync nothing for minutes.
+#[test]
+fn a_synced_replica_survives_a_power_loss_although_the_first_of_its_account_never_synced() {
+    for seed in 0..4 {
+        let mut net = Net::with(3, Default::default(), seed << 16);
+        net.add_stream(json!({ "name": "FIRST" }));
+        net.add_stream(json!({}));
+        net.fill(0..3);
+        net.seconds(2);
+        for server in 0..3 {
+            let id = net.group_id(server, "S").expect("a group");
+            net.inside(server, "S", |cluster, turn| cluster.compact(id, turn));
+        }
+        net.seconds(1);
+        for server in 0..3 {
+            let meta = net.running(server).stream_dir("A", "S").join("meta.inf");
+            net.kill(server, true);
+            assert!(net.disk(server).exists(&meta), "seed {seed}, server {server}");
+        }
+    }
+}
+
+#[test]
+fn a_replica_that_could_not_be_created_is_tried_again() {
+    let mut net = Net::with_stream(json!({ "num_replicas": 2 }));
+    net.fill(0..3);
+    let full = (0..3).find(|server| !net.hosts("S").contains(server)).expect("a third server");
+    net.seconds(10);
+    // A file is in the way of its directory.
+    let dir = net.running(full).stream_dir("A", "S");
+    net.disk(full).create_dir_all(dir.parent().expect("a parent")).expect("room");
+    net.disk(full).write_atomic(&dir, b"", jetstream::disk::Durability::Lazy).expect("room");
+    net.begin_edit(json!({ "num_replicas": 3 }));
+    net.seconds(3);
+    assert!(net.log().contains("could not run stream"), "{}", net.log());
+    net.disk(full).remove_file(&dir).expect("the file");
+    net.converge();
+    assert_eq!((net.hosts("S").len(), net.content("S").len()), (3, 3));
+}
