@@ -31,7 +31,9 @@ const MAX_FORWARDED_BYTES: usize = 4 << 20;
 
 /// What one shard asks another to do. The driver gives it to [`Member::carry_out`] of the receiver, in order, and
 /// before any message that arrived after it.
-pub struct Order(Box<dyn FnOnce(&mut Cluster, &mut Turn<'_>) + Send>);
+pub struct Order(Box<Action>);
+
+type Action = dyn FnOnce(&mut Cluster, &mut Turn<'_>) + Send;
 
 /// The state that all shards of a clustered server share. Of this, a message touches only the journal.
 pub struct Shared {
