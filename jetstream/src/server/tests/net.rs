@@ -311,6 +311,7 @@ impl Net {
         let entry = self.engine.streams.get_mut(&id).expect("a stream");
         let next = entry.stream.last_sequence().next();
         entry.stream.store().skip_many(next, count, self.now).expect("they are skipped");
+        notice_changes(&mut entry.stream, self.now);
         self.run();
     }
 
@@ -333,12 +334,13 @@ impl Net {
     /// Puts empty messages into a stream's store, which is much quicker than publishing them.
     pub fn store_directly(&mut self, stream: &str, subjects: impl Iterator<Item = String>) {
         let id = self.engine.stream_id("$G", stream).expect("a stream");
-        let store = self.engine.streams.get_mut(&id).expect("a stream").stream.store();
+        let stream = &mut self.engine.streams.get_mut(&id).expect("a stream").stream;
         for subject in subjects {
             let message =
                 crate::store::NewMessage { subject: subject.as_bytes(), ..Default::default() };
-            store.store_message(message, self.now).expect("room");
+            stream.store().store_message(message, self.now).expect("room");
         }
+        notice_changes(stream, self.now);
     }
 
     pub fn disk(&self) -> &SimDisk {
@@ -664,4 +666,10 @@ pub(super) fn both(test: impl Fn(&mut Net, &str)) {
     for storage in ["memory", "file"] {
         test(&mut Net::new(), storage);
     }
+}
+
+/// Tells a stream that its store was changed directly.
+fn notice_changes(stream: &mut crate::stream::Stream, now: Timestamp) {
+    let lent = stream.lend_store();
+    stream.take_back_store(&lent, now);
 }
