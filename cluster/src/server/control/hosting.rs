@@ -251,7 +251,12 @@ impl Cluster {
                     self.requeue(account, Some(name));
                 }
             }
-            Change::NoStream(gone, reply) => self.follow_stream_removal(gone, reply, turn),
+            Change::NoStream(gone, reply) => {
+                if origin == Origin::Recovery {
+                    self.set_aside_missing(gone, turn);
+                }
+                self.follow_stream_removal(gone, reply, turn);
+            }
             Change::Consumer(new, old) => self.follow_consumer(new, old.as_deref(), origin, turn),
             Change::NoConsumer(gone, reply) => self.follow_consumer_removal(gone, reply, turn),
         }

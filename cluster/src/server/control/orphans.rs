@@ -280,6 +280,17 @@ impl Cluster {
         }
     }
 
+    /// Sets aside a stream whose assignment went while this server was down. It may only be missing from a snapshot,
+    /// which does not show that anybody deleted it.
+    pub(super) fn set_aside_missing(&mut self, gone: &StreamAssignment, turn: &mut Turn<'_>) {
+        let stored = turn.engine.stored_stream(gone.account(), gone.name());
+        if gone.group.has(self.own)
+            && stored.is_some_and(|stored| is_removed_by(stored.created, gone))
+        {
+            self.set_aside(gone.account(), gone.name(), false, turn);
+        }
+    }
+
     /// Deletes the files of a stream that was deleted while it did not run here.
     pub(super) fn remove_stored_stream(&mut self, gone: &StreamAssignment, turn: &mut Turn<'_>) {
         let stored = turn.engine.stored_stream(gone.account(), gone.name());
