@@ -58,6 +58,18 @@ pub(super) fn encryption_error(error: EncryptionError) -> StoreError {
     }
 }
 
+/// The error for a directory that could not be created. A shortage keeps its kind, so that the caller tries again.
+fn not_created(what: &str, error: &std::io::Error) -> StoreError {
+    let text = format!("could not create {what} directory - {error}");
+    if is_full(error) {
+        StoreError::NoSpace(text)
+    } else if is_exhausted(error) {
+        StoreError::Exhausted(text)
+    } else {
+        StoreError::Other(text)
+    }
+}
+
 impl FileStore {
     /// Opens a stream's store, creating its directory if needed.
     ///
@@ -195,9 +207,9 @@ impl FileStore {
                 return Err(StoreError::Other("storage directory is not a directory".into()));
             }
             Ok(_) => {}
-            Err(_) => self.disk.create_dir_all(&dir).map_err(|error| {
-                StoreError::Other(format!("could not create storage directory - {error}"))
-            })?,
+            Err(_) => {
+                self.disk.create_dir_all(&dir).map_err(|error| not_created("storage", &error))?
+            }
         }
         let probe = dir.join("_test_");
         let probed =
@@ -211,17 +223,17 @@ impl FileStore {
         }
         let staging = self.paths.new_msgs();
         if !self.disk.exists(&self.paths.msgs) && !self.disk.exists(&staging) {
-            self.disk.create_dir_all(&self.paths.msgs).map_err(|error| {
-                StoreError::Other(format!("could not create message storage directory - {error}"))
-            })?;
+            self.disk
+                .create_dir_all(&self.paths.msgs)
+                .map_err(|error| not_created("message storage", &error))?;
             self.names_changed = true;
         }
         let consumers = self.paths.consumers();
         let has_consumers = self.disk.exists(&consumers);
         if !has_consumers {
-            self.disk.create_dir_all(&consumers).map_err(|error| {
-                StoreError::Other(format!("could not create consumer storage directory - {error}"))
-            })?;
+            self.disk
+                .create_dir_all(&consumers)
+                .map_err(|error| not_created("consumer storage", &error))?;
         }
         // Outermost first: a durable entry is still lost if its directory is not durable.
         let parents = missing.iter().rev().filter_map(|made| made.parent());

@@ -132,3 +132,19 @@ fn a_member_follows_a_leader_that_has_joined_in_its_absence() {
     net.converge();
     assert_eq!(net.cluster_of(away).meta_members().len(), 4);
 }
+
+/// The meta log's directory could not be created, and that counted as a lasting error (seed 5360).
+#[test]
+fn a_server_that_starts_on_an_empty_full_disk_joins_when_there_is_room() {
+    let mut net = Net::with_stream(json!({}));
+    net.fill(0..3);
+    let server = net.follower("S");
+    net.wipe(server);
+    net.start(server);
+    net.disk(server).fill_up();
+    net.seconds(2);
+    net.disk(server).set_capacity(None);
+    net.converge();
+    assert_eq!(net.health_problem(server), None, "{}", net.log());
+    assert_eq!((net.hosts("S").len(), net.content("S").len()), (3, 3));
+}
