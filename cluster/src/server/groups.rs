@@ -274,7 +274,7 @@ impl Groups {
     pub fn reopen_due(&mut self, now: Time, wall: Timestamp) {
         self.reopening.retain(|id, due| {
             if let Some(unopened) = self.opening.get(id).filter(|_| *due <= now) {
-                self.openings.push_back(Opening::new(*id, unopened.options.clone(), wall));
+                self.openings.push_back(Opening::again(*id, unopened.options.clone(), wall));
             }
             *due > now
         });

@@ -1,7 +1,7 @@
 //! Jobs that run outside the thread that holds the engine.
 
 use super::groups::GroupWork;
-use crate::raft::storage::{GroupLog, LogOptions};
+use crate::raft::storage::{GroupLog, Journal, LogOptions};
 use crate::raft::types::{Found, Index, LogEvent, LogRead, PeerId, Recovered, Snapshot};
 use jetstream::error::StoreResult;
 use jetstream::server::Job;
@@ -35,12 +35,19 @@ pub(super) struct Opening {
     id: u64,
     options: LogOptions,
     now: Timestamp,
+    /// The log has failed, and may lack writes that only the journal has.
+    has_failed: bool,
     opened: Option<StoreResult<Opened>>,
 }
 
 impl Opening {
     pub fn new(id: u64, options: LogOptions, now: Timestamp) -> Opening {
-        Opening { id, options, now, opened: None }
+        Opening { id, options, now, has_failed: false, opened: None }
+    }
+
+    /// The same for a log that has failed.
+    pub fn again(id: u64, options: LogOptions, now: Timestamp) -> Opening {
+        Opening { has_failed: true, ..Opening::new(id, options, now) }
     }
 
     /// The group's id.
@@ -58,7 +65,9 @@ impl Opening {
     }
 
     pub fn run(&mut self) {
-        self.opened = Some(open(self.options.clone(), self.now));
+        let replayed =
+            if self.has_failed { Journal::replay_into(&self.options, self.now) } else { Ok(()) };
+        self.opened = Some(replayed.and_then(|()| open(self.options.clone(), self.now)));
     }
 
     /// Returns the group id and the result.

@@ -280,6 +280,39 @@ impl Journal {
         Ok((Journal { parts: Mutex::new(parts), behind }, warnings))
     }
 
+    /// Replays the journal into one log that has failed, before it is opened again. Such a log has kept its leases,
+    /// so the entries and votes that it has confirmed but not written are still there. Reads the whole journal,
+    /// without holding up its writers.
+    ///
+    /// # Errors
+    /// The journal cannot be read, or the log cannot be written.
+    pub fn replay_into(log: &LogOptions, now: Timestamp) -> StoreResult<()> {
+        let parts = Parts {
+            disk: log.disk.clone(),
+            dir: log.dir.with_file_name(DIR),
+            encryption: encryption(log.keys.as_ref(), DIR),
+            random: (log.secrets)(),
+            next_number: 1,
+            current: None,
+            full: Vec::new(),
+        };
+        let mut records = BTreeMap::new();
+        for (number, path) in parts.listed()? {
+            match parts.disk.read(&path) {
+                Ok(content) => parts.collect(number, content, &mut records)?,
+                // No log depended on that part any more.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                Err(error) => return Err(disk_error("read", &path, &error)),
+            }
+            records.retain(|group, _| *group == log.group);
+        }
+        if let Some(recorded) = records.get(&log.group).filter(|_| log.disk.exists(&log.dir)) {
+            let options = LogOptions { bootstrap: None, was_member: false, ..log.clone() };
+            GroupFiles::take_over(options, recorded, now)?;
+        }
+        Ok(())
+    }
+
     /// The replay error of a group, if any. Such a group must not be opened before the next start: it lacks
     /// confirmed entries or votes that only the journal has.
     pub fn is_behind(&self, group: &str) -> Option<&StoreError> {

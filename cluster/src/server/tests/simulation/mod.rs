@@ -103,6 +103,15 @@ fn describe(net: &Net) -> String {
     lines.join("\n")
 }
 
+/// A log that failed for a full disk came back without entries that it had confirmed through the journal. Another
+/// server lost its disk, and with it the only other copy.
+#[test]
+fn seeds_with_a_full_and_a_wiped_disk_lose_nothing() {
+    for seed in [1266, 1401] {
+        run(seed, false, &mut Coverage::default());
+    }
+}
+
 /// Runs one seed; returns a hash of all that the servers have logged and the clients have seen.
 fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
     let mut random = Random::new(seed);
