@@ -25,6 +25,7 @@ pub const fn uvarint_len(value: u64) -> usize {
 
 /// Takes an unsigned value off the front of `input`; `None`, with `input` unchanged, when it
 /// breaks off or exceeds 64 bits.
+#[inline]
 pub fn take_uvarint(input: &mut &[u8]) -> Option<u64> {
     let mut value = 0_u64;
     for (index, byte) in input.iter().enumerate().take(MAX_LEN) {

@@ -155,7 +155,8 @@ fn limits_of_leafnodes_and_clients_hold_for_the_whole_cluster() {
         request B/%sys $SYS.REQ.SERVER.PING => *#2
         client a B/%X_user
         client b B/%X_user
-        start L1 L2 remote=A{%X_creds}
+        # One that A closes must not come to B before the lower limit does.
+        start L1 L2 remote=A{%X_creds, ignore_discovered_servers: true}
         event counts server.name=A leafnodes=2
         start L3 remote=A{%X_creds}
         log L3 maximum account active connections exceeded

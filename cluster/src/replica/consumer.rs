@@ -20,9 +20,8 @@ const RESET: u8 = 18;
 /// The entry is corrupt or from a later version. The caller must not apply the entries after it.
 pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
     let bad = || Malformed("jetstream cluster bad replicated consumer entry".to_owned());
-    let operation = entry.first().copied().ok_or_else(bad)?;
-    let mut body = entry.slice(1..);
-    let mut rest = &*body;
+    let (&operation, mut body) = entry.split_first().ok_or_else(bad)?;
+    let mut rest = body;
     let mut number = || take_uvarint(&mut rest).ok_or_else(bad);
     Ok(match operation {
         DELIVERED => {
@@ -40,10 +39,10 @@ pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
         SKIP => ConsumerOp::Skip(StreamSequence::new(body.get_u64_le())),
         RESET => {
             let first = StreamSequence::new(body.get_u64_le());
-            ConsumerOp::Reset(first, body)
+            ConsumerOp::Reset(first, entry.slice_ref(body))
         }
-        ASKED => ConsumerOp::Asked(body),
-        SERVED => ConsumerOp::Served(body),
+        ASKED => ConsumerOp::Asked(entry.slice_ref(body)),
+        SERVED => ConsumerOp::Served(entry.slice_ref(body)),
         code => return Err(Malformed(format!("unknown consumer entry op type: {code}"))),
     })
 }

@@ -47,7 +47,7 @@ pub(super) struct Progress {
     pub bytes: usize,
     /// The failure ends when the store takes messages again.
     pub retries: bool,
-    /// When the replica was last seen up to date with a leader.
+    /// When the replica was last seen up to date with a leader. For an idle one, up to a second in the future.
     pub current_at: Option<Time>,
 }
 

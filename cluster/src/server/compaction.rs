@@ -65,8 +65,7 @@ impl Cluster {
 
     /// Takes a snapshot of every stream and consumer, so that the next start has nothing to replay.
     pub(super) fn compact_all(&mut self, turn: &mut Turn<'_>) {
-        let groups: Vec<u64> = self.copies.keys().chain(self.consumers.keys()).copied().collect();
-        groups.into_iter().for_each(|id| self.compact(id, turn));
+        self.replica_groups().into_iter().for_each(|id| self.compact(id, turn));
     }
 
     /// Takes a snapshot of a stream or consumer, if its log has entries and all of them are applied.

@@ -95,8 +95,12 @@ pub(super) struct Groups {
     logs_due: BTreeSet<(Timestamp, u64)>,
     /// Groups whose logs failed for a full disk, and when to open them again.
     reopening: BTreeMap<u64, Time>,
-    /// Leaders whose inboxes this server has seen interest in, by account.
-    reachable: BTreeSet<(PeerId, Arc<str>)>,
+    /// Leaders whose inboxes this server has seen interest in, by account, each with one of its groups.
+    reachable: BTreeMap<(PeerId, Arc<str>), u64>,
+    /// A group has changed its leader since `reachable` was made.
+    has_new_leader: bool,
+    /// See [`Groups::take_active`].
+    active: BTreeSet<u64>,
     /// Groups whose logs have something to write or read.
     logs: VecDeque<u64>,
     /// Jobs that wait for their own files. Each gets a thread, so that shared syncs do not wait behind them.
@@ -144,7 +148,9 @@ impl Groups {
             due: BTreeSet::new(),
             logs_due: BTreeSet::new(),
             reopening: BTreeMap::new(),
-            reachable: BTreeSet::new(),
+            reachable: BTreeMap::new(),
+            has_new_leader: false,
+            active: BTreeSet::new(),
             logs: VecDeque::new(),
             lone_jobs: VecDeque::new(),
             shared_first: false,
@@ -280,23 +286,38 @@ impl Groups {
         });
     }
 
+    /// Takes the groups in which anything but heartbeats has happened since the last call.
+    pub fn take_active(&mut self) -> BTreeSet<u64> {
+        std::mem::take(&mut self.active)
+    }
+
+    /// Whether [`Groups::notice_lost_leaders`] has nothing to do. Looks at one group of each leader.
+    pub fn reaches_leaders(&self, out: &dyn Outside) -> bool {
+        !self.has_new_leader
+            && self.reachable.iter().all(|((_, account), id)| {
+                let inbox = self.raft(*id).and_then(Raft::leader_inbox);
+                inbox.is_some_and(|(_, inbox)| out.has_interest(account, &inbox.0))
+            })
+    }
+
     /// Lets the followers of a server campaign whose interest has ended with its last link (CLUSTER.md §7).
     pub fn notice_lost_leaders(&mut self, now: Time, out: &mut dyn Outside) {
-        let (mut seen, mut lost) = (BTreeSet::new(), BTreeSet::new());
-        for group in self.groups.values() {
+        let (mut seen, mut lost) = (BTreeMap::new(), BTreeSet::new());
+        self.has_new_leader = false;
+        for (id, group) in &self.groups {
             let Some((leader, inbox)) = group.raft.leader_inbox() else { continue };
             // Each account counts for itself: a wildcard subscription of a client looks like a leader's inbox.
             let leader = (leader, group.account.clone());
-            if seen.contains(&leader) {
+            if seen.contains_key(&leader) {
                 continue;
             }
             if out.has_interest(&group.account, &inbox.0) {
-                seen.insert(leader);
-            } else if self.reachable.contains(&leader) {
+                seen.insert(leader, *id);
+            } else if self.reachable.contains_key(&leader) {
                 lost.insert(leader);
             }
         }
-        for (leader, account) in lost.difference(&seen) {
+        for (leader, account) in lost.iter().filter(|leader| !seen.contains_key(leader)) {
             let led = self.groups.iter().filter(|(_, group)| {
                 group.raft.leader() == Some(*leader) && group.account == *account
             });
@@ -462,6 +483,17 @@ impl Groups {
         let result = call(&mut group.raft, &mut effects);
         self.carry_out(id, effects, now, out);
         Some(result)
+    }
+
+    /// Steps down as the leader of a group. Does nothing to a follower.
+    pub fn step_down(
+        &mut self,
+        id: u64,
+        successor: Option<PeerId>,
+        now: Time,
+        out: &mut dyn Outside,
+    ) {
+        self.call(id, now, out, |raft, effects| raft.step_down(successor, now, effects));
     }
 
     /// Proposes operations to a group that this server leads.
@@ -697,6 +729,9 @@ impl Groups {
         if has_work {
             self.note_work(id);
         }
+        if has_work || !events.is_empty() {
+            self.active.insert(id);
+        }
         for event in events {
             self.heard(id, event, now, out);
         }
@@ -733,7 +768,10 @@ impl Groups {
                 }
                 News::Follows
             }
-            Event::Leader(leader) => News::Leader(leader),
+            Event::Leader(leader) => {
+                self.has_new_leader = true;
+                News::Leader(leader)
+            }
             Event::Subscribe(Inbox(inbox)) => {
                 return subscribe(&group.account, id, &String::from_utf8_lossy(&inbox), out);
             }

@@ -2,10 +2,12 @@
 //!
 //! Proposals accumulate in the engine during a turn, and are sent together at its end. While a group has entries in
 //! flight they keep accumulating, so that a busy stream pays for one entry and one sync per round trip.
+//! Acknowledgements that nobody waits for linger a moment, so that they share the entry of the next deliveries.
 
 use super::requests::Request;
 use super::{Cluster, Turn};
 use crate::meta::op::Op;
+use crate::raft::Time;
 use crate::replica::consumer;
 use crate::replica::stream::{Asked, Delete, Purge, PurgeRequest, StreamOp, encode_all};
 use bytes::Bytes;
@@ -26,6 +28,8 @@ use jetstream::types::StreamSequence;
 const ENTRIES_IN_FLIGHT: u64 = 2;
 /// Proposals of this size gain nothing by waiting for more.
 const FULL_ENTRY_BYTES: u64 = 128 << 10;
+/// The longest that acknowledgements linger. If the leader dies meanwhile, their messages are delivered again.
+const LINGER: Time = Time::from_millis(5);
 
 impl Cluster {
     /// Proposes what the leaders on this server have gathered, as far as their groups have room.
@@ -35,6 +39,11 @@ impl Cluster {
         }
         let mut proposers = turn.engine.take_proposers();
         proposers.append(&mut self.replication.held_back);
+        let may_linger =
+            self.replication.lingering.is_empty() || turn.time < self.replication.linger_until;
+        if !may_linger {
+            proposers.append(&mut self.replication.lingering);
+        }
         for asset in proposers {
             let Some(id) = self.groups_of.get(&asset).copied() else { continue };
             if turn.engine.take_new_requests(asset) {
@@ -44,13 +53,24 @@ impl Cluster {
             let is_busy = self.groups.uncommitted(id) >= ENTRIES_IN_FLIGHT;
             if (is_busy && bytes < FULL_ENTRY_BYTES) || self.groups.is_congested(id) {
                 self.replication.held_back.insert(asset);
-            } else if self.consumers.contains_key(&id) {
-                let ops = turn.engine.take_consumer_proposals(asset);
-                self.propose_all(id, consumer::encode_all(&ops), turn);
-            } else {
+            } else if !self.consumers.contains_key(&id) {
                 self.propose_for_stream(id, asset, None, turn);
+            } else if may_linger && turn.engine.proposals_can_wait(asset) {
+                if self.replication.lingering.is_empty() {
+                    self.replication.linger_until = turn.time + LINGER;
+                }
+                self.replication.lingering.insert(asset);
+            } else {
+                self.propose_for_consumer(id, asset, turn);
             }
         }
+    }
+
+    /// Proposes all operations that a consumer has gathered.
+    pub(super) fn propose_for_consumer(&mut self, id: u64, asset: u64, turn: &mut Turn<'_>) {
+        self.replication.lingering.remove(&asset);
+        let ops = turn.engine.take_consumer_proposals(asset);
+        self.propose_all(id, consumer::encode_all(&ops), turn);
     }
 
     /// Proposes all changes that a stream has gathered, and then `last`.

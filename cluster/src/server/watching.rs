@@ -1,10 +1,12 @@
-//! Checks that a server runs on all its replicas a few times a second (CLUSTER.md §3, §7).
+//! Periodic checks of a server's replicas (CLUSTER.md §3, §7).
 //!
 //! - A follower whose leader's server has gone campaigns at once, not after the election timeout.
 //! - A replica answers direct gets only while it is current, and feeds consumers only while it is consistent.
 //! - A replica that is elected but cannot serve hands the leadership on. It is no observer: its log may be the
 //!   only one that can win, and as the leader it passes that log to a member that has the messages.
 //! - A replica that failed for a full disk tries again.
+//!
+//! Busy and troubled replicas are checked four times a second, idle ones once: a server may have thousands.
 
 use super::catching_up::Served;
 use super::compaction::PendingSnapshot;
@@ -17,8 +19,10 @@ use jetstream::server::Level;
 use jetstream::stream::Standing;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How often all replicas are checked.
+/// How often busy and troubled replicas are checked.
 const INTERVAL: Time = Time::from_millis(250);
+/// How often all replicas are checked.
+const SWEEP_INTERVAL: Time = Time::from_secs(1);
 /// How long a replica still counts as current: a busy follower is often an entry behind, and a change of leader
 /// takes a moment.
 const CURRENT_FOR: Time = Time::from_millis(750);
@@ -32,6 +36,9 @@ pub(super) struct Replication {
     pub stalled: BTreeSet<u64>,
     /// Streams and consumers, by engine id, whose proposals wait for room in their groups.
     pub held_back: BTreeSet<u64>,
+    /// Consumers, by engine id, whose acknowledgements wait for more proposals, and until when.
+    pub lingering: BTreeSet<u64>,
+    pub linger_until: Time,
     /// Stream replicas whose review continues in the next turn.
     pub reviewing: BTreeSet<u64>,
     /// Snapshots that wait for the syncs of their streams' stores.
@@ -50,15 +57,19 @@ pub(super) struct Replication {
     /// The value of `trusts_assignments()` that streams were last given.
     trusts_assignments: bool,
     check_due: Time,
-    /// Counts the checks, to spread the snapshots of idle groups over them.
-    checks: u64,
+    /// Replicas that were busy or troubled at the last check.
+    watched: BTreeSet<u64>,
+    sweep_due: Time,
+    /// Counts the sweeps, to spread the snapshots of idle groups over them.
+    sweeps: u64,
 }
 
 impl Replication {
-    /// When [`Cluster::watch_replicas`] has work.
+    /// When [`Cluster::watch_replicas`] or [`Cluster::propose_changes`] has work.
     pub fn deadline(&self) -> Time {
         let requests = if self.new_requests.is_empty() { Time::MAX } else { self.requests_due };
-        self.check_due.min(requests)
+        let acks = if self.lingering.is_empty() { Time::MAX } else { self.linger_until };
+        self.check_due.min(requests).min(acks)
     }
 }
 
@@ -70,41 +81,75 @@ impl Cluster {
             return;
         }
         self.replication.check_due = turn.time + INTERVAL;
-        self.replication.checks += 1;
-        let groups: Vec<u64> = self.copies.keys().chain(self.consumers.keys()).copied().collect();
-        // Before the next check, which would take a leader that has moved for one that is gone.
-        for id in &groups {
-            self.choose_traffic_account(*id, turn);
+        let is_sweep = self.replication.sweep_due <= turn.time;
+        if is_sweep || !self.groups.reaches_leaders(turn.out) {
+            // First, or a leader that has moved to another account would be taken for one that is gone.
+            for id in self.replica_groups() {
+                self.choose_traffic_account(id, turn);
+            }
+            self.groups.notice_lost_leaders(turn.time, turn.out);
         }
-        self.groups.notice_lost_leaders(turn.time, turn.out);
         self.groups.reopen_due(turn.time, turn.now);
         self.check_catch_ups(turn);
         self.end_scrub(turn);
         self.scrub(turn);
-        let period = (self.settings.compaction.interval.as_millis() / INTERVAL.as_millis()).max(1);
-        let checks = self.replication.checks;
-        for id in groups {
-            if self.copies.contains_key(&id) {
-                self.watch_stream(id, turn);
-            } else {
-                self.watch_consumer(id, turn);
-            }
-            if u128::from(checks.wrapping_add(id)) % period == 0 {
+        let active = self.groups.take_active();
+        let watched = std::mem::replace(&mut self.replication.watched, active.clone());
+        if is_sweep {
+            return self.sweep(turn);
+        }
+        for id in watched.union(&active) {
+            self.watch(*id, turn);
+        }
+    }
+
+    /// The groups of all streams and consumers.
+    pub(super) fn replica_groups(&self) -> Vec<u64> {
+        self.copies.keys().chain(self.consumers.keys()).copied().collect()
+    }
+
+    /// Checks all replicas, and takes the snapshots that are due.
+    fn sweep(&mut self, turn: &mut Turn<'_>) {
+        self.replication.sweep_due = turn.time + SWEEP_INTERVAL;
+        self.replication.sweeps += 1;
+        let period = self.settings.compaction.interval.div_duration_f64(SWEEP_INTERVAL) as u64;
+        for id in self.replica_groups() {
+            self.watch(id, turn);
+            if self.replication.sweeps.wrapping_add(id).is_multiple_of(period.max(1)) {
                 self.compact(id, turn);
             }
         }
     }
 
-    fn watch_stream(&mut self, id: u64, turn: &mut Turn<'_>) {
-        let Some(copy) = self.copies.get_mut(&id) else { return };
-        let Some(stream) = turn.engine.stream(copy.stream) else { return };
+    fn watch(&mut self, id: u64, turn: &mut Turn<'_>) {
+        let is_well = if self.copies.contains_key(&id) {
+            self.watch_stream(id, turn)
+        } else {
+            self.watch_consumer(id, turn)
+        };
+        if !is_well {
+            self.replication.watched.insert(id);
+        } else if !self.replication.watched.contains(&id)
+            && let Some(copy) = self.copies.get_mut(&id)
+        {
+            // It is left out of the checks before the next sweep, and counts as having passed them.
+            let last_check = self.replication.sweep_due.saturating_sub(INTERVAL);
+            copy.progress.current_at = Some(last_check.max(turn.time));
+        }
+    }
+
+    /// Returns whether the replica is complete and up to date.
+    fn watch_stream(&mut self, id: u64, turn: &mut Turn<'_>) -> bool {
+        let Some(copy) = self.copies.get_mut(&id) else { return true };
+        let Some(stream) = turn.engine.stream(copy.stream) else { return false };
         if copy.progress.retries && stream.write_error().is_none() {
             (copy.failure, copy.progress.retries) = (None, false);
             let text = format!("JetStream stream {} applies its log again", copy.label());
             turn.out.log(Level::Info, &text);
         } else if let Some(error) = stream.write_error().filter(|_| copy.failure.is_none()) {
             // A write or a sync in the background has failed.
-            return self.store_failed(id, &error.clone(), turn);
+            self.store_failed(id, &error.clone(), turn);
+            return false;
         }
         if stream.has_review() {
             self.replication.reviewing.insert(id);
@@ -114,15 +159,18 @@ impl Cluster {
         }
         self.repair_if_damaged(id, turn);
         self.update_standing(id, turn);
+        self.copies.get(&id).is_some_and(|copy| copy.progress.current_at.is_some())
+            && self.is_up_to_date(id, turn.time)
     }
 
-    fn watch_consumer(&mut self, id: u64, turn: &mut Turn<'_>) {
+    /// Returns whether the replica follows, or leads and is able to.
+    fn watch_consumer(&mut self, id: u64, turn: &mut Turn<'_>) -> bool {
         let is_elected = self.groups.raft(id).is_some_and(|raft| raft.state() == State::Leader);
         if !is_elected {
-            return;
+            return true;
         }
         self.start_delivering(id, turn);
-        let Some(copy) = self.consumers.get(&id) else { return };
+        let Some(copy) = self.consumers.get(&id) else { return true };
         let stream = turn.engine.stream_of_consumer(copy.consumer);
         let stream = stream.and_then(|stream| self.copies.get(self.groups_of.get(&stream)?));
         let is_behind = stream.is_some_and(|stream| {
@@ -134,7 +182,9 @@ impl Cluster {
         });
         if is_behind || copy.failure.is_some() {
             self.pass_leadership_on(id, turn);
+            return false;
         }
+        copy.delivers
     }
 
     /// Steps down in favour of a member that has this server's whole log, once there is one. The choice is random,
@@ -150,20 +200,22 @@ impl Cluster {
         let successor = ready.get(usize::try_from(choice).unwrap_or(0)).copied();
         let serves = self.consumers.get(&id).is_some_and(|copy| copy.leads.is_some());
         if successor.is_some() && (is_committed || serves) {
-            let time = turn.time;
-            self.groups.call(id, time, turn.out, |raft, effects| {
-                let _refused = raft.step_down(successor, time, effects);
-            });
+            self.hand_over(id, successor, turn);
         }
+    }
+
+    /// Steps down in good order, if this server leads a group: a consumer first proposes the acknowledgements that it
+    /// has gathered.
+    pub(super) fn hand_over(&mut self, id: u64, successor: Option<PeerId>, turn: &mut Turn<'_>) {
+        if let Some(copy) = self.consumers.get(&id) {
+            self.propose_for_consumer(id, copy.consumer, turn);
+        }
+        self.groups.step_down(id, successor, turn.time, turn.out);
     }
 
     /// Steps down at once, if this server leads a group.
     pub(super) fn give_up_leadership(&mut self, id: u64, turn: &mut Turn<'_>) {
-        let time = turn.time;
-        self.groups.call(id, time, turn.out, |raft, effects| {
-            // A follower has nothing to give up.
-            let _refused = raft.step_down(None, time, effects);
-        });
+        self.groups.step_down(id, None, turn.time, turn.out);
     }
 
     /// Whether this shard has carried out every assignment that a client may have been told of.
@@ -209,8 +261,9 @@ impl Cluster {
             && stream.lost().is_none();
         if !is_whole || copy.failure.is_some() {
             progress.current_at = None;
+            self.replication.watched.insert(id);
         } else if is_up_to_date {
-            progress.current_at = Some(turn.time);
+            progress.current_at = progress.current_at.max(Some(turn.time));
         }
         let is_current = progress.current_at.is_some_and(|at| turn.time < at + CURRENT_FOR);
         // After a power loss, the part of the store that replay has not compared yet may have holes.

@@ -19,6 +19,11 @@ pub(super) enum Kind {
 }
 
 impl Work {
+    /// As [`Job::computes`].
+    pub fn computes(&self) -> bool {
+        matches!(&self.0, Kind::Streams(job) if job.computes())
+    }
+
     /// Runs the job.
     pub fn run(&mut self) {
         match &mut self.0 {

@@ -137,7 +137,7 @@ impl ConsumerState {
         if consumer <= self.ack_floor.consumer {
             return (forgotten, Ok(()));
         }
-        let Some(pending) = self.pending.get(&stream).copied() else {
+        let Some(pending) = self.pending.remove(&stream) else {
             return (forgotten, Err(StoreError::MessageNotFound));
         };
         if matches!(policy, AckPolicy::All | AckPolicy::FlowControl) {
@@ -145,19 +145,18 @@ impl ConsumerState {
             self.pending = self.pending.split_off(&stream.next());
             self.redelivered = self.redelivered.split_off(&stream.next());
         } else {
-            self.acknowledge_one(consumer, stream, pending);
+            self.raise_floor(consumer, stream, pending);
         }
         (true, Ok(()))
     }
 
-    /// Acknowledges one message of a consumer that acknowledges each.
-    fn acknowledge_one(
+    /// Raises the floor after one message was acknowledged, for a consumer that acknowledges each.
+    fn raise_floor(
         &mut self,
         consumer: ConsumerSequence,
         stream: StreamSequence,
         pending: PendingDelivery,
     ) {
-        self.pending.remove(&stream);
         // What counts is the first delivery, when that is known.
         let consumer =
             if pending.sequence.is_zero() { consumer } else { consumer.min(pending.sequence) };

@@ -1,7 +1,7 @@
 //! Acknowledgements: ACK, NAK, TERM, progress and next (spec 07b §B4).
 
 use super::advisory::{AboutDelivery, Event};
-use super::subjects::AckInfo;
+use super::subjects::ack_numbers;
 use super::{Consumer, Turn};
 use crate::config::AckPolicy;
 use crate::duration;
@@ -22,7 +22,7 @@ pub(super) const DELETED_BY_LIMITS: &str = "Message deleted by stream limits";
 pub(super) const UNACKED_DELETED: &str = "Unacknowledged message was deleted";
 
 /// The delivery that an ack subject identifies.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct Named {
     pub(super) stream: StreamSequence,
     pub(super) consumer: ConsumerSequence,
@@ -30,6 +30,12 @@ pub(super) struct Named {
 }
 
 impl Named {
+    fn by(subject: &[u8]) -> Option<Named> {
+        let mut numbers = ack_numbers(subject)?;
+        let (deliveries, stream, consumer) = (numbers.next()?, numbers.next()?, numbers.next()?);
+        Some(Named { stream: stream.into(), consumer: consumer.into(), deliveries })
+    }
+
     pub(super) fn about(self) -> AboutDelivery {
         AboutDelivery {
             consumer_seq: self.consumer.get(),
@@ -49,12 +55,7 @@ impl Consumer {
         if self.config().inactive_threshold > 0 {
             self.note_use(turn.now);
         }
-        let info = AckInfo::parse(subject).unwrap_or_default();
-        let named = Named {
-            stream: info.stream.into(),
-            consumer: info.consumer.into(),
-            deliveries: info.deliveries,
-        };
+        let named = Named::by(subject).unwrap_or_default();
         let is_confirmed = match payload {
             b"" | b"+ACK" | b"+OK" => self.acknowledge(turn, named, true),
             PROGRESS => {

@@ -27,6 +27,11 @@ pub struct Budget {
     pub bytes: usize,
 }
 
+impl Budget {
+    /// For a consumer that pays a sync on a quorum for each call: the 500 messages that clients pull by default fit.
+    pub const REPLICATED: Budget = Budget { messages: 512, bytes: 256 << 10 };
+}
+
 impl Default for Budget {
     /// Enough to make a write to a socket worthwhile.
     fn default() -> Self {

@@ -170,14 +170,7 @@ impl AckInfo {
     ///
     /// Returns `None` for a subject that has another number of tokens.
     pub fn parse(subject: &[u8]) -> Option<AckInfo> {
-        let count = memchr::memchr_iter(b'.', subject).count() + 1;
-        if !subject.starts_with(ACK_PREFIX.as_bytes()) || (count != V1_TOKENS && count < V2_TOKENS)
-        {
-            return None;
-        }
-        // The names of stream and consumer, in version 2 also domain and account.
-        let skipped = if count == V1_TOKENS { 4 } else { 6 };
-        let mut numbers = subject.split(|byte| *byte == b'.').skip(skipped).map(number);
+        let mut numbers = ack_numbers(subject)?;
         Some(AckInfo {
             deliveries: numbers.next()?,
             stream: numbers.next()?,
@@ -186,6 +179,19 @@ impl AckInfo {
             pending: numbers.next()?,
         })
     }
+}
+
+/// The numbers of an ack subject, in the order of [`AckInfo`]. Each is parsed when it is asked for.
+pub(super) fn ack_numbers(subject: &[u8]) -> Option<impl Iterator<Item = u64>> {
+    let count = memchr::memchr_iter(b'.', subject).count() + 1;
+    let names = subject.strip_prefix(ACK_PREFIX.as_bytes())?;
+    // The names of stream and consumer, in version 2 also domain and account.
+    let skipped = match count {
+        V1_TOKENS => 2,
+        V2_TOKENS.. => 4,
+        _ => return None,
+    };
+    Some(names.split(|byte| *byte == b'.').skip(skipped).map(number))
 }
 
 /// Appends a number; written with each message, so without the machinery of formatting.

@@ -78,6 +78,11 @@ impl Job {
         }
     }
 
+    /// Whether the job mostly computes, and does not only wait for the disk.
+    pub fn computes(&self) -> bool {
+        matches!(self.work, Work::Archive(_) | Work::Task(_))
+    }
+
     /// The error of a finished disk job. A snapshot keeps its own error.
     pub(super) fn failure(&self) -> Option<std::io::Error> {
         match &self.work {

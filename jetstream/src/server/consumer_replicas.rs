@@ -20,6 +20,8 @@ use std::collections::VecDeque;
 
 /// Uncommitted proposals at which a consumer stops delivering.
 const MAX_UNCOMMITTED: u64 = 16_384;
+/// Acknowledgements that gain nothing by waiting for more: they fill an append entry.
+const FULL_ENTRY: usize = 512;
 /// The status that ends the pull requests of a former leader.
 const LEADERSHIP_CHANGE: &[u8] = b"NATS/1.0 409 Leadership Change\r\n\r\n";
 
@@ -42,6 +44,15 @@ pub(super) struct Unsent {
 impl Unsent {
     pub fn has_proposals(&self) -> bool {
         !self.proposals.is_empty() || self.has_new_requests
+    }
+
+    /// Whether the proposals are a few acknowledgements, and no effect or answer waits for their commit.
+    fn can_wait(&self) -> bool {
+        let taken = self.proposed.saturating_sub(self.proposals.len() as u64);
+        (1..FULL_ENTRY).contains(&self.proposals.len())
+            && self.effects.back().is_none_or(|(number, _)| *number <= taken)
+            && self.answers.back().is_none_or(|(number, _)| *number <= taken)
+            && self.proposals.iter().all(|op| matches!(op, ConsumerOp::Acked { .. }))
     }
 
     pub fn answer_when_committed(&mut self, answer: HeldAnswer, out: &mut dyn Outside) {
@@ -183,6 +194,15 @@ impl JetStream {
     pub fn take_consumer_proposals(&mut self, id: u64) -> Vec<ConsumerOp> {
         let unsent = self.consumers.get_mut(&id).and_then(|entry| entry.unsent.as_mut());
         unsent.map(|unsent| std::mem::take(&mut unsent.proposals)).unwrap_or_default()
+    }
+
+    /// Whether no client would notice if a consumer's proposals were committed a little later. Those that remove
+    /// messages from the stream are noticed.
+    pub fn proposals_can_wait(&self, id: u64) -> bool {
+        self.consumers.get(&id).is_some_and(|entry| {
+            entry.unsent.as_deref().is_some_and(Unsent::can_wait)
+                && self.stream(entry.stream).is_some_and(|stream| !stream.removes_acknowledged())
+        })
     }
 
     /// Whether a pull request has arrived for a consumer since the last call.

@@ -19,10 +19,31 @@ use std::sync::Arc;
 /// Everything that opening one shard's streams of an account needs.
 pub struct AccountOpener {
     claim: OpeningClaim,
+    files: OwnedFiles,
+}
+
+/// What another thread needs to open files while the server runs.
+struct OwnedFiles {
     disk: SharedDisk,
     settings: Settings,
     secrets: Secrets,
     spread: Spread,
+}
+
+impl OwnedFiles {
+    fn of(engine: &JetStream) -> OwnedFiles {
+        OwnedFiles {
+            disk: engine.disk.clone(),
+            settings: engine.settings.clone(),
+            secrets: engine.secrets.clone(),
+            spread: engine.spread.clone(),
+        }
+    }
+
+    fn as_files(&self) -> Files<'_> {
+        let OwnedFiles { disk, settings, secrets, spread } = self;
+        Files { disk, settings, secrets, spread, is_serving: true }
+    }
 }
 
 /// One shard's streams of an account, open but not yet running.
@@ -78,14 +99,7 @@ impl Files<'_> {
 impl AccountOpener {
     /// Opens the streams and their consumers. It waits for the disk.
     pub fn open(self, now: Timestamp) -> OpenedAccount {
-        let AccountOpener { claim, disk, settings, secrets, spread } = self;
-        let files = Files {
-            disk: &disk,
-            settings: &settings,
-            secrets: &secrets,
-            spread: &spread,
-            is_serving: true,
-        };
+        let (claim, files) = (self.claim, self.files.as_files());
         claim.control.await_directory_removal();
         let dirs = files.stream_dirs(&claim.account, claim.shard);
         let (found, opened) = files.open_together(&claim.account, &dirs.paths, now);
@@ -114,17 +128,9 @@ impl JetStream {
         {
             return false;
         }
-        let (disk, settings) = (self.disk.clone(), self.settings.clone());
-        let (secrets, spread, owner) =
-            (self.secrets.clone(), self.spread.clone(), account.to_owned());
+        let (files, owner) = (OwnedFiles::of(self), account.to_owned());
         let task = Task::new(move || {
-            let files = Files {
-                disk: &disk,
-                settings: &settings,
-                secrets: &secrets,
-                spread: &spread,
-                is_serving: true,
-            };
+            let files = files.as_files();
             let found = files.find_stream(&owner, &dir).ok().map(|found| found.meta);
             // `host_stream` deals with files that are unreadable, or belong to another stream of this name.
             let Some(meta) =
@@ -173,10 +179,7 @@ impl JetStream {
                 account: name.clone(),
                 shard: self.shard,
             },
-            disk: self.disk.clone(),
-            settings: self.settings.clone(),
-            secrets: self.secrets.clone(),
-            spread: self.spread.clone(),
+            files: OwnedFiles::of(self),
         })
     }
 }

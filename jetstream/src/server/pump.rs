@@ -432,7 +432,9 @@ impl JetStream {
             }
             let mut waits_for = None;
             self.with_consumer(id, now, out, |entry, turn| {
-                entry.consumer.deliver(turn, Budget::default());
+                let is_replica = entry.consumer.is_replica();
+                let budget = if is_replica { Budget::REPLICATED } else { Budget::default() };
+                entry.consumer.deliver(turn, budget);
                 entry.queued = entry.consumer.awaits_commit();
                 waits_for = entry.queued.then_some(entry.stream);
             });

@@ -8,6 +8,7 @@
 //! * [`notify`]: telling systemd that the server is ready;
 //! * [`usage`]: processor and memory use, as `/varz` shows them;
 //! * [`limits`]: the open-files limit and the size of memory;
+//! * [`scheduling`]: long work that gives way to other threads;
 //! * [`host`], [`errno`], [`version`]: facts and wordings used by the above.
 
 pub mod allocator;
@@ -18,6 +19,7 @@ pub mod limits;
 pub mod notify;
 pub mod pid_file;
 pub mod ports_file;
+pub mod scheduling;
 pub mod signal_command;
 pub mod signals;
 pub mod usage;

@@ -7,6 +7,7 @@
 
 use super::Handle;
 use super::worker::now;
+use crate::base::process::scheduling::in_background;
 use crate::core::internal::Wake;
 use cluster::server::Member;
 use jetstream::server::{AccountFacts, Level, OpenedAccount, Outside};
@@ -138,7 +139,8 @@ impl Handle {
         let mut opened = OpenedAccounts::new();
         for (shard, openers) in openers.into_iter().enumerate() {
             for (position, opener) in openers.into_iter().enumerate() {
-                opened.extend(opener.map(|opener| ((shard, position), opener.open(now()))));
+                let found = opener.map(|opener| in_background(|| opener.open(now())));
+                opened.extend(found.map(|found| ((shard, position), found)));
             }
         }
         Some(opened)

@@ -29,6 +29,7 @@ use super::{Counts, Handle, Question};
 use crate::base::histogram::FIRST_NANOS;
 use crate::base::histogram::Histogram;
 use crate::base::process::banner;
+use crate::base::process::scheduling::in_background;
 use crate::core::delivery::Kind;
 use crate::core::internal::{Client, Inbox, Publisher, Received, spawn_owner};
 use crate::core::message_trace::{self, Tracer};
@@ -355,7 +356,11 @@ impl WorkerPool {
                 let more = more || worker.can_run_job();
                 drop(worker);
                 self.inbox.pass_on(more);
-                job.run();
+                if job.computes() {
+                    in_background(|| job.run());
+                } else {
+                    job.run();
+                }
                 worker = self.worker.lock();
                 locked = Instant::now();
                 worker.in_jobs -= 1;

@@ -16,7 +16,7 @@
 //! message of that batch that arrives later fails the test. A `+` before the subject adds a header.
 
 use super::{eventually, json, split};
-use crate::support::{Server, Wire};
+use crate::support::{DEADLINE, Server, Wire};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -208,36 +208,50 @@ impl Clients {
         self.complete.insert(body);
     }
 
-    /// The requests are not repeated: the subscription to the answer must not arrive after its request.
+    /// Gateways connect one direction at a time, so requests are repeated until there is a way back. Those after that
+    /// are not: the subscription to the answer must not arrive after its request.
     fn ask(&mut self, from: &str, subject: &str, expected: &str) {
         self.publish(from, subject, expected);
         let first = split(expected).0.split(['|', '+']);
         let responders: Vec<&str> =
             first.map(|name| name.split([':', '@']).next().unwrap_or(name)).collect();
+        let mut patience = FIRST_PATIENCE * 8;
+        eventually(|| self.exchange(from, subject, &responders, &mut patience));
         for _ in 0..4 {
-            let (question, answer) = (self.unique(), self.unique());
-            let inbox = format!("_INBOX.{question}");
-            let request = publication(&format!("{subject} {inbox}"), "", &question);
-            self.client(from).wire.send(format!("SUB {inbox} {question}\r\n{request}"));
-            let answers = eventually(|| {
-                for name in &responders {
-                    let responder = self.client(name);
-                    for request in responder.take(|message| message.body == question) {
-                        assert!(!request.reply.starts_with("_GR_"), "{request:?}");
-                        responder.wire.send(publication(&request.reply, "", &answer));
-                    }
-                }
-                let answers = self.client(from).take(|message| message.body == answer);
-                if answers.is_empty() {
-                    Err(format!("no answer to {question}"))
-                } else {
-                    Ok(answers)
-                }
-            });
-            assert_eq!(answers.len(), 1, "{answers:?}");
-            self.client(from).poll();
-            assert!(self.client(from).received.iter().all(|message| message.body != answer));
+            self.exchange(from, subject, &responders, &mut { DEADLINE }).expect("an answer");
         }
+    }
+
+    /// Sends one request, lets the responder answer it, and checks that the answer arrives once.
+    fn exchange(
+        &mut self,
+        from: &str,
+        subject: &str,
+        responders: &[&str],
+        patience: &mut Duration,
+    ) -> Result<(), String> {
+        let (question, answer) = (self.unique(), self.unique());
+        let inbox = format!("_INBOX.{question}");
+        let request = publication(&format!("{subject} {inbox}"), "", &question);
+        self.client(from).wire.send(format!("SUB {inbox} {question}\r\n{request}"));
+        let mut answers = Vec::new();
+        for_a_while(patience, || {
+            for name in responders {
+                let responder = self.client(name);
+                for request in responder.take(|message| message.body == question) {
+                    assert!(!request.reply.starts_with("_GR_"), "{request:?}");
+                    responder.wire.send(publication(&request.reply, "", &answer));
+                }
+            }
+            answers = self.client(from).take(|message| message.body == answer);
+            !answers.is_empty()
+        });
+        if answers.is_empty() {
+            return Err(format!("no answer to {question}"));
+        }
+        answers.extend(self.client(from).take(|message| message.body == answer));
+        assert_eq!(answers.len(), 1, "{answers:?}");
+        Ok(())
     }
 
     fn request(&mut self, from: &str, what: &str, checks: &str) {

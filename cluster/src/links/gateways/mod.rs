@@ -82,6 +82,8 @@ struct Remote {
     was_connected: bool,
     /// The number of inbound connections from the cluster.
     inbound: u32,
+    /// It was announced during this round, so the round's failures may be from before it came back.
+    is_announced: bool,
 }
 
 /// Tracks the remote clusters and decides when to dial which of their servers.
@@ -151,6 +153,7 @@ impl Gateways {
                 continue;
             }
             if remote.round.is_empty() {
+                remote.is_announced = false;
                 let user = remote.configured.iter().find_map(|endpoint| endpoint.user.clone());
                 let is_new = |url: &&String| !remote.configured.iter().any(|e| e.is_at(url));
                 let told = remote.told.iter().filter(is_new);
@@ -193,7 +196,7 @@ impl Gateways {
         let pause = (BETWEEN_ROUNDS * (1 << doublings)).min(BETWEEN_ROUNDS_MAX);
         remote.state = State::Waits(now + pause);
         let gives_up = remote.failures > settings.connect_retries && remote.inbound == 0;
-        if !remote.explicit && gives_up {
+        if !remote.explicit && !remote.is_announced && gives_up {
             // Gossip will announce it again when it is back.
             self.remotes.remove(name);
         }
@@ -239,6 +242,7 @@ impl Gateways {
             self.remotes.insert(name.to_owned(), remote);
         }
         let Some(remote) = self.remotes.get_mut(name) else { return false };
+        remote.is_announced = true;
         let mut told = if all { BTreeSet::new() } else { remote.told.clone() };
         told.extend(urls.iter().take(MAX_TOLD).cloned());
         if told == remote.told || told.len() > 2 * MAX_TOLD {
@@ -263,6 +267,7 @@ fn explicit(configured: Vec<Endpoint>) -> Remote {
         failures: 0,
         was_connected: false,
         inbound: 0,
+        is_announced: false,
     }
 }
 
@@ -324,6 +329,19 @@ mod tests {
         let mut strict = Gateways::new(strict, 1);
         assert!(!strict.told_of("C", &urls, false, SECOND) && !strict.admits("C"));
         assert!(strict.told_of("B", &["b:2".to_owned()], true, SECOND) && strict.admits("B"));
+    }
+
+    #[test]
+    fn a_cluster_that_is_announced_while_an_attempt_fails_is_tried_once_more() {
+        let mut gateways = Gateways::new(settings(&[]), 1);
+        let urls = ["c:1".to_owned()];
+        gateways.told_of("C", &urls, false, Time::ZERO);
+        assert_eq!(gateways.due(Time::ZERO).len(), 1);
+        gateways.told_of("C", &urls, false, Time::ZERO);
+        gateways.failed("C", Time::ZERO);
+        assert_eq!(dialed(&mut gateways, SECOND), [("C".to_owned(), "c:1".to_owned(), 2)]);
+        gateways.failed("C", SECOND);
+        assert_eq!(gateways.deadline(), None);
     }
 
     #[test]

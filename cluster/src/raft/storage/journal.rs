@@ -211,22 +211,10 @@ impl Journal {
     pub fn open(options: JournalOptions, now: Timestamp) -> StoreResult<(Journal, Vec<String>)> {
         let JournalOptions { disk, dir: groups, keys, secrets, spread } = options;
         let dir = groups.join(DIR);
-        let mut parts = Parts {
-            encryption: encryption(keys.as_ref(), DIR),
-            random: secrets(),
-            next_number: 1,
-            current: None,
-            full: Vec::new(),
-            disk,
-            dir,
-        };
+        let mut parts = Parts::new(disk, dir, keys.as_ref(), &secrets);
         let found = parts.listed()?;
-        let mut records = BTreeMap::new();
-        for (number, path) in &found {
-            parts.next_number = parts.next_number.max(number.saturating_add(1));
-            let content = parts.disk.read(path).map_err(|e| disk_error("read", path, &e))?;
-            parts.collect(*number, content, &mut records)?;
-        }
+        parts.next_number = found.last().map_or(1, |(number, _)| number.saturating_add(1));
+        let records = parts.read(&found, |_| true)?;
         let options = |group: &str| {
             let dir = groups.join(group);
             // Not `msgs`, which is away for a moment when a log is emptied.
@@ -287,26 +275,15 @@ impl Journal {
     /// # Errors
     /// The journal cannot be read, or the log cannot be written.
     pub fn replay_into(log: &LogOptions, now: Timestamp) -> StoreResult<()> {
-        let parts = Parts {
-            disk: log.disk.clone(),
-            dir: log.dir.with_file_name(DIR),
-            encryption: encryption(log.keys.as_ref(), DIR),
-            random: (log.secrets)(),
-            next_number: 1,
-            current: None,
-            full: Vec::new(),
-        };
-        let mut records = BTreeMap::new();
-        for (number, path) in parts.listed()? {
-            match parts.disk.read(&path) {
-                Ok(content) => parts.collect(number, content, &mut records)?,
-                // No log depended on that part any more.
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                Err(error) => return Err(disk_error("read", &path, &error)),
-            }
-            records.retain(|group, _| *group == log.group);
+        if !log.disk.exists(&log.dir) {
+            return Ok(());
         }
-        if let Some(recorded) = records.get(&log.group).filter(|_| log.disk.exists(&log.dir)) {
+        // Thousands of logs may come here every few seconds while the disk is full.
+        check_room(log)?;
+        let dir = log.dir.with_file_name(DIR);
+        let parts = Parts::new(log.disk.clone(), dir, log.keys.as_ref(), &log.secrets);
+        let records = parts.read(&parts.listed()?, |group| group == log.group)?;
+        if let Some(recorded) = records.get(&log.group) {
             let options = LogOptions { bootstrap: None, was_member: false, ..log.clone() };
             GroupFiles::take_over(options, recorded, now)?;
         }
@@ -355,6 +332,11 @@ impl Journal {
 }
 
 impl Parts {
+    fn new(disk: SharedDisk, dir: PathBuf, keys: Option<&Keys>, secrets: &Secrets) -> Parts {
+        let (encryption, random) = (encryption(keys, DIR), secrets());
+        Parts { disk, dir, encryption, random, next_number: 1, current: None, full: Vec::new() }
+    }
+
     /// Writes and syncs a frame. Returns the lease of the part that holds it.
     fn write(&mut self, frame: Frame) -> StoreResult<Arc<Lease>> {
         let is_full = self.current.as_ref().is_some_and(|part| part.len >= PART_LEN);
@@ -434,12 +416,31 @@ impl Parts {
         Ok(listed)
     }
 
+    /// Reads the records of the wanted groups from the listed parts.
+    fn read(
+        &self,
+        listed: &[(u64, PathBuf)],
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> StoreResult<BTreeMap<String, Recorded>> {
+        let mut records = BTreeMap::new();
+        for (number, path) in listed {
+            match self.disk.read(path) {
+                Ok(content) => self.collect(*number, content, &is_wanted, &mut records)?,
+                // It was removed meanwhile, because no log depended on it.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                Err(error) => return Err(disk_error("read", path, &error)),
+            }
+        }
+        Ok(records)
+    }
+
     /// Adds the records of a part to those of the parts before it. A frame that broke off was never
     /// synced, and ends the part.
     fn collect(
         &self,
         number: u64,
         content: Vec<u8>,
+        is_wanted: impl Fn(&str) -> bool,
         records: &mut BTreeMap<String, Recorded>,
     ) -> StoreResult<()> {
         let Some((head, key_file)) = read_head(&content, number) else { return Ok(()) };
@@ -460,11 +461,23 @@ impl Parts {
         while let Some(body) = take_frame(&mut rest, number) {
             let mut body = body;
             while let Some((kind, group, data)) = take_record(&mut body) {
-                records.entry(group).or_default().add(kind, data);
+                if is_wanted(&group) {
+                    records.entry(group).or_default().add(kind, data);
+                }
             }
         }
         Ok(())
     }
+}
+
+/// Writes and removes a small file in a log's directory. The free space that a file system reports is no substitute:
+/// it leaves out quotas, and the reserve of root.
+fn check_room(log: &LogOptions) -> StoreResult<()> {
+    let path = log.dir.join("room.tmp");
+    let file = log.disk.open(&path, OpenMode::CreateTruncate);
+    let written = file.and_then(|file| file.write_at(&[0; 4096], 0));
+    let removed = remove_file_if_exists(log.disk.as_ref(), &path);
+    written.and(removed).map(drop).map_err(|error| disk_error("write", &path, &error))
 }
 
 /// The context of a part's key.

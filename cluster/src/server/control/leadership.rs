@@ -120,10 +120,7 @@ impl Cluster {
         let best = peers
             .iter()
             .min_by_key(|found| (!self.nodes.is_online(found.peer), is_far(found.peer), found.lag));
-        let (successor, time) = (successor.or(best.map(|found| found.peer)), turn.time);
-        // RAFT refuses if this server does not lead.
-        self.groups
-            .call(id, time, turn.out, |raft, effects| raft.step_down(successor, time, effects));
+        self.hand_over(id, successor.or(best.map(|found| found.peer)), turn);
     }
 
     /// Whether this server must not lead a group.

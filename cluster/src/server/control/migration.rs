@@ -260,8 +260,7 @@ impl Cluster {
                 ("membership", format!("removing peer {}", self.nodes.name(peer)))
             }
             Step::StepDown(to) => {
-                self.groups
-                    .call(id, time, turn.out, |raft, effects| raft.step_down(to, time, effects));
+                self.hand_over(id, to, turn);
                 ("membership", "stepping down before removing ourselves".to_owned())
             }
             Step::Ask(_) | Step::Finish(_)

@@ -42,6 +42,58 @@ fn acknowledgements_out_of_order_leave_the_same_floor_on_every_replica() {
     }
 }
 
+/// Acknowledges a message at the leader of `c`, without asking for a confirmation.
+fn acknowledge_in_passing(net: &mut Net, message: &Incoming) -> usize {
+    let leader = net.consumer_leader();
+    net.publish(leader, &text(&message.reply), "", "", "+ACK");
+    net.run_for(Duration::from_millis(1));
+    leader
+}
+
+fn entries_of_consumer(net: &mut Net) -> u64 {
+    let mut last = 0;
+    net.with_leader("S.c", |raft, _, _| last = raft.last().index.0);
+    last
+}
+
+#[test]
+fn acknowledgements_that_nobody_waits_for_share_an_entry() {
+    for (retention, entries) in [("limits", 1), ("workqueue", 3)] {
+        let mut net = Net::with_stream(json!({ "retention": retention }));
+        net.add_consumer(json!({ "ack_wait": 600 * SECOND }));
+        net.fill(0..3);
+        let messages = net.fetch("c", 3);
+        let before = entries_of_consumer(&mut net);
+        let mut leader = 0;
+        for message in &messages {
+            leader = acknowledge_in_passing(&mut net, message);
+        }
+        net.run_for(Duration::from_millis(5));
+        assert_eq!(entries_of_consumer(&mut net) - before, entries, "{retention}");
+        net.kill(leader, true);
+        net.consumer_leader();
+        assert_eq!(figures(&net.info_of("S.c"), FLOOR), [3, 3, 0]);
+    }
+}
+
+#[test]
+fn a_leader_that_steps_down_or_stops_first_proposes_the_acknowledgements_that_linger() {
+    for stops in [false, true] {
+        let mut net = Net::with_stream(json!({}));
+        net.add_consumer(json!({ "ack_wait": 600 * SECOND }));
+        net.fill(0..1);
+        let messages = net.fetch("c", 1);
+        let leader = acknowledge_in_passing(&mut net, &messages[0]);
+        if stops {
+            net.stop(leader)
+        } else {
+            net.step_down("S.c")
+        }
+        assert_ne!(net.consumer_leader(), leader);
+        assert_eq!(figures(&net.info_of("S.c"), FLOOR), [1, 1, 0], "stops: {stops}");
+    }
+}
+
 #[test]
 fn the_floor_passes_messages_that_the_stream_has_dropped() {
     let mut net = Net::with_stream(json!({ "max_msgs": 1, "max_age": 60 * SECOND }));

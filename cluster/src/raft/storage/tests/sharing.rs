@@ -168,6 +168,32 @@ fn without_a_journal_each_log_syncs_its_own_files() {
     }
 }
 
+/// A log that was opened again after a full disk once lacked entries that it had confirmed.
+#[test]
+fn a_log_that_failed_for_a_full_disk_gets_back_what_only_the_journal_has() {
+    let disk = SimDisk::new(1);
+    let (journal, _) = journal(&disk, None).expect("opened");
+    let mut logs = NAMES.map(|name| open(&disk, name, None).expect("opened").0);
+    assert_eq!(write_together(&journal, &mut logs, |number| entries(number as u64 + 1)), [true; 5]);
+    disk.fill_up();
+    logs.iter_mut().for_each(settle);
+    assert!(logs.iter().all(|log| log.failure().is_some_and(StoreError::is_passing)));
+    drop(logs);
+
+    let read = disk.bytes_read();
+    let refused = Journal::replay_into(&options(&disk, NAMES[0]), at(0));
+    assert!(refused.is_err_and(|error| error.is_passing()));
+    assert_eq!(disk.bytes_read(), read, "the journal is not read in vain");
+
+    disk.set_capacity(None);
+    for (number, name) in NAMES.into_iter().enumerate() {
+        Journal::replay_into(&options(&disk, name), at(0)).expect("replayed");
+        let (_, found) = open(&disk, name, None).expect("opened");
+        let confirmed = (Position::new(1, number as u64 + 1), VOTE, Condition::Sound);
+        assert_eq!((found.log.last(), found.hard_state, found.condition), confirmed);
+    }
+}
+
 /// Steps of all logs, some together and some alone: entries that are cut and written anew must not
 /// come back from the journal in place of those that were confirmed since.
 fn step(number: usize) -> (bool, Vec<LogWrite>) {
