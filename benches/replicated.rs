@@ -211,8 +211,8 @@ fn many_streams(count: usize, idle: Duration, publishes: usize) -> Fallible<Stri
         thread::sleep(time);
         (cluster.cpu() - cpu) / time.as_secs_f64() * 100.0
     };
-    // Every new log syncs its own files once, within 16 seconds.
-    let (settling, percent) = (load(2 * idle), load(idle));
+    // Within three minutes every new log syncs its own files, takes its first snapshot and closes them.
+    let (settling, percent) = (load(18 * idle), load(2 * idle));
     let beside = lone_publish(&cluster, publishes)?;
     let resident = cluster.servers.iter().map(Server::resident).sum::<u64>() / 1024;
     cluster.servers.iter().try_for_each(|server| server.signal("TERM"))?;

@@ -325,7 +325,7 @@ impl<T: Ord> GenericSublist<T> {
     /// Calls `visit` for every node with values whose subject matches. Stops and returns false as soon as `visit`
     /// returns false.
     fn match_until(&self, subject: &[u8], mut visit: impl FnMut(&Node<T>) -> bool) -> bool {
-        if subject::tokens(subject).any(<[u8]>::is_empty) {
+        if subject::has_empty_token(subject) {
             return true;
         }
         let mut active: Active = SmallVec::from_slice(&[self.root]);

@@ -44,6 +44,21 @@ impl<'a> Iterator for Tokens<'a> {
             }
         }
     }
+
+    fn count(self) -> usize {
+        self.rest.map_or(0, |rest| num_tokens(rest).max(1))
+    }
+}
+
+/// Whether some token is empty. The loop has no early exit, so that it compares many bytes at once.
+pub(crate) fn has_empty_token(subject: &[u8]) -> bool {
+    let is_edge = |byte: Option<&u8>| byte.is_none_or(|byte| *byte == TOKEN_SEPARATOR);
+    let pairs = subject.iter().zip(subject.get(1..).unwrap_or_default());
+    is_edge(subject.first())
+        || is_edge(subject.last())
+        || pairs.fold(false, |found, (a, b)| {
+            found | ((*a == TOKEN_SEPARATOR) & (*b == TOKEN_SEPARATOR))
+        })
 }
 
 /// How many tokens a subject has, empty ones included; the empty subject has none.

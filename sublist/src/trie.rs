@@ -19,7 +19,7 @@ use std::ops::Range;
 use crate::arena::Arena;
 use crate::edges::Edges;
 use crate::interest::{Added, Interest, Removed};
-use crate::subject::{FULL_WILDCARD, PARTIAL_WILDCARD, Tokens, tokens};
+use crate::subject::{FULL_WILDCARD, PARTIAL_WILDCARD, Tokens, has_empty_token, tokens};
 use crate::subscription::Subscriber;
 use crate::token::NodeToken;
 
@@ -160,7 +160,7 @@ impl<S: Subscriber> Trie<S> {
         subject: &[u8],
         mut visit: impl FnMut(&'a Interest<S>) -> bool,
     ) {
-        if self.nodes.is_empty() || tokens(subject).any(<[u8]>::is_empty) {
+        if self.nodes.is_empty() || has_empty_token(subject) {
             return;
         }
         // Branches still to be followed: a node, its path and the tokens below it.

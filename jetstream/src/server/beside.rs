@@ -11,7 +11,7 @@
 use super::api::{Outcome, Request};
 use super::commit::{Job, Owner};
 use super::shards::stream_of_request;
-use super::{Incoming, JetStream, Outside, Requester, StreamEntry, Target};
+use super::{Incoming, JetStream, Outside, Requester, Target, Unit};
 use crate::api_error::ErrorKind;
 use crate::config::{ConsumerConfig, StorageType};
 use crate::consumers::reset::sequence_of;
@@ -256,7 +256,7 @@ pub(super) fn size(message: &Incoming) -> usize {
     subject.len() + reply.len() + header.len() + payload.len() + OVERHEAD
 }
 
-impl StreamEntry {
+impl Unit {
     /// Whether another thread works on its store.
     pub(super) fn is_lent(&self) -> bool {
         self.meanwhile.as_ref().is_some_and(|meanwhile| meanwhile.is_lent)
@@ -390,7 +390,7 @@ impl JetStream {
     }
 
     fn lend(&mut self, id: u64) -> Option<Arc<LentStore>> {
-        let rests = self.streams.get(&id).is_none_or(StreamEntry::rests);
+        let rests = self.streams.get(&id).is_none_or(Unit::rests);
         if rests { None } else { self.lend_now(id) }
     }
 
@@ -651,7 +651,7 @@ impl JetStream {
         }
         let uncounted = std::mem::take(&mut entry.uncounted);
         let account = entry.account.clone();
-        let consumers = &self.consumers;
+        let consumers = &entry.consumers;
         let wanted = uncounted.into_iter().filter_map(|consumer| {
             Some((consumer, consumers.get(&consumer)?.consumer.wanted_count()?))
         });
@@ -674,12 +674,12 @@ impl JetStream {
         consumer: u64,
         config: &ConsumerConfig,
     ) -> Outcome<()> {
-        let entry = self.consumers.get(&consumer);
+        let entry = self.streams.consumer(consumer);
         let Some(count) = entry.and_then(|entry| entry.consumer.count_of_update(config)) else {
             return Ok(());
         };
         let counted = self.on_store(request, stream, move |store| count.of(store))?;
-        if let Some(entry) = self.consumers.get_mut(&consumer) {
+        if let Some(entry) = self.streams.consumer_mut(consumer) {
             entry.consumer.prepare_count(Some(counted));
         }
         Ok(())
@@ -688,10 +688,10 @@ impl JetStream {
     /// Starts a task that counts a consumer's pending messages for a reset, if that takes long. Returns whether the
     /// reset request waits for the task.
     pub(super) fn counts_for_reset(&mut self, id: u64, account: &str, message: &Incoming) -> bool {
-        let Some(entry) = self.consumers.get(&id) else { return false };
+        let Some(entry) = self.streams.consumer(id) else { return false };
         let Ok(sequence) = sequence_of(&message.payload) else { return false };
         let (stream, count) = (entry.stream, entry.consumer.count_of_reset(sequence));
-        let takes_long = |entry: &mut StreamEntry| count.takes_long(entry.stream.store());
+        let takes_long = |entry: &mut Unit| count.takes_long(entry.stream.store());
         if !self.streams.get_mut(&stream).is_some_and(takes_long) {
             return false;
         }
@@ -708,14 +708,14 @@ impl JetStream {
     /// Gives a consumer the count that a task has made for it.
     pub(super) fn take_prepared(&mut self, id: u64, beside: &Beside) {
         let counted = beside.done.borrow_mut().take().and_then(|done| done.downcast().ok());
-        if let Some(entry) = self.consumers.get_mut(&id) {
+        if let Some(entry) = self.streams.consumer_mut(id) {
             entry.consumer.prepare_count(counted.map(|counted| *counted));
         }
     }
 
     /// Drops a prepared count, which is valid only for the request that asked for it.
     pub(super) fn forget_prepared(&mut self, id: u64) {
-        if let Some(entry) = self.consumers.get_mut(&id) {
+        if let Some(entry) = self.streams.consumer_mut(id) {
             entry.consumer.prepare_count(None);
         }
     }
@@ -736,7 +736,7 @@ impl JetStream {
     fn take_counts(&mut self, task: &Task) {
         let counted = task.take::<Option<Vec<(u64, Counted)>>>().flatten();
         for (consumer, counted) in counted.unwrap_or_default() {
-            if let Some(entry) = self.consumers.get_mut(&consumer) {
+            if let Some(entry) = self.streams.consumer_mut(consumer) {
                 entry.consumer.take_count(counted);
             }
         }
@@ -765,7 +765,7 @@ impl JetStream {
             Target::Ack(id)
             | Target::FlowControl(id)
             | Target::Next(id)
-            | Target::DeadLetter(id) => self.consumers.get(&id).map(|entry| entry.stream),
+            | Target::DeadLetter(id) => self.streams.consumer(id).map(|entry| entry.stream),
             Target::Api => self.stream_id(account, stream_of_request(subject)?),
             Target::SnapshotAck(_)
             | Target::Restore(_)
@@ -866,7 +866,7 @@ impl JetStream {
     }
 
     /// Drops the messages that waited for a removed stream.
-    pub(super) fn forget_waiting(&mut self, entry: &mut StreamEntry) {
+    pub(super) fn forget_waiting(&mut self, entry: &mut Unit) {
         if let Some(meanwhile) = entry.meanwhile.take() {
             let bytes: usize = meanwhile.waiting.iter().map(|waiting| size(&waiting.message)).sum();
             self.waiting_bytes = self.waiting_bytes.saturating_sub(bytes);

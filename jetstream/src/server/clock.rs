@@ -8,9 +8,7 @@ impl JetStream {
     pub fn clock_stepped(&mut self, step: ClockStep) {
         for entry in self.streams.values_mut() {
             entry.stream.clock_stepped(step);
-        }
-        for entry in self.consumers.values_mut() {
-            entry.consumer.clock_stepped(step);
+            entry.consumers.values_mut().for_each(|found| found.consumer.clock_stepped(step));
         }
         for snapshot in self.snapshots.values_mut() {
             snapshot.clock_stepped(step);

@@ -206,7 +206,7 @@ impl JetStream {
             }
             Owner::Consumer(id) => {
                 self.writing = self.writing.saturating_sub(1);
-                let stream = self.consumers.get(&id).map_or(0, |entry| entry.stream);
+                let stream = self.streams.consumer(id).map_or(0, |entry| entry.stream);
                 if !self.put_off(stream, |meanwhile| meanwhile.note_end(job.owner)) {
                     self.end_write(id, now, out);
                 }
@@ -249,7 +249,7 @@ impl JetStream {
 
     /// Sends the answers that waited for a consumer to be written.
     fn release_of_consumer(&mut self, id: u64, failed: Option<&str>, out: &mut dyn Outside) {
-        let Some(entry) = self.consumers.get_mut(&id) else { return };
+        let Some(entry) = self.streams.consumer_mut(id) else { return };
         if entry.answers.is_empty() {
             return;
         }
@@ -280,7 +280,7 @@ impl JetStream {
 
     /// Starts writing a consumer's state, if that is due.
     pub(super) fn write_consumer(&mut self, id: u64, now: Timestamp) {
-        if let Some(entry) = self.consumers.get_mut(&id)
+        if let Some(entry) = self.streams.consumer_mut(id)
             && let Some(disk) = entry.consumer.start_write(now)
         {
             self.writes.push_back(Job::disk(Owner::Consumer(id), disk));

@@ -34,7 +34,7 @@ impl JetStream {
         consumer: &str,
     ) -> Result<u64, ApiError> {
         let stream = self.find_stream(request, stream)?;
-        let found = self.streams.get(&stream).and_then(|entry| entry.consumers.get(consumer));
+        let found = self.streams.get(&stream).and_then(|entry| entry.consumer_ids.get(consumer));
         found.copied().ok_or_else(|| ErrorKind::ConsumerNotFound.into())
     }
 
@@ -191,7 +191,7 @@ impl JetStream {
         let id = self.find_consumer(request, stream, consumer)?;
         // An ephemeral consumer needs no sync: if it reappears, it soon expires.
         let outlives = self.settings.commit == Commit::Durable
-            && self.consumers.get(&id).is_some_and(|entry| {
+            && self.streams.consumer(id).is_some_and(|entry| {
                 entry.consumer.config().is_durable() && entry.consumer.store().is_in_files()
             });
         self.remove_consumer(id, now, out);

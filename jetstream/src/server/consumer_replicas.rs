@@ -6,7 +6,7 @@ use super::commit::{Job, Owner};
 use super::consumers::unsubscribe;
 use super::files::open_consumer;
 use super::held::HeldAnswer;
-use super::{ClientId, ConsumerEntry, JetStream, Level, Outgoing, Outside};
+use super::{ClientId, ConsumerEntry, JetStream, Level, Outgoing, Outside, Unit};
 use crate::config::{AckPolicy, ConsumerConfig, StorageType};
 use crate::consumer::ConsumerStore;
 use crate::consumer::codec;
@@ -140,7 +140,7 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> StoreResult<()> {
-        let Some(entry) = self.consumers.get_mut(&id) else { return Ok(()) };
+        let Some(entry) = self.streams.consumer_mut(id) else { return Ok(()) };
         if entry.consumer.is_asleep() != leads {
             return Ok(());
         }
@@ -159,7 +159,7 @@ impl JetStream {
         let is_new = state.is_none();
         consumer.replicate(state, !leads)?;
         let account = messages.account.clone();
-        let Some(entry) = self.consumers.get_mut(&id) else { return Ok(()) };
+        let Some(entry) = self.streams.consumer_mut(id) else { return Ok(()) };
         consumer.inherit_activity(&entry.consumer);
         entry.consumer = consumer;
         entry.unsent = leads.then(Box::default);
@@ -167,7 +167,7 @@ impl JetStream {
         if leads {
             let first_info = is_new.then(|| self.consumer_info(id, true, now, out)).flatten();
             if let Some(unsent) =
-                self.consumers.get_mut(&id).and_then(|entry| entry.unsent.as_mut())
+                self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut())
             {
                 unsent.first_info = first_info.map(Box::new);
             }
@@ -182,7 +182,7 @@ impl JetStream {
 
     /// Tells the clients of pull requests that a former leader held to ask again.
     pub fn end_requests(&self, id: u64, replies: &[Bytes], out: &mut dyn Outside) {
-        let Some(entry) = self.consumers.get(&id) else { return };
+        let Some(entry) = self.streams.consumer(id) else { return };
         let Some(stream) = self.streams.get(&entry.stream) else { return };
         for reply in replies {
             let status = Outgoing { header: LEADERSHIP_CHANGE, ..Outgoing::plain(reply, b"") };
@@ -192,14 +192,14 @@ impl JetStream {
 
     /// The operations that a consumer's leader proposes. The cluster must propose all, or end the leadership.
     pub fn take_consumer_proposals(&mut self, id: u64) -> Vec<ConsumerOp> {
-        let unsent = self.consumers.get_mut(&id).and_then(|entry| entry.unsent.as_mut());
+        let unsent = self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut());
         unsent.map(|unsent| std::mem::take(&mut unsent.proposals)).unwrap_or_default()
     }
 
     /// Whether no client would notice if a consumer's proposals were committed a little later. Those that remove
     /// messages from the stream are noticed.
     pub fn proposals_can_wait(&self, id: u64) -> bool {
-        self.consumers.get(&id).is_some_and(|entry| {
+        self.streams.consumer(id).is_some_and(|entry| {
             entry.unsent.as_deref().is_some_and(Unsent::can_wait)
                 && self.stream(entry.stream).is_some_and(|stream| !stream.removes_acknowledged())
         })
@@ -207,20 +207,18 @@ impl JetStream {
 
     /// Whether a pull request has arrived for a consumer since the last call.
     pub fn take_new_requests(&mut self, id: u64) -> bool {
-        let unsent = self.consumers.get_mut(&id).and_then(|entry| entry.unsent.as_mut());
+        let unsent = self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut());
         unsent.is_some_and(|unsent| std::mem::take(&mut unsent.has_new_requests))
     }
 
     /// The reply subjects of the pull requests that a consumer has not finished.
     pub fn open_requests(&self, id: u64) -> Vec<Bytes> {
-        self.consumers.get(&id).map(|entry| entry.open_requests()).unwrap_or_default()
+        self.streams.consumer(id).map(|entry| entry.open_requests()).unwrap_or_default()
     }
 
     /// The name, creation time and configuration of a stream's consumers, except those of mirrors and sources.
     pub fn running_consumers(&self, stream: u64) -> Vec<(String, DateTime, ConsumerConfig)> {
-        let ids = self.streams.get(&stream).into_iter().flat_map(|entry| entry.consumers.values());
-        let consumers = ids.filter_map(|id| Some(&self.consumers.get(id)?.consumer));
-        let public = consumers.filter(|consumer| !consumer.config().direct);
+        let public = self.streams.get(&stream).into_iter().flat_map(Unit::public_consumers);
         public
             .map(|found| (found.name().to_owned(), found.created(), found.config().clone()))
             .collect()
@@ -237,7 +235,8 @@ impl JetStream {
         if !self.stream(stream).is_some_and(is_needed) {
             return;
         }
-        let Some((directory, entry)) = self.consumer_directory(stream).zip(self.consumers.get(&id))
+        let Some((directory, entry)) =
+            self.consumer_directory(stream).zip(self.streams.consumer(id))
         else {
             return;
         };
@@ -268,7 +267,7 @@ impl JetStream {
 
     /// The stream of a consumer.
     pub fn stream_of_consumer(&self, id: u64) -> Option<u64> {
-        self.consumers.get(&id).map(|entry| entry.stream)
+        self.streams.consumer(id).map(|entry| entry.stream)
     }
 
     /// Applies the operations of a committed entry to a consumer.
@@ -279,7 +278,7 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        let Some(entry) = self.consumers.get_mut(&id) else { return };
+        let Some(entry) = self.streams.consumer_mut(id) else { return };
         let (mut acknowledged, mut moved) = (Vec::new(), false);
         for op in ops {
             acknowledged.extend(entry.consumer.apply_agreed(op, now));
@@ -308,28 +307,28 @@ impl JetStream {
 
     /// Requests a stream review after a consumer has skipped messages without acknowledging each of them.
     fn review_for_consumer(&mut self, id: u64) {
-        let Some(entry) = self.consumers.get(&id) else { return };
+        let Some(entry) = self.streams.consumer(id) else { return };
         let delivered = entry.consumer.agreed_state().map(|state| state.delivered.stream);
-        if let Some(stream) = self.streams.get_mut(&entry.stream) {
+        if let Some(stream) = self.streams.of_consumer_mut(id) {
             stream.stream.request_review(StreamSequence::ZERO, delivered.unwrap_or_default());
         }
     }
 
     /// The account, the stream and the name of a consumer.
     pub fn place_of_consumer(&self, id: u64) -> Option<(String, String, String)> {
-        let entry = self.consumers.get(&id)?;
+        let entry = self.streams.consumer(id)?;
         let stream = self.streams.get(&entry.stream)?;
         Some((stream.account.clone(), stream.name.clone(), entry.consumer.name().to_owned()))
     }
 
     /// Whether a consumer's start has been committed.
     pub fn knows_consumer(&self, id: u64) -> bool {
-        self.consumers.get(&id).is_some_and(|entry| entry.consumer.agreed_state().is_some())
+        self.streams.consumer(id).is_some_and(|entry| entry.consumer.agreed_state().is_some())
     }
 
     /// A consumer's committed state, for a snapshot.
     pub fn state_of_consumer(&self, id: u64, now: Timestamp) -> Option<Vec<u8>> {
-        let consumer = &self.consumers.get(&id)?.consumer;
+        let consumer = &self.streams.consumer(id)?.consumer;
         // An empty state would be mistaken for one that starts at the first message.
         consumer.agreed_state().and_then(|_| consumer.encoded_agreement(now))
     }
@@ -344,7 +343,7 @@ impl JetStream {
         state: &[u8],
         now: Timestamp,
     ) -> StoreResult<()> {
-        let entry = self.consumers.get_mut(&id).ok_or(StoreError::Closed)?;
+        let entry = self.streams.consumer_mut(id).ok_or(StoreError::Closed)?;
         entry.consumer.restore_snapshot(codec::decode(state)?, codec::encoded_at(state), now)?;
         self.review_for_consumer(id);
         Ok(())

@@ -6,9 +6,7 @@ use super::held::{Awaited, HeldAnswer};
 use super::planning::{complete_consumer, is_wanted_as_it_is};
 use super::pump::Listeners;
 use super::schedule::Asset;
-use super::{
-    ClientId, ConsumerEntry, Delivery, Incoming, JetStream, Level, Outside, StreamEntry, Target,
-};
+use super::{ClientId, ConsumerEntry, Delivery, Incoming, JetStream, Level, Outside, Target, Unit};
 use crate::api::requests::ConsumerAction;
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
@@ -106,11 +104,11 @@ impl Found {
     }
 }
 
-impl StreamEntry {
+impl Unit {
     /// Records a consumer that was updated or recovered with deliveries in flight: these may not match its current
     /// filters.
-    fn note_refiltered(&mut self, id: u64, consumer: &Consumer) {
-        if consumer.holds_deliveries() {
+    fn note_refiltered(&mut self, id: u64) {
+        if self.consumers.get(&id).is_some_and(|entry| entry.consumer.holds_deliveries()) {
             self.refiltered.insert(id);
         }
     }
@@ -149,9 +147,9 @@ impl JetStream {
         let account = entry.account.clone();
         let stream = entry.stream.config().clone();
         let limits = self.consumer_limits(&account, stream.num_replicas);
-        let known = entry.consumers.get(config.given_name()).copied();
+        let known = entry.consumer_ids.get(config.given_name()).copied();
         let known = known.filter(|_| !config.given_name().is_empty());
-        let current = known.and_then(|id| self.consumers.get(&id));
+        let current = known.and_then(|id| self.streams.consumer(id));
         let current = current.map(|current| current.consumer.config());
         let name = admission::generated_name(random);
         complete_consumer(&mut config, current, &stream, &limits, &name, pedantic)?;
@@ -203,9 +201,9 @@ impl JetStream {
         &self,
         stream: u64,
     ) -> impl Iterator<Item = (&str, &ConsumerConfig)> + Clone {
-        let consumers = self.streams.get(&stream).into_iter().flat_map(|entry| &entry.consumers);
+        let consumers = self.streams.get(&stream).into_iter().flat_map(|entry| &entry.consumer_ids);
         consumers.filter_map(|(name, id)| {
-            Some((name.as_str(), self.consumers.get(id)?.consumer.config()))
+            Some((name.as_str(), self.streams.consumer(*id)?.consumer.config()))
         })
     }
 
@@ -217,7 +215,7 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<(), ApiError> {
-        let Some(entry) = self.consumers.get(&id) else {
+        let Some(entry) = self.streams.consumer(id) else {
             return Err(ErrorKind::ConsumerDoesNotExist.into());
         };
         let old = entry.consumer.config().clone();
@@ -244,7 +242,7 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<(), ApiError> {
-        let old = self.consumers.get(&id).map(|entry| entry.consumer.config().clone());
+        let old = self.streams.consumer(id).map(|entry| entry.consumer.config().clone());
         let old = old.ok_or(ErrorKind::ConsumerDoesNotExist)?;
         let updated = self
             .with_consumer(id, now, out, |entry, turn| apply(&mut entry.consumer, turn, config));
@@ -261,17 +259,17 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        let Some(entry) = self.consumers.get(&id) else { return };
+        let Some(entry) = self.streams.consumer(id) else { return };
         let config = entry.consumer.config().clone();
         let stream_id = entry.stream;
         if let Some(stream) = self.streams.get_mut(&stream_id) {
             stream.filters.remove(id, old);
             stream.filters.insert(id, &config);
-            stream.note_refiltered(id, &entry.consumer);
+            stream.note_refiltered(id);
         }
         self.note_interest(stream_id, old);
         self.note_interest(stream_id, &config);
-        if self.consumers.get(&id).is_some_and(|entry| entry.consumer.is_asleep()) {
+        if self.streams.consumer(id).is_some_and(|entry| entry.consumer.is_asleep()) {
             // A follower does not request this itself, and this server may lead the stream.
             if !old.filters().eq(config.filters()) {
                 self.release_from(stream_id, StreamSequence::ZERO, now, out);
@@ -351,10 +349,8 @@ impl JetStream {
         let found = Found { recovering: true, ..found };
         let consumer = found.start(stream.stream.store(), own, &interest)?;
         let id = self.add_consumer(stream_id, consumer, now, out)?;
-        if let Some(stream) = self.streams.get_mut(&stream_id)
-            && let Some(entry) = self.consumers.get(&id)
-        {
-            stream.note_refiltered(id, &entry.consumer);
+        if let Some(stream) = self.streams.get_mut(&stream_id) {
+            stream.note_refiltered(id);
         }
         Ok(())
     }
@@ -368,11 +364,6 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> StoreResult<u64> {
         let id = self.next_id();
-        let stream = self.streams.get_mut(&stream_id).ok_or(StoreError::Closed)?;
-        let name = consumer.name().to_owned();
-        stream.consumers.insert(name, id);
-        stream.direct_consumers += usize::from(consumer.config().direct);
-        stream.filters.insert(id, consumer.config());
         let (is_asleep, config) = (consumer.is_asleep(), consumer.config().clone());
         let entry = ConsumerEntry {
             cluster: None,
@@ -383,7 +374,7 @@ impl JetStream {
             unannounced: false,
             unsent: None,
         };
-        self.consumers.insert(id, Box::new(entry));
+        self.streams.insert_consumer(id, entry).ok_or(StoreError::Closed)?;
         self.note_interest(stream_id, &config);
         if !is_asleep {
             self.subscribe_consumer(id, out);
@@ -395,7 +386,7 @@ impl JetStream {
 
     /// Subscribes to a consumer's acknowledgements, flow control and pull requests.
     pub(super) fn subscribe_consumer(&mut self, id: u64, out: &mut dyn Outside) {
-        let Some(entry) = self.consumers.get(&id) else { return };
+        let Some(entry) = self.streams.consumer(id) else { return };
         let (stream_id, name) = (entry.stream, entry.consumer.name().to_owned());
         let config = entry.consumer.config().clone();
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
@@ -426,7 +417,7 @@ impl JetStream {
 
     /// Watches the interest in a push consumer's deliver subject.
     pub(super) fn watch_delivery(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
-        let Some(entry) = self.consumers.get(&id) else { return };
+        let Some(entry) = self.streams.consumer(id) else { return };
         let Some(stream) = self.streams.get(&entry.stream) else { return };
         let config = entry.consumer.config();
         let subject = config.deliver_subject.as_str();
@@ -475,8 +466,7 @@ impl JetStream {
         let mut filters: Vec<&[u8]> = Vec::new();
         // Only interest streams use the filters, and other streams may have very many consumers.
         if stream.stream.config().retention == RetentionPolicy::Interest {
-            let consumers = stream.consumers.values().filter_map(|id| self.consumers.get(id));
-            for config in consumers.map(|entry| entry.consumer.config()) {
+            for config in stream.consumers.values().map(|entry| entry.consumer.config()) {
                 if config.filters().next().is_none() {
                     filters.push(b"");
                 }
@@ -489,12 +479,10 @@ impl JetStream {
 
     /// Updates a stream's consumers after its configuration has changed.
     pub(super) fn adopt_stream_config(&mut self, stream_id: u64) {
-        if let Some(stream) = self.streams.get(&stream_id) {
+        if let Some(stream) = self.streams.get_mut(&stream_id) {
             let retention = stream.stream.config().retention;
-            for id in stream.consumers.values() {
-                if let Some(entry) = self.consumers.get_mut(id) {
-                    entry.consumer.follow_retention(retention);
-                }
+            for entry in stream.consumers.values_mut() {
+                entry.consumer.follow_retention(retention);
             }
         }
         self.tell_interest(stream_id);
@@ -502,7 +490,7 @@ impl JetStream {
 
     /// Deletes a consumer whose stream still exists.
     pub(super) fn remove_consumer(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
-        let Some(entry) = self.consumers.get_mut(&id) else { return };
+        let Some(entry) = self.streams.consumer_mut(id) else { return };
         let stream_id = entry.stream;
         // The messages that it still needed are above its ack floor, except those that it gave up on.
         let needed_from =
@@ -516,17 +504,13 @@ impl JetStream {
         }
         // Carry out its last effects before removing it.
         self.pump_consumer(id, now, out);
-        let Some(mut entry) = self.consumers.remove(&id) else { return };
+        let Some(mut entry) = self.streams.remove_consumer(id) else { return };
         self.release(std::mem::take(&mut entry.answers), None, out);
         self.schedule.forget(Asset::Consumer(id));
         let mut empty = false;
         let mut retention = RetentionPolicy::Limits;
         if let Some(stream) = self.streams.get_mut(&stream_id) {
             unsubscribe(id, &stream.account, out);
-            stream.consumers.remove(entry.consumer.name());
-            let is_direct = usize::from(entry.consumer.config().direct);
-            stream.direct_consumers = stream.direct_consumers.saturating_sub(is_direct);
-            stream.filters.remove(id, entry.consumer.config());
             empty = stream.consumers.is_empty();
             if empty && std::mem::take(&mut stream.takes_acks) {
                 out.unsubscribe_all(Target::StreamAck(stream_id));
@@ -580,7 +564,7 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Option<StreamSequence> {
-        let StreamEntry { account, name, stream, filters, last_needed_by, .. } =
+        let Unit { account, name, stream, consumers, filters, last_needed_by, .. } =
             self.streams.get_mut(&stream_id)?;
         let mut sequence = first.max(stream.state().first_seq);
         for _ in 0..RELEASED_AT_ONCE {
@@ -589,7 +573,7 @@ impl JetStream {
             }
             steps::count(1);
             let needs = |consumer: u64, subject: &[u8]| {
-                let entry = self.consumers.get(&consumer);
+                let entry = consumers.get(&consumer);
                 entry.is_some_and(|entry| entry.consumer.needs(sequence, subject))
             };
             let is_needed = |subject: &[u8]| {
@@ -629,7 +613,7 @@ impl JetStream {
         out: &mut dyn Outside,
     ) {
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
-        let consumers = stream.consumers.values().filter_map(|id| self.consumers.get(id));
+        let consumers = stream.consumers.values();
         let views: Vec<View<'_>> = consumers.map(|entry| View(&entry.consumer)).collect();
         let views: Vec<&dyn ConsumerView> = views.iter().map(|v| v as &dyn ConsumerView).collect();
         if let Err(error) = stream.stream.remove_unneeded(&views, now) {
@@ -684,8 +668,8 @@ impl JetStream {
         out: &mut dyn Outside,
     ) {
         let found = self.streams.get(&stream).and_then(|entry| {
-            let id = entry.consumers.get(acked_consumer_v2(&message.subject)?)?;
-            self.consumers.get(id)?.consumer.config().takes_acks().then_some(*id)
+            let id = entry.consumer_ids.get(acked_consumer_v2(&message.subject)?)?;
+            self.streams.consumer(*id)?.consumer.config().takes_acks().then_some(*id)
         });
         if let Some(id) = found {
             self.ack(id, message, now, out);
@@ -734,7 +718,7 @@ impl JetStream {
         if let Some((json, is_done)) = answer.filter(|_| !message.reply.is_empty()) {
             let mut header = Vec::new();
             let asks = headers::value(&message.header, headers::STREAM_IDENTITY).is_some();
-            let stream = self.consumers.get(&id).and_then(|c| self.streams.get(&c.stream));
+            let stream = self.streams.consumer(id).and_then(|c| self.streams.get(&c.stream));
             if let Some(entry) = stream.filter(|_| asks && is_done) {
                 let identity = entry.stream.identity();
                 headers::append(&mut header, headers::STREAM_IDENTITY, &identity);
@@ -745,7 +729,7 @@ impl JetStream {
                 json,
             );
             let answer = answer.with_header(header);
-            match self.consumers.get_mut(&id).and_then(|entry| entry.unsent.as_mut()) {
+            match self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut()) {
                 Some(unsent) => unsent.answer_when_committed(answer, out),
                 None => self.hold(Awaited::Consumer(id), answer, out),
             }

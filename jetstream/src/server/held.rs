@@ -150,7 +150,7 @@ impl JetStream {
                     config.storage == StorageType::File && is_waited_for
                 };
                 let found = self.streams.get(&id);
-                let waits = |entry: &super::StreamEntry| {
+                let waits = |entry: &super::Unit| {
                     entry.subject_changes.is_some() || needs_sync(entry.stream.config())
                 };
                 if !found.is_some_and(waits) {
@@ -160,7 +160,7 @@ impl JetStream {
                 self.streams.get_mut(&id).map(|entry| &mut entry.answers)
             }
             Awaited::Consumer(id) | Awaited::Creation(id) => {
-                let found = self.consumers.get_mut(&id);
+                let found = self.streams.consumer_mut(id);
                 let found = found.filter(|entry| !entry.consumer.store().is_written());
                 found.map(|entry| {
                     if matches!(awaited, Awaited::Creation(_)) {
@@ -192,7 +192,7 @@ impl JetStream {
         }
         answer.send(failed, out);
         if let Some(id) = announced
-            && let Some(entry) = self.consumers.get_mut(&id)
+            && let Some(entry) = self.streams.consumer_mut(id)
         {
             entry.unannounced = false;
             if !std::mem::replace(&mut entry.queued, true) {

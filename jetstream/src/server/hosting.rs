@@ -63,7 +63,7 @@ impl JetStream {
 
     /// When a consumer was created.
     pub fn consumer_created(&self, id: u64) -> Option<Timestamp> {
-        Some(self.consumers.get(&id)?.consumer.created().to_timestamp())
+        Some(self.streams.consumer(id)?.consumer.created().to_timestamp())
     }
 
     /// The id of a stream that this server has.
@@ -73,7 +73,7 @@ impl JetStream {
 
     /// The id of a consumer that this server has.
     pub fn hosted_consumer(&self, stream: u64, consumer: &str) -> Option<u64> {
-        self.streams.get(&stream)?.consumers.get(consumer).copied()
+        self.streams.get(&stream)?.consumer_ids.get(consumer).copied()
     }
 
     /// Creates a stream, or opens the one stored by an earlier run. Its consumers are hosted separately. A replica
@@ -187,9 +187,9 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> Result<u64, ApiError> {
         if let Some(id) = self.hosted_consumer(stream, name) {
-            if self.consumers.get(&id).is_some_and(|entry| *entry.consumer.config() != config) {
+            if self.streams.consumer(id).is_some_and(|entry| *entry.consumer.config() != config) {
                 self.change_consumer(id, config, Consumer::follow_config, now, out)?;
-                if self.consumers.get(&id).is_some_and(|entry| entry.consumer.is_replica()) {
+                if self.streams.consumer(id).is_some_and(|entry| entry.consumer.is_replica()) {
                     self.store_replica_config(id, now, out);
                 }
             }
@@ -245,10 +245,10 @@ impl JetStream {
 
     /// Opens the files of a consumer that is a replica, with the state that its group has committed.
     fn consumer_files(&mut self, id: u64, now: Timestamp) -> StoreResult<ConsumerStore> {
-        let stream = self.consumers.get(&id).ok_or(StoreError::Closed)?.stream;
+        let stream = self.streams.consumer(id).ok_or(StoreError::Closed)?.stream;
         let directory = self.consumer_directory(stream).ok_or(StoreError::Closed)?;
         let storage = self.stream(stream).ok_or(StoreError::Closed)?.config().storage;
-        let consumer = &self.consumers.get(&id).ok_or(StoreError::Closed)?.consumer;
+        let consumer = &self.streams.consumer(id).ok_or(StoreError::Closed)?.consumer;
         let (name, config) = (consumer.name(), consumer.config().clone());
         let mut store =
             open_consumer(&directory, storage, name, consumer.created(), config.clone())?;
@@ -279,10 +279,10 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> StoreResult<()> {
-        if self.consumers.get(&id).is_some_and(|entry| entry.unsent.is_some()) {
+        if self.streams.consumer(id).is_some_and(|entry| entry.unsent.is_some()) {
             self.lead_consumer(id, false, now, out)?;
         }
-        let entry = self.consumers.get_mut(&id).ok_or(StoreError::Closed)?;
+        let entry = self.streams.consumer_mut(id).ok_or(StoreError::Closed)?;
         if entry.consumer.is_asleep() == is_replica {
             return Ok(());
         }
@@ -307,7 +307,7 @@ impl JetStream {
         let mut consumer = found.start(parent.stream.store(), store, &AlwaysInterested)?;
         state.map_or(Ok(()), |state| consumer.restore_agreement(state))?;
         let account = parent.account.clone();
-        self.consumers.get_mut(&id).ok_or(StoreError::Closed)?.consumer = consumer;
+        self.streams.consumer_mut(id).ok_or(StoreError::Closed)?.consumer = consumer;
         if is_replica {
             super::consumers::unsubscribe(id, &account, out);
             self.end_requests(id, &requests, out);
@@ -370,7 +370,7 @@ impl JetStream {
         } else {
             let Some(mut info) = self.consumer_info(id, true, now, out) else { return };
             // A replicated consumer has begun to deliver by now. Clients count on `num_pending` from before that.
-            let unsent = self.consumers.get_mut(&id).and_then(|entry| entry.unsent.as_mut());
+            let unsent = self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut());
             if let Some(first) =
                 unsent.and_then(|unsent| unsent.first_info.take()).filter(|_| is_new)
             {
@@ -393,7 +393,7 @@ impl JetStream {
         self.record_answer(&answered, now, out);
         let mut header = Vec::new();
         // A source learns which stream of this name it reads.
-        let is_sourcing = self.consumers.get(&id).is_some_and(|c| c.consumer.config().sourcing);
+        let is_sourcing = self.streams.consumer(id).is_some_and(|c| c.consumer.config().sourcing);
         if let Some(origin) = self.stream(stream).filter(|_| is_sourcing) {
             headers::append(&mut header, headers::STREAM_IDENTITY, &origin.identity());
         }

@@ -50,7 +50,7 @@ impl JetStream {
 
     /// Sets what the next infos of a consumer show of the cluster.
     pub fn show_consumer(&mut self, id: u64, cluster: ClusterInfo) {
-        if let Some(entry) = self.consumers.get_mut(&id) {
+        if let Some(entry) = self.streams.consumer_mut(id) {
             entry.cluster = Some(Box::new(cluster));
         }
     }
@@ -98,9 +98,7 @@ impl JetStream {
 
     /// The number of a stream's consumers, except those of mirrors and sources.
     fn consumer_count(&self, id: u64) -> u64 {
-        let Some(entry) = self.streams.get(&id) else { return 0 };
-        let consumers = entry.consumers.values().filter_map(|id| self.consumers.get(id));
-        consumers.filter(|c| !c.consumer.config().direct).count() as u64
+        self.streams.get(&id).map_or(0, |unit| unit.public_consumers().count() as u64)
     }
 
     /// A consumer with its state.
@@ -112,7 +110,7 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> Option<ConsumerInfo> {
         let mut info = self.with_consumer(id, now, out, |entry, turn| entry.consumer.info(turn))?;
-        info.cluster = self.consumers.get(&id).and_then(|entry| entry.cluster.clone());
+        info.cluster = self.streams.consumer(id).and_then(|entry| entry.cluster.clone());
         if versions && let Some(config) = &mut info.config {
             api_level::add_dynamic(&mut config.metadata);
         }

@@ -6,7 +6,7 @@
 //! these too.
 
 use super::advisory::DroppedRequests;
-use super::{Incoming, JetStream, Outside, Settings, StreamEntry};
+use super::{Incoming, JetStream, Outside, Settings, Unit};
 use crate::api::subjects::{Call, ConsumerCall, StreamCall};
 use crate::clock::ClockStep;
 use crate::time::Timestamp;
@@ -125,7 +125,7 @@ impl JetStream {
     }
 }
 
-impl StreamEntry {
+impl Unit {
     /// Whether the stream accepts a message; if not, its publisher has been notified.
     pub(super) fn takes(
         &mut self,

@@ -26,20 +26,25 @@ impl JetStream {
                 assert!(is_assigned, "'{account} > {name}' has no assignment");
             }
         }
-        for (id, entry) in &self.streams {
-            for (name, consumer) in &entry.consumers {
-                let parent = self.consumers.get(consumer).map(|found| found.stream);
+        for (id, entry) in self.streams.iter() {
+            for (name, consumer) in &entry.consumer_ids {
+                let parent = self.streams.consumer(*consumer).map(|found| found.stream);
                 assert_eq!(parent, Some(*id), "consumer '{name}' of {}", entry.label());
             }
+            assert_eq!(entry.consumers.len(), entry.consumer_ids.len(), "names of consumers");
+            entry.consumers.values().for_each(|found| found.consumer.check_invariants());
             // A stream in the middle of long work checks itself when that has ended.
             if entry.meanwhile.is_none() {
                 entry.stream.check_invariants();
             }
         }
-        self.consumers.values().for_each(|entry| entry.consumer.check_invariants());
         let streams = || self.streams.values();
         let consumers: usize = streams().map(|entry| entry.consumers.len()).sum();
-        assert_eq!(self.consumers.len(), consumers, "every consumer belongs to one stream");
+        assert_eq!(
+            self.streams.consumer_count(),
+            consumers,
+            "every consumer belongs to one stream"
+        );
         let busy = streams().filter(|entry| entry.meanwhile.is_some()).count();
         assert_eq!(self.busy, busy, "streams whose messages have to wait");
         assert_eq!(self.held, streams().map(|entry| entry.held).sum::<usize>(), "held answers");
@@ -50,7 +55,7 @@ impl JetStream {
     #[inline]
     pub fn debug_check(&self) {
         if cfg!(debug_assertions)
-            && self.accounts.len() + self.streams.len() + self.consumers.len()
+            && self.accounts.len() + self.streams.len() + self.streams.consumer_count()
                 <= CHECKED_IN_EVERY_TURN
         {
             self.check_invariants();

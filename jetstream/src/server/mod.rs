@@ -54,6 +54,7 @@ mod snapshots;
 mod stored;
 mod stream_api;
 mod streams;
+mod units;
 mod unpacking;
 pub mod usage;
 
@@ -106,21 +107,24 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 use streams::SubjectChanges;
+use units::Units;
 use usage::ServerUsage;
 
 /// Creates cryptographically secure random sources.
 pub type Secrets = Arc<dyn Fn() -> Box<dyn RandomSource + Send> + Send + Sync>;
 
-/// A map by id. It is never iterated, so its order cannot affect any output.
+/// A map by id. Its order is random, and must not affect any output.
 type ById<T> = HashMap<u64, T, RandomState>;
 
-/// A stream and the engine's state for it.
-struct StreamEntry {
+/// A stream with its store and its consumers, and the engine's state for them.
+struct Unit {
     account: String,
     name: String,
     stream: Stream,
-    /// Its consumers by name.
-    consumers: BTreeMap<String, u64>,
+    /// Its consumers by id. Boxed: a consumer is large, and a growing map has room for twice as many as there are.
+    consumers: ById<Box<ConsumerEntry>>,
+    /// Their ids by name.
+    consumer_ids: BTreeMap<String, u64>,
     /// Some consumer takes acknowledgements, so the stream is subscribed to the version 2 ack subjects.
     takes_acks: bool,
     /// The directory of its consumers' files, once the first consumer is created.
@@ -170,7 +174,13 @@ struct StreamEntry {
     cluster: Option<Box<StreamView>>,
 }
 
-impl StreamEntry {
+impl Unit {
+    /// Its consumers except those of mirrors and sources, in the order of their names.
+    fn public_consumers(&self) -> impl Iterator<Item = &Consumer> {
+        let all = self.consumer_ids.values().filter_map(|id| self.consumers.get(id));
+        all.map(|entry| &entry.consumer).filter(|consumer| !consumer.config().direct)
+    }
+
     /// The stream's name in log messages.
     fn label(&self) -> String {
         format!("'{} > {}'", self.account, self.name)
@@ -205,9 +215,7 @@ pub struct JetStream {
     accounts: BTreeMap<String, Account>,
     /// An account has gained or lost JetStream, its first stream or its last.
     accounts_changed: bool,
-    streams: ById<StreamEntry>,
-    /// Boxed: a consumer is large, and a growing map has room for twice as many as there are.
-    consumers: ById<Box<ConsumerEntry>>,
+    streams: Units,
     usage: Arc<ServerUsage>,
     random: Random,
     last_id: u64,
@@ -354,8 +362,7 @@ impl JetStream {
             secrets,
             accounts: BTreeMap::new(),
             accounts_changed: false,
-            streams: ById::default(),
-            consumers: ById::default(),
+            streams: Units::default(),
             random: Random(seed),
             last_id: 0,
             schedule: Schedule::default(),
@@ -480,7 +487,7 @@ impl JetStream {
             Target::Publish(id) => self.publish(id, message, now, out),
             Target::Api => match self.consumer_to_reset(account, &message.subject) {
                 // Only the consumer's leader answers.
-                Some(id) if self.consumers.get(&id).is_some_and(|c| c.consumer.is_asleep()) => {}
+                Some(id) if self.streams.consumer(id).is_some_and(|c| c.consumer.is_asleep()) => {}
                 Some(id) if self.counts_for_reset(id, account, &message) => {}
                 Some(id) => self.reset_consumer(id, &message, account, now, out),
                 None => self.api(account, &message, requester, now, out),
@@ -561,10 +568,10 @@ impl JetStream {
         out: &mut dyn Outside,
     ) {
         let Some(entry) = self.streams.get(&stream) else { return };
-        let consumers: Vec<u64> = entry.consumers.values().copied().collect();
+        let consumers: Vec<u64> = entry.consumer_ids.values().copied().collect();
         for consumer in consumers {
             self.with_consumer(consumer, now, out, |entry, _| entry.consumer.announce_shutdown());
-            if let Some(entry) = self.consumers.get_mut(&consumer)
+            if let Some(entry) = self.streams.consumer_mut(consumer)
                 && let Some(job) = entry.consumer.start_stop(now)
             {
                 jobs.push((format!("consumer '{}'", entry.consumer.name()), job));
@@ -612,7 +619,7 @@ impl JetStream {
         if self.settings.clustered.is_none() {
             out.limit_rate(&entry.account, &entry.name, None);
         }
-        for consumer in entry.consumers.values() {
+        for consumer in entry.consumer_ids.values() {
             consumers::unsubscribe(*consumer, &entry.account, out);
         }
         for source in entry.sources.keys() {
@@ -645,7 +652,7 @@ impl JetStream {
     /// The consumer that a request asks to reset, if it is such a request.
     fn consumer_to_reset(&self, account: &str, subject: &[u8]) -> Option<u64> {
         let (stream, consumer) = reset_consumer(subject)?;
-        self.streams.get(&self.stream_id(account, stream)?)?.consumers.get(consumer).copied()
+        self.streams.get(&self.stream_id(account, stream)?)?.consumer_ids.get(consumer).copied()
     }
 
     /// The stream of that name.

@@ -193,19 +193,12 @@ impl JetStream {
             for entry in account.streams.values().filter_map(|id| self.streams.get(id)) {
                 let state = entry.stream.state();
                 totals.streams += 1;
-                totals.consumers += self.public_consumers(entry);
+                totals.consumers += entry.public_consumers().count();
                 totals.messages += state.messages;
                 totals.bytes += state.bytes;
             }
         }
         totals
-    }
-
-    /// Consumers that are not those of mirrors and sources.
-    fn public_consumers(&self, entry: &super::StreamEntry) -> usize {
-        let is_public =
-            |id: &&u64| self.consumers.get(id).is_some_and(|c| !c.consumer.config().direct);
-        entry.consumers.values().filter(is_public).count()
     }
 
     /// Which accounts use JetStream, if that has changed since the last call.
@@ -290,13 +283,14 @@ impl JetStream {
         let entry = self.streams.get(&id)?;
         let name = entry.name.clone();
         // The info of a clustered stream counts the consumers of all servers.
-        let state = StreamState { consumers: self.public_consumers(entry) as u64, ..info.state };
-        let consumers: Vec<u64> = entry.consumers.values().copied().collect();
+        let state =
+            StreamState { consumers: entry.public_consumers().count() as u64, ..info.state };
+        let consumers: Vec<u64> = entry.consumer_ids.values().copied().collect();
         let (mut shown, mut direct) = (Vec::new(), Vec::new());
         if wanted.consumers {
             for consumer in consumers {
                 let is_direct =
-                    self.consumers.get(&consumer).is_some_and(|c| c.consumer.config().direct);
+                    self.streams.consumer(consumer).is_some_and(|c| c.consumer.config().direct);
                 let Some(mut info) = self.consumer_info(consumer, false, now, out) else {
                     continue;
                 };
@@ -366,7 +360,7 @@ impl JetStream {
                     continue;
                 }
                 let Some(entry) = self.streams.get(id) else { continue };
-                if !consumer.is_empty() && !entry.consumers.contains_key(consumer) {
+                if !consumer.is_empty() && !entry.consumer_ids.contains_key(consumer) {
                     wrong.push(Unhealthy::not_found([name, known, consumer]));
                 }
                 if let Some(error) = entry.stream.trouble() {

@@ -3,7 +3,7 @@
 use super::beside::Task;
 use super::commit::Owner;
 use super::schedule::Asset;
-use super::{ClientId, ConsumerEntry, JetStream, Level, Outgoing, Outside, StreamEntry, Target};
+use super::{ClientId, ConsumerEntry, JetStream, Level, Outgoing, Outside, Target};
 use crate::consumers::{Budget, ConsumerEffect, ReplyInterest, Turn};
 use crate::error::StoreError;
 use crate::filter::SubjectFilter;
@@ -80,7 +80,7 @@ impl JetStream {
     pub(super) fn pump_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let (consumers, ready, waiting) =
-            (&mut self.consumers, &mut self.ready, &mut entry.waiting);
+            (&mut entry.consumers, &mut self.ready, &mut entry.waiting);
         let visible = entry.stream.committed_sequence();
         let mut follow = Follow::default();
         // Consumers that may have effects of their own now.
@@ -154,11 +154,11 @@ impl JetStream {
                     });
                 }
                 StreamEffect::RemovedMany { .. } => {
-                    let consumers = entry.consumers.values().copied().collect();
+                    let consumers = entry.consumer_ids.values().copied().collect();
                     entry.news = Some(Box::new(News { what: What::Removed, consumers }));
                 }
                 StreamEffect::Purged { filter, matching_first, last, .. } => {
-                    let consumers = entry.consumers.values().copied().collect();
+                    let consumers = entry.consumer_ids.values().copied().collect();
                     // No matching message is left, so the next one follows the stream's last.
                     let first = if matching_first.is_zero() { last.next() } else { matching_first };
                     let what = What::Purged { filter, first };
@@ -274,8 +274,8 @@ impl JetStream {
         out: &mut dyn Outside,
         f: impl FnOnce(&mut ConsumerEntry, &mut Turn<'_>) -> R,
     ) -> Option<R> {
-        let entry = self.consumers.get_mut(&id)?;
-        let stream = self.streams.get_mut(&entry.stream)?;
+        let stream = self.streams.of_consumer_mut(id)?;
+        let entry = stream.consumers.get_mut(&id)?;
         let result = {
             let interest = Listeners { out, account: &stream.account };
             let visible = stream.stream.committed_sequence();
@@ -293,8 +293,8 @@ impl JetStream {
         let mut review = None;
         let mut delete = false;
         let is_clustered = self.settings.clustered.is_some();
-        let Some(entry) = self.consumers.get_mut(&id) else { return };
-        let Some(stream) = self.streams.get_mut(&entry.stream) else { return };
+        let Some(stream) = self.streams.of_consumer_mut(id) else { return };
+        let Some(entry) = stream.consumers.get_mut(&id) else { return };
         let (stream_id, account) = (entry.stream, &stream.account);
         let from = ClientId(stream_id);
         while let Some(effect) = entry.next_effect() {
@@ -416,16 +416,14 @@ impl JetStream {
             if self.busy > 0 && self.hand_in_waiting(id, now, out) {
                 continue;
             }
-            if let Some(entry) = self.consumers.get_mut(&id) {
+            if let Some(stream) = self.streams.of_consumer_mut(id)
+                && let Some(entry) = stream.consumers.get_mut(&id)
+            {
                 if entry.unannounced || entry.awaits_quorum() {
                     entry.queued = false;
                     continue;
                 }
-                let stream = self.streams.get_mut(&entry.stream);
-                let must_wait = |stream: &&mut StreamEntry| {
-                    stream.rests() || !stream.stream.standing().is_consistent
-                };
-                if let Some(stream) = stream.filter(must_wait) {
+                if stream.rests() || !stream.stream.standing().is_consistent {
                     stream.waiting.push(id);
                     continue;
                 }
@@ -470,7 +468,7 @@ impl JetStream {
                 Asset::Snapshot(id) => self.tick_snapshot(id, now, out),
                 Asset::Restore(id) => self.tick_restore(id, now, out),
                 Asset::Consumer(id) => {
-                    let stream = self.consumers.get(&id).map_or(0, |entry| entry.stream);
+                    let stream = self.streams.consumer(id).map_or(0, |entry| entry.stream);
                     if !self.put_off(stream, |meanwhile| meanwhile.note_due(id)) {
                         self.tick_consumer(id, now, out);
                     }

@@ -4,7 +4,7 @@
 //! [`JetStream::replica`] while [`JetStream::can_apply`], with [`JetStream::end_applying`] after each run.
 
 use super::held::{Awaited, HeldAnswer};
-use super::{JetStream, Outside, StreamEntry};
+use super::{JetStream, Outside, Unit};
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::StorageType;
@@ -87,9 +87,9 @@ impl JetStream {
         } else {
             // Mirrors and sources ask the next leader for new consumers.
             let is_direct = |id: &u64| {
-                self.consumers.get(id).is_some_and(|entry| entry.consumer.config().direct)
+                entry.consumers.get(id).is_some_and(|found| found.consumer.config().direct)
             };
-            let consumers = entry.consumers.values().copied();
+            let consumers = entry.consumer_ids.values().copied();
             for consumer in consumers.filter(is_direct).collect::<Vec<_>>() {
                 self.remove_consumer(consumer, now, out);
             }
@@ -163,16 +163,15 @@ impl JetStream {
 
     /// The number of consumers of a stream on this server, without those that mirrors and sources read with.
     pub fn hosted_consumers(&self, id: u64) -> usize {
-        let count = |entry: &StreamEntry| entry.consumers.len() - entry.direct_consumers;
+        let count = |entry: &Unit| entry.consumers.len() - entry.direct_consumers;
         self.streams.get(&id).map_or(0, count)
     }
 
     /// Whether committed entries can be applied to a stream now. They cannot while another thread has its store,
     /// or while work that an earlier entry began is unfinished.
     pub fn can_apply(&self, id: u64) -> bool {
-        let is_busy = |entry: &StreamEntry| {
-            entry.rests() || entry.stream.has_more() || entry.stream.has_rollup()
-        };
+        let is_busy =
+            |entry: &Unit| entry.rests() || entry.stream.has_more() || entry.stream.has_rollup();
         !self.streams.get(&id).is_some_and(is_busy)
     }
 
@@ -310,13 +309,13 @@ impl JetStream {
         if !self.can_apply(id) {
             return false;
         }
-        let Some(StreamEntry { stream, filters, consumers, .. }) = self.streams.get_mut(&id) else {
+        let Some(Unit { stream, filters, consumers, .. }) = self.streams.get_mut(&id) else {
             return false;
         };
         let demand = |sequence, subject: &[u8]| {
             let mut demand = Demand::default();
             filters.matching(subject, |consumer| {
-                let entry = self.consumers.get(&consumer);
+                let entry = consumers.get(&consumer);
                 demand.is_taken = true;
                 demand.is_needed |=
                     entry.is_some_and(|entry| entry.consumer.needs(sequence, subject));

@@ -64,14 +64,21 @@ impl Shard {
 }
 
 /// Which of `count` shards holds a stream. Nothing on the disk depends on it: `count` may differ at each start.
+///
+/// Names that end in consecutive numbers, as those of partitions do, go to consecutive shards. A plain hash would put
+/// seven of eight such streams on one of two shards every fourteenth time.
 pub fn shard_of_stream(account: &str, stream: &str, count: usize) -> usize {
     if count <= 1 {
         return 0;
     }
-    let sum = crc32c::crc32c_append(crc32c::crc32c(account.as_bytes()), stream.as_bytes());
-    // A CRC is linear: unmixed, names that differ in a digit would crowd some shards.
-    let mixed = super::Random(u64::from(sum)).next();
-    usize::try_from(mixed % count as u64).unwrap_or(0)
+    let stem = stream.trim_end_matches(|letter: char| letter.is_ascii_digit());
+    let number = stream.get(stem.len()..).and_then(|digits| digits.parse::<u64>().ok());
+    let (stem, number) = number.map_or((stream, 0), |number| (stem, number));
+    let (round, place) = (number / count as u64, number % count as u64);
+    let sum = crc32c::crc32c_append(crc32c::crc32c(account.as_bytes()), stem.as_bytes());
+    // Each round starts at another shard, or numbers in steps of ten could all get the same one.
+    let first = super::Random(u64::from(sum).wrapping_add(round << 32)).next() % count as u64;
+    usize::try_from((first + place) % count as u64).unwrap_or(0)
 }
 
 /// Which of `count` shards answers an API request: the shard of the stream that the subject names, or else one chosen

@@ -388,9 +388,7 @@ impl JetStream {
 
     /// A stream's consumers, except those of mirrors and sources, which recreate theirs.
     fn stored_consumers(&self, stream: u64) -> impl Iterator<Item = &Consumer> {
-        let ids = self.streams.get(&stream).into_iter().flat_map(|entry| entry.consumers.values());
-        let consumers = ids.filter_map(|id| Some(&self.consumers.get(id)?.consumer));
-        consumers.filter(|consumer| !consumer.config().direct)
+        self.streams.get(&stream).into_iter().flat_map(super::Unit::public_consumers)
     }
 
     /// Runs one turn of a snapshot.

@@ -1,6 +1,6 @@
 //! The assets in the store directory, whether they run or not. A clustered server compares them with its assignments.
 
-use super::{JetStream, Level, Outside, layout};
+use super::{JetStream, Level, Outside, Unit, layout};
 use crate::config::{ConsumerMeta, StreamMeta};
 use crate::disk::remove_dir_if_exists;
 use std::collections::BTreeSet;
@@ -37,10 +37,8 @@ impl JetStream {
     /// The consumers of a stream that are stored or run here, without those of mirrors and sources.
     pub fn consumer_names_of(&self, account: &str, stream: &str) -> BTreeSet<String> {
         let running = self.stream_id(account, stream).and_then(|id| self.streams.get(&id));
-        let running = running.into_iter().flat_map(|entry| &entry.consumers);
-        let is_direct =
-            |id| self.consumers.get(id).is_some_and(|found| found.consumer.config().direct);
-        let running = running.filter(|(_, id)| !is_direct(*id)).map(|(name, _)| name.clone());
+        let running = running.into_iter().flat_map(Unit::public_consumers);
+        let running = running.map(|consumer| consumer.name().to_owned());
         let dir = layout::consumers(&self.stream_dir(account, stream));
         self.subdirectories(&dir).chain(running).collect()
     }

@@ -4,7 +4,7 @@ use super::api::{Answer, Outcome, Request, answer, answer_or_error};
 use super::held::Awaited;
 use super::info::{Shown, filter_of, page_of_subjects, subjects_of};
 use super::offline::{Listed, MixedPage, STREAM_CLOSED};
-use super::{JetStream, Outside, Scope, StreamEntry};
+use super::{JetStream, Outside, Scope, Unit};
 use crate::api::decode::is_empty;
 use crate::api::requests::{
     MessageDeleteRequest, PageRequest, PurgeRequest, StreamConfigRequest, StreamInfoRequest,
@@ -35,11 +35,7 @@ impl JetStream {
     }
 
     /// The stream of that name in the account of the request.
-    fn named_stream(
-        &mut self,
-        request: &Request<'_>,
-        name: &str,
-    ) -> Outcome<(u64, &mut StreamEntry)> {
+    fn named_stream(&mut self, request: &Request<'_>, name: &str) -> Outcome<(u64, &mut Unit)> {
         let id = self.find_stream(request, name)?;
         let entry = self.streams.get_mut(&id);
         entry.map(|entry| (id, entry)).ok_or_else(|| ErrorKind::StreamNotFound.into())
@@ -386,9 +382,10 @@ impl JetStream {
         let Some(entry) = self.streams.get(&id) else {
             return Err(ErrorKind::StreamNotFound.into());
         };
-        let is_shown =
-            |id: &u64| self.consumers.get(id).is_some_and(|entry| !entry.consumer.config().direct);
-        let shown = entry.consumers.iter().filter(|(_, id)| is_shown(id));
+        let is_shown = |id: &u64| {
+            self.streams.consumer(*id).is_some_and(|entry| !entry.consumer.config().direct)
+        };
+        let shown = entry.consumer_ids.iter().filter(|(_, id)| is_shown(id));
         Ok((asked, shown.map(|(name, id)| (name.clone(), Ok(*id))).collect()))
     }
 }

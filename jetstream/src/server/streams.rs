@@ -8,7 +8,7 @@ use super::planning::{Planned, Scope};
 use super::schedule::Asset;
 use super::usage::StreamResources;
 use super::{
-    ClientId, Incoming, JetStream, Level, NoRequester, Outside, StreamEntry, Target, layout,
+    ById, ClientId, Incoming, JetStream, Level, NoRequester, Outside, Target, Unit, layout,
 };
 use crate::api_error::{ApiError, ErrorKind};
 use crate::api_level;
@@ -381,11 +381,12 @@ impl JetStream {
         if is_copy {
             stream.replicate(self.queue_limits(), now);
         }
-        let entry = StreamEntry {
+        let entry = Unit {
             account: account.to_owned(),
             name: name.clone(),
             stream,
-            consumers: BTreeMap::new(),
+            consumers: ById::default(),
+            consumer_ids: BTreeMap::new(),
             takes_acks: false,
             consumer_directory: None,
             direct_consumers: 0,
@@ -648,7 +649,7 @@ impl JetStream {
         let Some(entry) = self.streams.get_mut(&id) else {
             return Err(ErrorKind::StreamNotFound.into());
         };
-        let consumers: Vec<u64> = entry.consumers.values().copied().collect();
+        let consumers: Vec<u64> = entry.consumer_ids.values().copied().collect();
         for consumer in consumers {
             self.remove_consumer(consumer, now, out);
         }
@@ -697,9 +698,8 @@ impl JetStream {
         let Some(mut entry) = self.streams.remove(&id) else { return };
         self.forget_waiting(&mut entry);
         self.schedule.forget(Asset::Stream(id));
-        for consumer in entry.consumers.values() {
+        for consumer in entry.consumer_ids.values() {
             self.schedule.forget(Asset::Consumer(*consumer));
-            self.consumers.remove(consumer);
         }
         self.held = self.held.saturating_sub(entry.held);
         let config = entry.stream.config();

@@ -11,7 +11,7 @@ impl Bench {
     fn assets(&self) -> BTreeMap<String, Vec<String>> {
         let streams = self.engine.streams.values();
         streams
-            .map(|entry| (entry.name.clone(), entry.consumers.keys().cloned().collect()))
+            .map(|entry| (entry.name.clone(), entry.consumer_ids.keys().cloned().collect()))
             .collect()
     }
 
@@ -19,7 +19,7 @@ impl Bench {
         for entry in self.engine.streams.values() {
             entry.stream.check_invariants();
         }
-        for entry in self.engine.consumers.values() {
+        for entry in self.engine.streams.values().flat_map(|unit| unit.consumers.values()) {
             assert!(self.engine.streams.contains_key(&entry.stream));
         }
     }

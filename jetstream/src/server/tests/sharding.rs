@@ -167,9 +167,19 @@ impl Server {
 #[test]
 fn names_spread_evenly_and_requests_follow_their_stream() {
     for count in [2, 3, 8, 16] {
-        let mut held = vec![0; count];
-        (0..count * 200).for_each(|n| held[shard_of_stream("$G", &format!("S{n}"), count)] += 1);
-        assert!(held.iter().all(|streams| (150..250).contains(streams)), "{held:?}");
+        let held = |streams: usize, pattern: &str| {
+            let mut held = vec![0; count];
+            for name in (0..streams).map(|n| pattern.replace('#', &n.to_string())) {
+                held[shard_of_stream("$G", &name, count)] += 1;
+            }
+            held
+        };
+        for pattern in ["S#", "S#0000", "#S", "S#99999999999999999999"] {
+            let held = held(count * 400, pattern);
+            assert!(held.iter().all(|streams| (320..480).contains(streams)), "{pattern}: {held:?}");
+        }
+        // Seven of the load generator's eight streams once shared one of two shards.
+        assert_eq!(held(count, "LG#"), vec![1; count]);
     }
     for (shard, name) in names().iter().enumerate() {
         for call in [
