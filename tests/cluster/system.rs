@@ -104,17 +104,25 @@ fn connections_to_all_servers_count_for_the_limit_of_an_account() {
     first.wait_for_monitor("/varz", |varz| varz["remotes"] == 1);
     let user = tenant.user();
     let mut kept: Vec<Wire> = (0..3).map(|_| user.accepted(&first)).collect();
-    // As soon as the second server has heard of these, there is no room.
+    // As soon as the second server has heard of these, there is no room. A login that gets in before that makes the
+    // first server close one of them, which then has to be replaced.
+    let is_in = |wire: &mut Wire| std::iter::from_fn(|| wire.try_line()).any(|line| line == "PONG");
     wait_until("the limit to hold on the other server", || {
+        kept.retain_mut(|wire| {
+            wire.send("PING\r\n");
+            is_in(wire)
+        });
+        if kept.len() < 3 {
+            let mut wire = user.login(&first);
+            kept.extend(is_in(&mut wire).then_some(wire));
+            return None;
+        }
         let mut wire = user.login(&second);
         let line = wire.try_line().unwrap_or_default();
         line.contains("maximum account active connections exceeded").then_some(())
     });
     drop(kept.pop());
-    wait_until("room on the other server", || {
-        let mut wire = user.login(&second);
-        (wire.try_line().as_deref() == Some("PONG")).then_some(())
-    });
+    wait_until("room on the other server", || is_in(&mut user.login(&second)).then_some(()));
 }
 
 #[test]
