@@ -76,7 +76,8 @@ impl Units {
         let unit = self.units.get_mut(&self.homes.remove(&id)?)?;
         let entry = unit.consumers.remove(&id)?;
         unit.consumer_ids.remove(entry.consumer.name());
-        unit.direct_consumers -= usize::from(entry.consumer.config().direct);
+        let is_direct = usize::from(entry.consumer.config().direct);
+        unit.direct_consumers = unit.direct_consumers.saturating_sub(is_direct);
         unit.filters.remove(id, entry.consumer.config());
         Some(entry)
     }
