@@ -17,18 +17,21 @@
 //! configurations `plain.conf`, `imports.conf` and `tls.conf` there, the last one with its files:
 //! clients without credentials are let in by all of them.
 
+mod support;
+
 use eventloop::rustls::crypto::aws_lc_rs::default_provider;
 use eventloop::rustls::pki_types::ServerName;
 use eventloop::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use parser::websocket::{BINARY, Decoder, Event, FINAL, write_frame};
 use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::{Duration, Instant};
+use support::free_address;
 
 type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -152,8 +155,7 @@ impl Server {
     fn start(setup: Setup) -> Fallible<Server> {
         let binary = std::env::var("NATS_SERVER_BIN")
             .unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-server").to_owned());
-        // The port is free when it is chosen; a server that loses it to another process says so.
-        let mut address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        let mut address = free_address()?;
         let port = address.port().to_string();
         let websocket = setup == Setup::WebSocket;
         let dir = tempfile::tempdir()?;
@@ -162,7 +164,7 @@ impl Server {
         let config = dir.path().join("server.conf");
         let mut text = setup.text(dir.path());
         if websocket {
-            address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+            address = free_address()?;
             text = format!("websocket {{ listen: \"{address}\", no_tls: true }}\n");
         }
         std::fs::write(&config, text)?;

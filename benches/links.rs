@@ -9,11 +9,14 @@
 //! NATS_SERVER_BIN=/path/to/other cargo bench --bench links -- route/
 //! ```
 
+mod support;
+
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
+use support::free_address;
 
 type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -21,10 +24,6 @@ struct Server {
     child: Child,
     address: SocketAddr,
     _dir: tempfile::TempDir,
-}
-
-fn free() -> Fallible<SocketAddr> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }
 
 fn wait_for_listener(address: SocketAddr) -> Fallible<()> {
@@ -42,7 +41,7 @@ impl Server {
     fn start(config: &str) -> Fallible<Server> {
         let binary = std::env::var("NATS_SERVER_BIN")
             .unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-server").to_owned());
-        let (address, dir) = (free()?, tempfile::tempdir()?);
+        let (address, dir) = (free_address()?, tempfile::tempdir()?);
         let path = dir.path().join("server.conf");
         std::fs::write(&path, format!("listen: \"{address}\"\n{config}"))?;
         let mut command = Command::new(binary);
@@ -81,7 +80,7 @@ impl Drop for Server {
 
 /// Two servers that are connected in that way. Behind a `+` stands the mode of compression.
 fn pair(way: &str) -> Fallible<[Server; 2]> {
-    let (first, second) = (free()?, free()?);
+    let (first, second) = (free_address()?, free_address()?);
     let (way, mode) = way.split_once('+').unwrap_or((way, "off"));
     let cluster = |at| format!("name: C, listen: \"{at}\", compression: {mode}");
     let configs = match way {
@@ -299,7 +298,7 @@ fn longest_wait(server: &Server, work: impl FnOnce() -> Fallible<()> + Send) -> 
 
 /// How long a new server takes to hear of all subscriptions.
 fn interest(count: usize) -> Fallible<String> {
-    let at = free()?;
+    let at = free_address()?;
     let first = Server::start(&format!("cluster {{ name: C, listen: \"{at}\", pool_size: 1 }}"))?;
     let mut client = Client::open(&first)?;
     let mut lines = String::new();
@@ -311,7 +310,7 @@ fn interest(count: usize) -> Fallible<String> {
     let before = first.cpu();
     let config = format!(
         "cluster {{ name: C, listen: \"{}\", pool_size: 1, routes: [\"nats://{at}\"] }}",
-        free()?
+        free_address()?
     );
     let begun = Instant::now();
     let mut second = None;
@@ -340,7 +339,7 @@ fn interest(count: usize) -> Fallible<String> {
 
 /// The memory of leafnodes that do nothing, and their CPU time.
 fn leafnodes(count: usize) -> Fallible<String> {
-    let at = free()?;
+    let at = free_address()?;
     let hub = Server::start(&format!("leafnodes {{ listen: \"{at}\" }}"))?;
     // The port for clients is opened first.
     wait_for_listener(at)?;

@@ -9,15 +9,18 @@
 //! cargo bench --bench mqtt -- qos1/subs=1
 //! ```
 
+mod support;
+
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use socket2::{Domain, Socket, Type};
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::ops::Range;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::{Duration, Instant};
+use support::free_address;
 
 type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -52,7 +55,7 @@ impl Server {
     fn start_in(dir: Arc<tempfile::TempDir>) -> Fallible<Server> {
         let binary = std::env::var("NATS_SERVER_BIN")
             .unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-server").to_owned());
-        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        let address = free_address()?;
         let config = dir.path().join("server.conf");
         let store = dir.path().join("store");
         std::fs::write(

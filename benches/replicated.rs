@@ -70,15 +70,22 @@ impl Cluster {
         Server::start_with(dir.path(), *clients, &config)
     }
 
-    fn wait_until_healthy(&self) -> Fallible<()> {
-        let is_healthy = |place: &Place| -> Fallible<bool> {
+    fn wait_until_healthy(&mut self) -> Fallible<()> {
+        let complaint = |place: &Place| -> Fallible<Option<String>> {
             let mut socket = TcpStream::connect(place.monitoring)?;
             socket.write_all(b"GET /healthz HTTP/1.0\r\n\r\n")?;
-            let mut status = [0; 12];
-            socket.read_exact(&mut status)?;
-            Ok(status.ends_with(b"200"))
+            let mut answer = String::new();
+            socket.read_to_string(&mut answer)?;
+            Ok((answer.get(9..12) != Some("200")).then_some(answer))
         };
-        until("health", || self.places.iter().all(|place| is_healthy(place).unwrap_or(false)))
+        let mut last = None;
+        let waited = until("health", || {
+            let ask = |place| complaint(place).unwrap_or_else(|error| Some(error.to_string()));
+            last = self.places.iter().find_map(ask);
+            last.is_none() || self.servers.iter_mut().any(|server| server.check_running().is_err())
+        });
+        self.servers.iter_mut().try_for_each(Server::check_running)?;
+        waited.map_err(|error| format!("{error}: {}", last.unwrap_or_default()).into())
     }
 
     fn client(&self, at: usize) -> Fallible<Client> {

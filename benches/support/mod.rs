@@ -1,20 +1,31 @@
-//! A server process and a small blocking client, for the benches of JetStream.
+//! A server process and a small blocking client, for the benches.
 
 #![allow(dead_code, reason = "each bench uses a part")]
 
+use socket2::{Domain, Socket, Type};
 use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
 pub type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// The port is free when it is chosen; a server that loses it to another process does not listen.
+/// A port that stays reserved as long as this process runs.
+///
+/// Its socket is bound and does not listen: the kernel gives the port to nobody else, and a server can listen on it,
+/// because both set `SO_REUSEADDR`. A port that is only found free is handed out twice to one in 200 clusters.
 pub fn free_address() -> Fallible<SocketAddr> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
+    static RESERVED: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
+    socket.set_reuse_address(true)?;
+    let address = socket.local_addr()?.as_socket().ok_or("no address")?;
+    RESERVED.lock().map_err(|_| "a thread has panicked")?.push(socket);
+    Ok(address)
 }
 
 pub struct Server {
@@ -48,6 +59,7 @@ impl Server {
             .spawn()?;
         let mut server = Server { child, address, start: Duration::ZERO };
         while TcpStream::connect(address).is_err() {
+            server.check_running()?;
             if began.elapsed() > Duration::from_secs(600) {
                 return Err("the server does not listen".into());
             }
@@ -55,6 +67,13 @@ impl Server {
         }
         server.start = began.elapsed();
         Ok(server)
+    }
+
+    /// Fails if the process has ended.
+    pub fn check_running(&mut self) -> Fallible<()> {
+        self.child
+            .try_wait()?
+            .map_or(Ok(()), |status| Err(format!("the server has ended: {status}").into()))
     }
 
     /// Processor seconds used.

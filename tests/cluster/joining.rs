@@ -1,14 +1,9 @@
 //! How servers of one cluster find each other and agree on connections (spec 05 §5.2 to §5.8).
 
 use crate::servers::{Member, config};
-use crate::support::{Server, wait_until};
+use crate::support::{Server, reserved_address, wait_until};
 use serde_json::Value;
 use std::net::{SocketAddr, TcpListener};
-
-/// An address that nobody listens on yet.
-fn free() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a port")
-}
 
 /// Starts servers at these addresses, each with routes to the others that `knows` names.
 fn start_at(
@@ -42,7 +37,7 @@ fn settled(members: &[Member], counts: &[usize]) {
 
 #[test]
 fn servers_that_know_each_other_keep_one_pool_and_call_it_configured() {
-    let places = [free(), free()];
+    let places = [reserved_address(), reserved_address()];
     let members = start_at(&places, |at| vec![1 - at], |_| String::new());
     // Three for accounts, and one for the system account.
     settled(&members, &[4, 4]);
@@ -58,7 +53,7 @@ fn servers_that_know_each_other_keep_one_pool_and_call_it_configured() {
 
 #[test]
 fn pools_of_different_sizes_settle_at_the_larger_one() {
-    let places = [free(), free(), free()];
+    let places = [reserved_address(), reserved_address(), reserved_address()];
     let sizes = [3, 2, 4];
     let accounts = "accounts: [\"A\"]";
     let options = |at: usize| format!("pool_size: {}, {accounts}", sizes[at]);
@@ -81,7 +76,7 @@ fn pools_of_different_sizes_settle_at_the_larger_one() {
 
 #[test]
 fn a_server_that_is_its_own_route_notices() {
-    let place = free();
+    let place = reserved_address();
     let members = start_at(&[place], |_| vec![0], |_| String::new());
     members[0].wait_for_log("Detected route to self, ignoring");
     let mut client = members[0].client("");
@@ -105,7 +100,7 @@ fn a_cluster_without_a_name_takes_that_of_others() {
 
 #[test]
 fn groups_that_were_apart_join_by_one_new_route() {
-    let places: Vec<SocketAddr> = (0..5).map(|_| free()).collect();
+    let places: Vec<SocketAddr> = (0..5).map(|_| reserved_address()).collect();
     // 0 and 1 are one group, 2 and 3 another; 4 knows one of each.
     let knows = |at: usize| match at {
         1 => vec![0],
@@ -215,8 +210,11 @@ fn ports_that_are_taken_stop_the_start() {
 
 #[test]
 fn a_route_that_nobody_answers_is_told_of_as_often_as_configured() {
-    let config =
-        config(&[free()], "connect_backoff: false", "debug: true\nconnect_error_reports: 2");
+    let config = config(
+        &[reserved_address()],
+        "connect_backoff: false",
+        "debug: true\nconnect_error_reports: 2",
+    );
     let member = Member::start(&config);
     let line = member.wait_for_log("Error trying to connect to route (attempt 2)");
     assert!(line.contains("[ERR]"), "{line}");

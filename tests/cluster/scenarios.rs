@@ -30,12 +30,11 @@ use crate::script::listening;
 use crate::servers::{Member, cluster, config};
 use crate::support::{Server, Wire, wait_until};
 use rcgen::{DnType, ExtendedKeyUsagePurpose, SanType};
-use std::net::TcpListener;
 
 /// Scenario 37.
 #[test]
 fn one_name_is_enough_to_find_everybody() {
-    let at = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a port");
+    let at = crate::support::reserved_address();
     let first = config(&[], "", "").replacen(
         "listen: \"127.0.0.1:-1\", routes",
         &format!("listen: \"{at}\", routes"),

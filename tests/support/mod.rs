@@ -24,6 +24,19 @@ pub fn binary() -> std::ffi::OsString {
     std::env::var_os("NATS_SERVER_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_nats-server").into())
 }
 
+/// An address that nobody listens on yet, and that no other socket gets while this process runs. A server can listen on
+/// it, because both set `SO_REUSEADDR`.
+pub fn reserved_address() -> SocketAddr {
+    use socket2::{Domain, Socket, Type};
+    static RESERVED: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+    socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).expect("a free port");
+    socket.set_reuse_address(true).expect("SO_REUSEADDR");
+    let address = socket.local_addr().ok().and_then(|at| at.as_socket()).expect("an address");
+    RESERVED.lock().expect("no panic").push(socket);
+    address
+}
+
 /// What the server prints. Whoever asks for it reads what is in the pipes first, so that everything
 /// is there that was printed before; a thread reads when nobody asks, so that they never fill up.
 struct Log {
