@@ -94,6 +94,15 @@ fn open(dir: &Path, cache_bytes: usize) -> Outcome<FileStore> {
     Ok(FileStore::open(options, config, Timestamp::from_nanos(START))?)
 }
 
+fn is_test() -> bool {
+    std::env::args().any(|argument| argument == "--test")
+}
+
+/// How often a call is repeated: `count` times, unless the bench is only tried out.
+fn times(count: u64) -> u64 {
+    if is_test() { count / 100 } else { count }
+}
+
 fn subject(number: u64) -> String {
     format!("orders.{}.{}", number / 1000, number % 1000)
 }
@@ -127,7 +136,9 @@ fn read(dir: &Path, cache: usize, total: u64, subjects: u64) -> Outcome<()> {
     let mut store = timed("open with index", 1, || open(dir, cache))?;
     println!("resident after opening: {:.1} MB", resident_megabytes()? - before);
     let mut numbers = Numbers(12_345);
-    for (name, count) in [("load random, cold", 20_000), ("load random, warm", 1_000_000)] {
+    for (name, count) in
+        [("load random, cold", times(20_000)), ("load random, warm", times(1_000_000))]
+    {
         timed(name, count, || {
             for _ in 0..count {
                 black_box(store.load(StreamSequence::new(numbers.below(total) + 1))?);
@@ -136,7 +147,7 @@ fn read(dir: &Path, cache: usize, total: u64, subjects: u64) -> Outcome<()> {
         })?;
     }
     println!("resident: {:.1} MB", resident_megabytes()? - before);
-    for (name, count) in [("load last, cold", 1000), ("load last, warm", 1_000_000)] {
+    for (name, count) in [("load last, cold", times(1000)), ("load last, warm", times(1_000_000))] {
         timed(name, count, || {
             for _ in 0..count {
                 let filter = SubjectFilter::new(subject(numbers.below(subjects)));
@@ -155,8 +166,8 @@ fn read(dir: &Path, cache: usize, total: u64, subjects: u64) -> Outcome<()> {
     for ((name, make, bound), pass) in
         searches.into_iter().flat_map(|search| [(search, "cold"), (search, "warm")])
     {
-        timed(&format!("{name}, {pass}"), 2000, || {
-            for _ in 0..2000 {
+        timed(&format!("{name}, {pass}"), times(2000), || {
+            for _ in 0..times(2000) {
                 let filter = SubjectFilter::new(make(numbers.below(bound)));
                 let start = StreamSequence::new(numbers.below(total / 2) + 1);
                 let found = store.load_next(&filter, start)?.found().ok_or("nothing found")?;
@@ -206,11 +217,7 @@ fn read(dir: &Path, cache: usize, total: u64, subjects: u64) -> Outcome<()> {
 
 fn main() -> Outcome<()> {
     // Tried out only, like criterion's benches with this argument: a small store will do.
-    let (total, subjects) = if std::env::args().any(|argument| argument == "--test") {
-        (20_000, 2_000)
-    } else {
-        (10_000_000, 1_000_000)
-    };
+    let (total, subjects) = if is_test() { (4_000, 2_000) } else { (10_000_000, 1_000_000) };
     let total = setting("FILESTORE_LARGE_MESSAGES", total);
     let subjects = setting("FILESTORE_LARGE_SUBJECTS", subjects);
     let cache = usize::try_from(setting("FILESTORE_LARGE_CACHE", 8 << 30))?;
