@@ -4,7 +4,6 @@ use super::s2::Compression;
 use super::tls::LinkTls;
 use crate::base::closed::ClosedState;
 use crate::base::config::options::listen::WriteTimeout;
-use crate::base::config::secret::Secret;
 use crate::base::logging::{About, ConnectionKind, ConnectionLabel, Level};
 use crate::base::process::errno::error_text;
 use crate::base::tls::TlsState;
@@ -12,7 +11,7 @@ use crate::base::tls::failure::Failure;
 use crate::connections::server::ServerConnections;
 use crate::connections::worker::Message;
 use crate::core::account::{Account, TrafficBatch};
-use crate::core::auth::password::{self, Check};
+use crate::core::auth::password::Check;
 use crate::core::delivery::Kind;
 use crate::core::peers::compression;
 use crate::core::peers::link::Link;
@@ -383,12 +382,12 @@ impl Common {
 
     // ---- passwords ----
 
-    /// Returns whether a peer's password matches, or `None` if it has to be hashed first. The connection then
+    /// Returns whether a peer's credentials match, or `None` if its password has to be hashed first. The connection then
     /// pauses until [`Notice::PasswordChecked`] arrives.
-    pub fn check_password(&self, io: &mut Io<'_>, own: &Secret, presented: &str) -> Option<bool> {
+    pub fn finish_check(&self, io: &mut Io<'_>, check: Check) -> Option<bool> {
         /// Any unauthenticated peer can trigger a hash, which takes about 100 ms, so only one runs at a time.
         static HASHING: Mutex<()> = Mutex::new(());
-        let hashed = match password::check(own, presented) {
+        let hashed = match check {
             Check::Done(matches) => return Some(matches),
             Check::Slow(hashed) => hashed,
         };

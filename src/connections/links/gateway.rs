@@ -22,6 +22,7 @@ use crate::base::identity::name_hash;
 use crate::base::logging::Level;
 use crate::connections::server::ServerConnections;
 use crate::core::account::TrafficBatch;
+use crate::core::auth::login::Login;
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
 use crate::core::peers::filter::{self, Filter};
 use crate::core::peers::link::{Link, Shown};
@@ -71,6 +72,7 @@ pub struct Gateway {
     rules: Rules,
     /// The peer's CONNECT, while its password is being checked.
     connecting: Option<Box<PeerConnect>>,
+    login: Login,
     /// The cluster name of an inbound peer, once its CONNECT is accepted.
     name: String,
     interest: RemoteInterest,
@@ -107,6 +109,7 @@ impl Gateway {
             parser: Parser::new(),
             rules,
             connecting: None,
+            login: Login::new(String::new()),
             name: String::new(),
             interest: RemoteInterest::default(),
             traffic: AccountTraffic::default(),
@@ -359,15 +362,12 @@ impl Gateway {
         let known: Vec<Url> = configured.remotes.iter().flat_map(|r| r.urls.clone()).collect();
         let (tls, secured) = (configured.tls.as_ref(), self.common.secured.as_ref());
         let by_certificate = certificate_decides(tls, secured, user, &known);
-        let matches = if by_certificate.is_some() {
-            by_certificate
-        } else if user.is_empty() {
-            Some(true)
-        } else if *user == connect.user {
-            self.common.check_password(io, password, &connect.pass)
-        } else {
-            Some(false)
-        };
+        let check = self.login.begin_simple(
+            (&connect.user, &connect.pass),
+            (user, password),
+            by_certificate,
+        );
+        let matches = self.common.finish_check(io, check);
         self.connecting = Some(Box::new(connect));
         if let Some(matches) = matches {
             self.password_checked(io, matches);
@@ -377,6 +377,7 @@ impl Gateway {
     /// Continues the handshake with the result of the credentials check.
     pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
         let Some(connect) = self.connecting.take() else { return };
+        self.login.end_simple();
         io.resume();
         if !matches || !connect.account.is_empty() || connect.new_account {
             let reason = ClosedState::AuthenticationViolation;
@@ -494,7 +495,7 @@ impl Gateway {
                 Ok(None) => break,
                 Err(error) => self.common.parse_failed(io, &error),
             }
-            if io.is_closing() || self.connecting.is_some() {
+            if io.is_closing() || self.login.waits() {
                 break;
             }
         }

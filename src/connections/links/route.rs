@@ -19,12 +19,11 @@ use super::telling::subscribed;
 use super::tls::certificate_decides;
 use super::traced::may_be_traced;
 use crate::base::closed::ClosedState;
-use crate::base::config::options::Options;
 use crate::base::identity::name_hash;
 use crate::base::logging::Level;
 use crate::connections::server::ServerConnections;
 use crate::core::account::{Account, TrafficBatch};
-use crate::core::auth::password::{self, Check};
+use crate::core::auth::login::Login;
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
 use crate::core::peers::filter::{self, Filter};
 use crate::core::peers::link::{Link, Shown};
@@ -69,8 +68,7 @@ pub struct Route {
     in_use: Option<InUse>,
     /// The peer's CONNECT, while its password is being checked.
     connecting: Option<Box<PeerConnect>>,
-    /// The user and password of an accepted peer, and the options that they were checked against.
-    login: Option<Box<(String, String, Arc<Options>)>>,
+    login: Login,
 }
 
 impl Route {
@@ -103,7 +101,7 @@ impl Route {
             traffic: AccountTraffic::default(),
             in_use: None,
             connecting: None,
-            login: None,
+            login: Login::new(String::new()),
         };
         route
             .common
@@ -261,14 +259,8 @@ impl Route {
     /// After a reload, closes the route if its password or key is no longer accepted.
     pub fn reloaded(&mut self, io: &mut Io<'_>) {
         self.common.check_pins(io, self.cluster.tls());
-        let Some((user, pass, before)) = self.login.as_deref() else { return };
         let options = self.common.server.options();
-        let (was, is) = (&before.cluster, &options.cluster);
-        let is_same = (&was.username, &was.password) == (&is.username, &is.password);
-        // Do not wait for a bcrypt check here: the peer can simply reconnect.
-        let matches = *user == is.username
-            && matches!(password::check(&is.password, pass), Check::Done(true));
-        if !(is_same || matches || is.username.is_empty()) {
+        if !self.login.holds_with((&options.cluster.username, &options.cluster.password)) {
             self.common.refuse(io, "Authorization Violation", ClosedState::AuthenticationViolation);
         }
     }
@@ -342,7 +334,7 @@ impl Route {
                 Ok(None) => break,
                 Err(error) => self.common.parse_failed(io, &error),
             }
-            if io.is_closing() || self.connecting.is_some() {
+            if io.is_closing() || self.login.waits() {
                 break;
             }
         }
@@ -429,16 +421,12 @@ impl Route {
         let (user, password) = (&cluster.username, &cluster.password);
         let (tls, secured) = (cluster.tls.as_ref(), self.common.secured.as_ref());
         let by_certificate = certificate_decides(tls, secured, user, &options.routes);
-        let matches = if by_certificate.is_some() {
-            by_certificate
-        } else if user.is_empty() {
-            Some(true)
-        } else if *user == connect.user {
-            self.common.check_password(io, password, &connect.pass)
-        } else {
-            Some(false)
-        };
-        self.login = Some(Box::new((connect.user.clone(), connect.pass.clone(), options.clone())));
+        let check = self.login.begin_simple(
+            (&connect.user, &connect.pass),
+            (user, password),
+            by_certificate,
+        );
+        let matches = self.common.finish_check(io, check);
         self.connecting = Some(Box::new(connect));
         if let Some(matches) = matches {
             self.password_checked(io, matches);
@@ -448,6 +436,7 @@ impl Route {
     /// Continues the handshake with the result of the credentials check.
     pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
         let Some(connect) = self.connecting.take() else { return };
+        self.login.end_simple();
         io.resume();
         self.rules.connect_pending = false;
         let id = self.id();

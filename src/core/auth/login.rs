@@ -4,8 +4,11 @@
 //! Otherwise the connection is not read ([`Step::Waits`]) until the result arrives through its reactor: of a
 //! password hash ([`Login::password_checked`]), an account fetch ([`Login::account_fetched`]) or an auth callout
 //! ([`Login::callout_answered`]).
+//!
+//! Routes and gateways use the simple case ([`Login::begin_simple`]): one configured user, and no account.
 
 use super::connect::ConnectOptions;
+use super::password::{self, Check};
 use super::{Attempt, Decision, Denial, User, who};
 use crate::base::closed::ClosedState;
 use crate::base::config::secret::Secret;
@@ -44,6 +47,8 @@ enum Phase {
     CallingOut(Occasion, Option<Arc<Account>>),
     /// It was let in or refused.
     Decided,
+    /// A route or gateway was compared with these credentials, or its password is being hashed for that.
+    Simple { configured: Box<(String, Secret)>, is_hashing: bool },
 }
 
 struct Hashing {
@@ -114,12 +119,12 @@ impl Login {
 
     /// Whether the login waits for a hash, a fetch or an auth callout.
     pub fn waits(&self) -> bool {
-        matches!(self.phase, Phase::Hashing(_) | Phase::Fetching(_) | Phase::CallingOut(..))
+        self.is_hashing() || matches!(self.phase, Phase::Fetching(_) | Phase::CallingOut(..))
     }
 
     /// Whether its password is being compared with a hash.
     pub fn is_hashing(&self) -> bool {
-        matches!(self.phase, Phase::Hashing(_))
+        matches!(self.phase, Phase::Hashing(_) | Phase::Simple { is_hashing: true, .. })
     }
 
     /// The authenticated user, if it came with a token or through an auth callout.
@@ -172,6 +177,43 @@ impl Login {
     /// Logs in with what the connection presents.
     pub fn begin(&mut self, client: &Arc<ClientShared>, occasion: Occasion) -> Step {
         self.decide(client, occasion, None)
+    }
+
+    /// Logs a route or gateway in (spec 03 §5.3). `by_certificate` is the verdict of its certificate, where that counts
+    /// instead of a password. The caller runs a slow check on another thread, and then calls [`Login::end_simple`].
+    pub fn begin_simple(
+        &mut self,
+        (user, pass): (&str, &str),
+        configured: (&str, &Secret),
+        by_certificate: Option<bool>,
+    ) -> Check {
+        (self.options.user, self.options.pass) = (user.to_owned(), pass.to_owned());
+        let check = by_certificate.map_or_else(|| self.compare(configured), Check::Done);
+        let configured = Box::new((configured.0.to_owned(), configured.1.clone()));
+        self.phase = Phase::Simple { configured, is_hashing: matches!(check, Check::Slow(_)) };
+        check
+    }
+
+    /// Notes that the check of [`Login::begin_simple`] has its result.
+    pub fn end_simple(&mut self) {
+        if let Phase::Simple { is_hashing, .. } = &mut self.phase {
+            *is_hashing = false;
+        }
+    }
+
+    /// Whether a route's login holds under the credentials of a new configuration. A changed hash is not checked:
+    /// the peer can simply connect again.
+    pub fn holds_with(&self, (user, secret): (&str, &Secret)) -> bool {
+        let Phase::Simple { configured, .. } = &self.phase else { return true };
+        (configured.0 == user && configured.1 == *secret)
+            || matches!(self.compare((user, secret)), Check::Done(true))
+    }
+
+    fn compare(&self, (user, secret): (&str, &Secret)) -> Check {
+        if user.is_empty() || user != self.options.user {
+            return Check::Done(user.is_empty());
+        }
+        password::check(secret, &self.options.pass)
     }
 
     fn decide(
