@@ -1,4 +1,4 @@
-//! What costly work on one stream of 5 M messages does to the publishers of others.
+//! What costly work on one stream of 5 M messages, or on 10,000 consumers and 2,000 streams, does to the publishers of others.
 //!
 //! Two probes publish one message a millisecond to memory streams of another account: one on the shard of the
 //! large stream, one on the next shard. A probe that waits misses publishes, and these count with the time that they
@@ -105,6 +105,22 @@ impl Publisher {
         Ok(serde_json::from_slice(&answer)?)
     }
 
+    /// Sends requests, 16 at a time.
+    fn request_all(&mut self, requests: impl Iterator<Item = (String, String)>) -> Fallible<()> {
+        let mut waiting = 0;
+        for (subject, body) in requests {
+            self.send(&subject, body.as_bytes())?;
+            waiting += 1;
+            if waiting == 16 {
+                waiting -= self.receive()?;
+            }
+        }
+        while waiting > 0 {
+            waiting -= self.receive()?;
+        }
+        Ok(())
+    }
+
     fn expect_messages(&mut self, messages: usize) -> Fallible<()> {
         let info = self.ask("INFO", "")?;
         if info["state"]["messages"] == messages { Ok(()) } else { Err(info.to_string().into()) }
@@ -146,11 +162,21 @@ impl Publisher {
     }
 }
 
-/// Removes the account of the large stream from JetStream, and the index of its store.
-fn close_without_index(server: &Server, store: &Path) -> Fallible<()> {
+/// Removes the account of the large stream from JetStream.
+fn stop_account(server: &Server) -> Fallible<()> {
     server.jetstream().ok_or("JetStream does not run")?.remove_account("BULK".to_owned());
-    set_accounts(server, Vec::new())?;
-    Ok(std::fs::remove_file(store.join("jetstream/BULK/streams/LARGE/msgs/index.db"))?)
+    set_accounts(server, Vec::new())
+}
+
+fn start_account(server: &Server) -> Fallible<()> {
+    let facts = AccountFacts {
+        name: "BULK".to_owned(),
+        limits: Some([(UNTIERED.to_owned(), AccountLimits::UNLIMITED)].into()),
+        is_system: false,
+        asks_elsewhere: false,
+        owns_cluster_traffic: false,
+    };
+    set_accounts(server, vec![facts])
 }
 
 /// Changes accounts as a reload does, and waits for it.
@@ -194,16 +220,9 @@ fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> 
     let (in_files, half) = (config("file"), r#"{"filter":"large.0.*"}"#);
     bulk.request("CREATE", &in_files)?;
     bench.measure("file/fill", || bulk.fill(messages))?;
-    close_without_index(server, store)?;
-    let limits = Some([(UNTIERED.to_owned(), AccountLimits::UNLIMITED)].into());
-    let facts = AccountFacts {
-        name: "BULK".to_owned(),
-        limits,
-        is_system: false,
-        asks_elsewhere: false,
-        owns_cluster_traffic: false,
-    };
-    bench.measure("file/open_without_index", || set_accounts(server, vec![facts]))?;
+    bench.measure("file/stop_account", || stop_account(server))?;
+    std::fs::remove_file(store.join("jetstream/BULK/streams/LARGE/msgs/index.db"))?;
+    bench.measure("file/open_without_index", || start_account(server))?;
     bulk.expect_messages(messages)?;
     let archive = bench.measure("file/snapshot", || bulk.snapshot())?;
     bench.measure("file/purge", || bulk.request("PURGE", ""))?;
@@ -217,7 +236,39 @@ fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> 
     bench.measure("memory/fill", || bulk.fill(messages))?;
     bench.measure("memory/purge", || bulk.request("PURGE", ""))?;
     bulk.fill(messages)?;
-    bench.measure("memory/delete", || bulk.request("DELETE", ""))
+    bench.measure("memory/delete", || bulk.request("DELETE", ""))?;
+    crowds(&mut bench, bulk, (messages / 500).max(50))
+}
+
+/// One interest stream with `count` consumers, and a fifth as many small streams.
+fn crowds(bench: &mut Bench<'_>, mut bulk: Publisher, count: usize) -> Fallible<()> {
+    let server = bench.server;
+    let config = format!(r#"{{"name":"{LARGE}","subjects":["large.>"],"retention":"interest"}}"#);
+    bulk.request("CREATE", &config)?;
+    let consumer = |n| {
+        let config = format!(
+            r#"{{"durable_name":"c{n}","ack_policy":"explicit","filter_subject":"large.*.{n}"}}"#
+        );
+        let body = format!(r#"{{"stream_name":"{LARGE}","config":{config}}}"#);
+        (format!("$JS.API.CONSUMER.CREATE.{LARGE}.c{n}"), body)
+    };
+    bench.measure("crowd/create_consumers", || bulk.request_all((0..count).map(consumer)))?;
+    let stream = |n| (format!("$JS.API.STREAM.CREATE.S{n}"), format!(r#"{{"name":"S{n}"}}"#));
+    bench.measure("crowd/create_streams", || bulk.request_all((0..count / 5).map(stream)))?;
+    bulk.fill(count.next_multiple_of(BURST) * 10)?;
+    bench.measure("crowd/stop_account", || stop_account(server))?;
+    bench.measure("crowd/start_account", || start_account(server))?;
+    let archive = bench.measure("crowd/snapshot", || bulk.snapshot())?;
+    bench.measure("crowd/delete_stream", || bulk.request("DELETE", ""))?;
+    bench.measure("crowd/restore", || bulk.restore(&config, &archive))?;
+    let info = bulk.ask("INFO", "")?;
+    if info["state"]["consumer_count"] != count {
+        return Err(info.to_string().into());
+    }
+    let system = server.system_account().ok_or("no system account")?;
+    let mut operator = Publisher::new(server, system, "operator")?;
+    let purge = ("$JS.API.ACCOUNT.PURGE.BULK".to_owned(), String::new());
+    bench.measure("crowd/purge_account", || operator.request_all([purge].into_iter()))
 }
 
 pub fn run(is_test: bool) -> Fallible<()> {

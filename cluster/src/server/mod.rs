@@ -65,7 +65,9 @@ use control::Control;
 use groups::Groups;
 use jetstream::clock::ClockStep;
 use jetstream::random::Random;
-use jetstream::server::{ClientId, Incoming, JetStream, Outside, Requester, Shard, Target};
+use jetstream::server::{
+    ClientId, Closing, Incoming, JetStream, Outside, Requester, Shard, Target,
+};
 use jetstream::time::Timestamp;
 use lists::Lists;
 use meta::Meta;
@@ -193,6 +195,25 @@ impl Member {
         if let Some((cluster, mut turn)) = self.split(now, out) {
             cluster.tick_accounts(&mut turn);
         }
+    }
+
+    /// As [`JetStream::remove_account_part`]. The account's groups stop before its streams.
+    pub fn remove_account_part(
+        &mut self,
+        name: &str,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> Option<Closing> {
+        if let Some((cluster, mut turn)) = self.split(now, out)
+            && cluster.leave_account_groups(name, &mut turn)
+        {
+            return Some(Closing::default());
+        }
+        let closing = self.engine.remove_account_part(name, now, out);
+        if closing.is_none() {
+            self.accounts_changed(now, out);
+        }
+        closing
     }
 
     /// Transfers leadership of all groups, for a shutdown or lame duck mode. The replicas keep running.

@@ -378,7 +378,10 @@ impl ConsumerStore {
     /// Closes the store of a stream that is being deleted with everything in it.
     pub fn stream_deleted(&mut self) {
         self.closed = true;
-        let _ = self.end_write();
+        // The job must not touch the files of a new consumer with the same path.
+        if let Some(job) = self.under_way.take() {
+            job.abandon();
+        }
     }
 }
 

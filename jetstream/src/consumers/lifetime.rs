@@ -142,22 +142,28 @@ impl Consumer {
         self.store.start_stop(now)
     }
 
-    /// Deletes the consumer and its state. `with_stream` means that the stream is being deleted and removes the files.
+    /// Deletes the consumer and its state.
     ///
     /// # Errors
     /// Its files could not be removed; the consumer is deleted regardless.
-    pub fn delete(&mut self, now: Timestamp, with_stream: bool) -> StoreResult<()> {
-        if self.closed {
-            return Ok(());
+    pub fn delete(&mut self, now: Timestamp) -> StoreResult<()> {
+        if self.announce_deletion(now) { self.store.delete() } else { Ok(()) }
+    }
+
+    /// Deletes the consumer of a stream that is being deleted, and so removes the consumer's files.
+    pub fn delete_with_stream(&mut self, now: Timestamp) {
+        self.announce_deletion(now);
+        self.store.stream_deleted();
+    }
+
+    /// Closes the consumer, and tells its clients that it is deleted. False if it was closed already.
+    fn announce_deletion(&mut self, now: Timestamp) -> bool {
+        if std::mem::replace(&mut self.closed, true) {
+            return false;
         }
-        self.closed = true;
         self.advise(Event::Deleted, now);
         self.end_all_requests(|_| "NATS/1.0 409 Consumer Deleted\r\n\r\n".to_owned());
-        if with_stream {
-            self.store.stream_deleted();
-            return Ok(());
-        }
-        self.store.delete()
+        true
     }
 
     /// Whether the consumer was stopped or deleted.

@@ -173,8 +173,6 @@ pub struct Consumer {
     uncounted: bool,
     /// A count computed in advance for the next update or reset.
     prepared: Option<Box<Counted>>,
-    /// Messages below this sequence have already been released to the stream.
-    checked_floor: StreamSequence,
     last_delivery: Option<Timestamp>,
     last_ack: Option<Timestamp>,
 
@@ -267,7 +265,6 @@ impl Consumer {
             counted_through: StreamSequence::ZERO,
             uncounted: false,
             prepared: None,
-            checked_floor: StreamSequence::ZERO,
             last_delivery: None,
             last_ack: None,
             mode,

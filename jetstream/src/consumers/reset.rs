@@ -103,7 +103,6 @@ impl Consumer {
         self.pending_deadline = None;
         self.last_delivery = None;
         self.last_ack = None;
-        self.checked_floor = StreamSequence::ZERO;
         if let Err(error) = self.store.reset(first.previous(), turn.now) {
             let text = format!(
                 "JetStream consumer '{} > {} > {}' could not write its reset: {error}",
@@ -115,7 +114,11 @@ impl Consumer {
         }
         self.propose(ConsumerOp::Reset(first, Bytes::new()));
         if self.retention == RetentionPolicy::Interest {
-            self.review_interest(turn);
+            // The stream checks the range in parts, and keeps what another consumer needs.
+            let state = turn.store.fast_state();
+            if state.first_seq < first && first.previous() <= state.last_seq {
+                self.release(state.first_seq, first.previous());
+            }
         }
         self.recount(turn);
         self.ready = true;

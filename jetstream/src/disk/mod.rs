@@ -14,6 +14,7 @@ mod job;
 mod real;
 mod sim;
 
+use std::ffi::OsStr;
 use std::fmt::Debug;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -284,6 +285,32 @@ pub fn remove_dir_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     }
+}
+
+/// Renames a directory to `.<label>` beside it, which marks it as deleted and frees its name. If an earlier removal
+/// still has that name, a number is added. Returns the job that makes the rename durable and removes the directory.
+///
+/// # Errors
+/// When it can be neither renamed, as on a full disk, nor removed at once.
+pub fn hide_dir(disk: &SharedDisk, dir: &Path, label: &OsStr) -> io::Result<DiskJob> {
+    let mut removal = DiskJob::default();
+    let parent = dir.parent().unwrap_or(dir);
+    let first = format!(".{}", label.to_string_lossy());
+    let (mut hidden, mut number) = (parent.join(&first), 0_u64);
+    while disk.exists(&hidden) {
+        number += 1;
+        hidden = parent.join(format!("{first}.{number}"));
+    }
+    let is_hidden = disk.rename(dir, &hidden).is_ok();
+    if !is_hidden {
+        // A job could remove the files of a successor with the same name.
+        remove_dir_if_exists(disk.as_ref(), dir)?;
+    }
+    removal.sync_dir(disk.clone(), parent.to_path_buf());
+    if is_hidden {
+        removal.remove_dir(disk.clone(), hidden);
+    }
+    Ok(removal)
 }
 
 #[cfg(test)]

@@ -220,6 +220,21 @@ enum Permit {
 }
 
 impl State {
+    /// Makes the changes in `dir` durable that are among the first `count` pending ones.
+    fn make_durable(&mut self, dir: &Path, count: usize) {
+        for (position, change) in std::mem::take(&mut self.journal).into_iter().enumerate() {
+            if position < count && change.dir() == dir {
+                apply_name(&mut self.durable_names, &change);
+                if let NameChange::Rename(from, to) = &change {
+                    // Pending changes inside a renamed directory move with it.
+                    self.journal.iter_mut().for_each(|waiting| waiting.moved(from, to));
+                }
+            } else {
+                self.journal.push(change);
+            }
+        }
+    }
+
     fn random(&mut self) -> u64 {
         // SplitMix64: small, seedable, good enough to choose what a crash keeps.
         self.seed = self.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -774,18 +789,16 @@ impl Disk for SimDisk {
         state.may_open()?;
         let late = state.change_atomic()?;
         state.counts.directories += 1;
-        let journal = std::mem::take(&mut state.journal);
-        for change in journal {
-            if change.dir() == dir {
-                apply_name(&mut state.durable_names, &change);
-                if let NameChange::Rename(from, to) = &change {
-                    // Pending changes inside a renamed directory move with it.
-                    state.journal.iter_mut().for_each(|waiting| waiting.moved(from, to));
-                }
-            } else {
-                state.journal.push(change);
+        // The model knows a directory only by its path. If that was removed and made again, the pending removal must not
+        // take along what is synced in the new one: it becomes durable first, as in a journalling file system.
+        for above in dir.ancestors().collect::<Vec<_>>().into_iter().rev() {
+            let removes = |change: &NameChange| matches!(change, NameChange::Unlink(path) | NameChange::Rename(path, _) if path == above);
+            if let Some(last) = state.journal.iter().rposition(removes) {
+                let parent = state.journal[last].dir().to_owned();
+                state.make_durable(&parent, last + 1);
             }
         }
+        state.make_durable(dir, usize::MAX);
         late.map_or(Ok(()), Err)
     }
 

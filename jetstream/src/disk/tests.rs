@@ -177,3 +177,14 @@ fn flipped_bit_is_seen_and_stays() {
     copy.open(&path, OpenMode::ReadWrite).unwrap().write_at(b"z", 0).unwrap();
     assert_eq!(disk.read(&path).unwrap(), b"aaca");
 }
+
+#[test]
+fn the_removal_of_a_directory_does_not_take_the_files_of_its_successor() {
+    let (disk, path) = sim_with_file(1, b"old");
+    disk.remove_dir_all(&dir()).unwrap();
+    disk.create_dir_all(&dir()).unwrap();
+    disk.write_atomic(&path, b"new", Durability::Synced).unwrap();
+    disk.sync_dir(Path::new("/")).unwrap();
+    disk.power_loss();
+    assert_eq!(disk.read(&path).unwrap(), b"new");
+}

@@ -11,7 +11,7 @@ use crate::backup::Frozen;
 use crate::clock::ClockStep;
 use crate::config::{StorageType, StreamConfig};
 use crate::deletes::DeleteBlock;
-use crate::disk::{DiskJob, remove_dir_if_exists};
+use crate::disk::{DiskJob, hide_dir};
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;
@@ -376,7 +376,9 @@ impl Store for FileStore {
 
     fn start_delete(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
         self.close();
-        self.hide_directory().map(|removal| Some(Arc::new(removal)))
+        let dir = &self.paths.dir;
+        let removal = hide_dir(&self.disk, dir, dir.file_name().unwrap_or_default());
+        Ok(Some(Arc::new(removal.map_err(|error| disk_error("remove", dir, &error))?)))
     }
 }
 
@@ -398,29 +400,5 @@ impl FileStore {
             block.file = None;
             block.loaded = None;
         }
-    }
-
-    /// Renames the directory to a hidden name, which marks it as deleted. The returned job syncs the rename and
-    /// removes the directory.
-    fn hide_directory(&mut self) -> StoreResult<DiskJob> {
-        let (disk, dir) = (self.disk.clone(), self.paths.dir.clone());
-        let mut removal = DiskJob::default();
-        let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) else {
-            removal.remove_dir(disk, dir);
-            return Ok(removal);
-        };
-        let mut hidden = std::ffi::OsString::from(".");
-        hidden.push(name);
-        let hidden = parent.join(hidden);
-        let failed = |error: std::io::Error| disk_error("remove", &dir, &error);
-        remove_dir_if_exists(disk.as_ref(), &hidden).map_err(failed)?;
-        match disk.rename(&dir, &hidden) {
-            Ok(()) => {
-                removal.sync_dir(disk.clone(), parent.to_path_buf());
-                removal.remove_dir(disk, hidden);
-            }
-            Err(_) => removal.remove_dir(disk, dir),
-        }
-        Ok(removal)
     }
 }

@@ -3,6 +3,7 @@
 use super::control::AccountCounters;
 use super::offline::OfflineStream;
 use super::planning::{Catalogue, Scope};
+use super::recovery::Recovery;
 use super::usage::{self, AccountUsage, LocalUsage, Tier, TierBytes, Tiers};
 use super::{ClientId, Commit, JetStream, Level, Outside, Target};
 use crate::api::responses::{AccountInfo, AccountLimits, ApiUsage, TierUsage};
@@ -45,6 +46,8 @@ pub(super) struct Account {
     pub usage: Arc<AccountUsage>,
     pub context: Arc<ConsumerContext>,
     pub counters: Arc<AccountCounters>,
+    /// Its stored streams do not all run yet, so its requests are refused.
+    pub recovery: Option<Box<Recovery>>,
 }
 
 /// Totals over some of an account's streams, by replica count, which decides the tier.
@@ -138,6 +141,7 @@ impl JetStream {
             offline: BTreeMap::new(),
             context: Arc::new(context),
             counters: self.control.counters(&name),
+            recovery: None,
         };
         account.set_limits(limits.unwrap_or_default(), self.shard.count);
         self.accounts.insert(name.clone(), account);
@@ -394,7 +398,8 @@ impl JetStream {
         }
     }
 
-    /// Removes an account's empty directories.
+    /// Removes an account's empty directories. That needs no sync: if they come back they are empty, and the account's
+    /// next stream syncs the new ones.
     pub(super) fn remove_empty_account(&self, account: &str, out: &mut dyn Outside) {
         self.control.remove_unused_directories(account, || self.remove_empty_dirs(account, out));
     }
@@ -412,13 +417,6 @@ impl JetStream {
                 let text = format!("Could not remove directory {}: {error}", dir.display());
                 return out.log(Level::Warn, &text);
             }
-        }
-        // Without this sync, a power loss could remove the account's new files along with the old directory. It waits
-        // for the disk, but only when an account has lost its last stream.
-        let store_dir = &self.settings.store_dir;
-        if let Err(error) = self.disk.sync_dir(store_dir) {
-            let text = format!("Could not sync directory {}: {error}", store_dir.display());
-            out.log(Level::Warn, &text);
         }
     }
 }

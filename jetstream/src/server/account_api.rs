@@ -4,54 +4,31 @@
 //! then answers. It serves other requests meanwhile.
 
 use super::account::StreamSums;
-use super::api::{Answer, Request, answer, answer_or_error};
-use super::beside::{Noted, size};
+use super::api::{Answer, Asker, Outcome, Request, answer, answer_or_error};
+use super::held::Awaited;
 use super::info::Shown;
 use super::offline::{Listed, MixedPage};
-use super::{Incoming, JetStream, Level, Outside, layout};
+use super::{JetStream, Level, Outside, layout};
 use crate::api::requests::PageRequest;
 use crate::api::responses::{Initiated, LIST_LIMIT, List, NAMES_LIMIT, Page, StreamNames};
 use crate::api::shapes;
 use crate::api::subjects::Call;
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::StreamConfig;
-use crate::disk::remove_dir_if_exists;
+use crate::disk::hide_dir;
 use crate::time::Timestamp;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use sublist::subject::subjects_collide;
 
-/// The approximate size of a waiting request's client info.
-const REQUESTER_BYTES: usize = 1 << 10;
-
-/// A request that waits for the other shards.
-struct Waiting {
+/// The purge of an account, which goes from shard to shard.
+struct Purge {
     account: String,
-    message: Incoming,
-    requester: Noted,
-}
-
-impl Waiting {
-    fn of(request: &Request<'_>) -> Waiting {
-        Waiting {
-            account: request.account.to_owned(),
-            message: request.message.clone(),
-            requester: Noted(request.requester.info()),
-        }
-    }
-
-    fn bytes(&self) -> usize {
-        size(&self.message) + REQUESTER_BYTES
-    }
-
-    fn answer(
-        &self,
-        engine: &mut JetStream,
-        answer: Answer,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) {
-        engine.send_answer(&self.account, &self.message, &self.requester, answer, now, out);
-    }
+    asker: Asker,
+    /// The shard that answers.
+    origin: usize,
+    /// The first failure.
+    outcome: Result<(), ApiError>,
 }
 
 /// The streams of all shards in the order of their names.
@@ -75,7 +52,7 @@ impl JetStream {
             refusal.is_error &= self.is_enabled(request.account);
             return Some(refusal);
         }
-        let (waiting, account) = (Waiting::of(request), request.account.to_owned());
+        let (waiting, account) = (Asker::of(request), request.account.to_owned());
         self.gather(
             waiting.bytes(),
             move |shard, _, _| shard.stream_sums(&account),
@@ -120,7 +97,7 @@ impl JetStream {
             Ok(asked) => asked,
             Err(error) => return Some(answer(&call, Err(error), StreamNames::default())),
         };
-        let (waiting, account) = (Waiting::of(request), request.account.to_owned());
+        let (waiting, account) = (Asker::of(request), request.account.to_owned());
         self.gather(
             waiting.bytes(),
             move |shard, _, _| shard.streams_with(&account, &subject),
@@ -154,7 +131,7 @@ impl JetStream {
                 return Some(answer(&Call::StreamList, Err(error), List::<()>::empty("streams")));
             }
         };
-        let (waiting, account) = (Waiting::of(request), request.account.to_owned());
+        let (waiting, account) = (Asker::of(request), request.account.to_owned());
         self.gather(
             waiting.bytes(),
             move |shard, _, _| shard.streams_with(&account, &subject),
@@ -173,7 +150,7 @@ impl JetStream {
     /// Gathers the infos of a page. A stream that was deleted since its name was gathered is left out.
     fn list_page(
         &mut self,
-        waiting: Waiting,
+        waiting: Asker,
         page: MixedPage<String>,
         now: Timestamp,
         out: &mut dyn Outside,
@@ -223,50 +200,91 @@ impl JetStream {
             "Purge request for account {account} (streams: {count}, hasAccount: {has_account})"
         );
         out.log(Level::Info, &text);
-        let (waiting, account, purged) =
-            (Waiting::of(request), account.to_owned(), account.to_owned());
-        self.gather(
-            waiting.bytes(),
-            move |shard, now, out| shard.delete_all_streams(&purged, now, out),
-            move |engine, parts, now, out| {
-                let deleted: Result<(), ApiError> = parts.into_iter().collect();
-                let removed = deleted.and_then(|()| engine.remove_account_directory(&account));
-                let outcome = removed.map(|()| Initiated { initiated: true });
-                let call = Call::AccountPurge { account: &account };
-                waiting.answer(engine, answer_or_error(&call, outcome), now, out);
-            },
-            now,
-            out,
-        );
+        let asker = Asker::of(request);
+        self.exchange.add_waiting(asker.bytes());
+        let (account, origin) = (account.to_owned(), self.shard.index);
+        let purge = Purge { account, asker, origin, outcome: Ok(()) };
+        self.on_shard(0, |engine, now, out| engine.purge_shard(purge, now, out), now, out);
         None
     }
 
-    /// Deletes this shard's streams of an account.
-    fn delete_all_streams(
-        &mut self,
-        account: &str,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> Result<(), ApiError> {
-        let Some(state) = self.accounts.get(account) else { return Ok(()) };
-        let streams: Vec<u64> = state.streams.values().copied().collect();
-        for name in state.offline.keys().cloned().collect::<Vec<_>>() {
-            self.delete_offline(account, &name, out).transpose()?;
-        }
-        streams.into_iter().try_for_each(|id| self.delete_stream(id, now, out).map(drop))
+    /// Deletes this shard's streams of an account, one in each turn. Then the next shard follows.
+    fn purge_shard(&mut self, mut purge: Purge, now: Timestamp, out: &mut dyn Outside) {
+        // Streams that do not run yet would be missed.
+        let is_settled = self.check_not_opening(&purge.account);
+        let state = self.accounts.get(&purge.account).filter(|_| is_settled.is_ok());
+        purge.outcome = purge.outcome.and(is_settled);
+        let names =
+            state.into_iter().flat_map(|state| state.streams.keys().chain(state.offline.keys()));
+        let mut names: Vec<String> = names.cloned().collect();
+        names.reverse();
+        self.purge_streams(purge, names, now, out);
     }
 
-    /// Removes the directory of a purged account. It stays if a shard has created a stream since its part of
-    /// the purge: that stream's messages are acknowledged.
-    fn remove_account_directory(&self, account: &str) -> Result<(), ApiError> {
+    fn purge_streams(
+        &mut self,
+        mut purge: Purge,
+        mut names: Vec<String>,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        let Some(name) = names.pop() else {
+            let next = self.shard.index + 1;
+            if next < self.shard.count {
+                let go_on = |engine: &mut JetStream, now, out: &mut dyn Outside| {
+                    engine.purge_shard(purge, now, out);
+                };
+                return self.on_shard(next, go_on, now, out);
+            }
+            let origin = purge.origin;
+            return self.on_shard(
+                origin,
+                |engine, now, out| engine.end_purge(purge, now, out),
+                now,
+                out,
+            );
+        };
+        let (id, offline) =
+            (self.stream_id(&purge.account, &name), self.delete_offline(&purge.account, &name));
+        let next = move |engine: &mut JetStream, deleted: Outcome<_>, _, _: &mut dyn Outside| {
+            // Another request may have deleted it first.
+            let failure = deleted.err().filter(|error| !error.is(ErrorKind::StreamNotFound));
+            purge.outcome = purge.outcome.and(failure.map_or(Ok(()), Err));
+            engine.in_next_turn(|engine, now, out| engine.purge_streams(purge, names, now, out));
+        };
+        match id {
+            Some(id) => self.delete_stream(id, next, now, out),
+            None => next(self, offline.transpose(), now, out),
+        }
+    }
+
+    fn end_purge(&mut self, purge: Purge, now: Timestamp, out: &mut dyn Outside) {
+        let Purge { account, asker, outcome, .. } = purge;
+        self.exchange.remove_waiting(asker.bytes());
+        let removed = outcome.and_then(|()| self.remove_account_directory(&account));
+        let awaited = removed.as_ref().ok().copied().flatten();
+        let outcome = removed.map(|_| Initiated { initiated: true });
+        let answer = answer_or_error(&Call::AccountPurge { account: &account }, outcome);
+        asker.answer(self, answer.once_durable(awaited), now, out);
+    }
+
+    fn check_not_opening(&self, account: &str) -> Outcome<()> {
         if self.control.is_opening(account) {
             return Err(
                 ErrorKind::StreamGeneral.with("the streams of the account are being opened")
             );
         }
+        Ok(())
+    }
+
+    /// Removes the directory of a purged account. It stays if a shard has created a stream since its part of
+    /// the purge: that stream's messages are acknowledged.
+    fn remove_account_directory(&mut self, account: &str) -> Outcome<Option<Awaited>> {
+        self.check_not_opening(account)?;
         let dir = layout::account(&self.settings.store_dir, account);
-        let remove = || remove_dir_if_exists(self.disk.as_ref(), &dir);
-        let removed = self.control.remove_unused_directories(account, remove).transpose();
-        removed.map(drop).map_err(|error| ErrorKind::StreamGeneral.with(error))
+        let hide = || hide_dir(&self.disk, &dir, layout::PURGED.as_ref());
+        let hidden = self.control.remove_unused_directories(account, hide).transpose();
+        let removal = hidden.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
+        Ok(removal.map(|removal| self.start_removal(account, Arc::new(removal))))
     }
 }

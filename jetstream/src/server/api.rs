@@ -1,6 +1,6 @@
 //! Requests to the API: from the subject to the answer (spec 07c §C1).
 
-use super::beside::{Beside, LONG_BODY};
+use super::beside::{Beside, LONG_BODY, Noted, size};
 use super::held::{Awaited, HeldAnswer};
 use super::{ClientId, Incoming, JetStream, Outgoing, Outside};
 use crate::api::decode::{Object, decode, looks_like_json};
@@ -87,6 +87,40 @@ pub(super) struct Request<'a> {
     pub requester: &'a dyn Requester,
     /// The background work that the request has asked for, and its result.
     pub beside: Beside,
+}
+
+/// The approximate size of a waiting request's client info.
+const REQUESTER_BYTES: usize = 1 << 10;
+
+/// A request that is answered in a later turn.
+pub(super) struct Asker {
+    pub account: String,
+    pub message: Incoming,
+    pub requester: Noted,
+}
+
+impl Asker {
+    pub fn of(request: &Request<'_>) -> Asker {
+        Asker {
+            account: request.account.to_owned(),
+            message: request.message.clone(),
+            requester: Noted(request.requester.info()),
+        }
+    }
+
+    pub fn bytes(&self) -> usize {
+        size(&self.message) + REQUESTER_BYTES
+    }
+
+    pub fn answer(
+        &self,
+        engine: &mut JetStream,
+        answer: Answer,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        engine.send_answer(&self.account, &self.message, &self.requester, answer, now, out);
+    }
 }
 
 /// The body of a successful answer, or the error.
@@ -280,7 +314,7 @@ impl JetStream {
         }
     }
 
-    /// The answer; `None` if there is none, or if it is sent after the other shards have replied.
+    /// The answer; `None` if there is none, or if it is sent later.
     fn answer(
         &mut self,
         call: &Call<'_>,
@@ -317,7 +351,9 @@ impl JetStream {
 
     /// Whether an account is known and may use JetStream.
     pub fn is_enabled(&self, account: &str) -> bool {
-        self.accounts.get(account).is_some_and(|account| account.enabled)
+        self.accounts
+            .get(account)
+            .is_some_and(|account| account.enabled && account.recovery.is_none())
     }
 
     /// Checks the API level that a request requires, and that its account may use JetStream.

@@ -8,10 +8,13 @@
 //! to a task, messages for the stream wait here in order ([`Meanwhile`]). So other streams are served, and nothing uses
 //! the absent store.
 
-use super::api::{Outcome, Request};
+use super::api::{Asker, Outcome, Request};
 use super::commit::{Job, Owner};
+use super::parts::{CONSUMERS_AT_ONCE, Progress};
+use super::releasing::Release;
+use super::schedule::Asset;
 use super::shards::stream_of_request;
-use super::{Incoming, JetStream, Outside, Requester, Target, Unit};
+use super::{Incoming, JetStream, Level, Outside, Requester, Target, Unit};
 use crate::api_error::ErrorKind;
 use crate::config::{ConsumerConfig, StorageType};
 use crate::consumers::reset::sequence_of;
@@ -182,6 +185,21 @@ impl Beside {
         None
     }
 
+    /// Whether no work was done for the request yet.
+    pub fn is_first_pass(&self) -> bool {
+        self.read.is_none() && !self.has_result()
+    }
+
+    /// Whether a task on the store has left its result.
+    pub fn has_result(&self) -> bool {
+        self.done.borrow().is_some()
+    }
+
+    /// What [`JetStream::handle_again`] has given the request.
+    pub fn kept<T: 'static>(&self) -> Option<&T> {
+        self.read.as_ref()?.downcast_ref()
+    }
+
     /// Whether the request has asked for work, in which case its answer is dropped.
     pub fn is_asked(&self) -> bool {
         self.asked.borrow().is_some()
@@ -213,7 +231,13 @@ enum Then {
     FoundLast,
     /// The store of the stream with this name was opened.
     Opened(String),
+    /// The files of the stream with this name were closed.
+    Closed(String),
+    /// A function gets the task's result, after the store has returned.
+    Call(Continuation),
 }
+
+type Continuation = Box<dyn FnOnce(&mut JetStream, &Task, Timestamp, &mut dyn Outside) + Send>;
 
 /// A client's info, recorded when its message arrived.
 pub(super) struct Noted(pub Value);
@@ -227,6 +251,8 @@ impl Requester for Noted {
 /// The messages and events that arrived for a stream while its store was lent.
 #[derive(Default)]
 pub(super) struct Meanwhile {
+    /// A stream that is not running also lags.
+    phase: Phase,
     is_lent: bool,
     /// The stream has unfinished work, or its consumers have not yet been told of all changes to messages: see
     /// [`JetStream::catch_up`].
@@ -236,11 +262,23 @@ pub(super) struct Meanwhile {
     ended: Vec<Owner>,
     /// Consumers whose deadline has passed.
     due: Vec<u64>,
-    /// Sequence ranges still to be checked for messages that no consumer needs.
-    releases: VecDeque<(StreamSequence, StreamSequence)>,
+    /// Messages that no consumer may need any more.
+    releases: VecDeque<Release>,
 }
 
-struct Waiting {
+/// Whether a stream runs. One that does not is suspended: it stores, delivers and removes nothing.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// Its consumers are being opened, or copied for an archive.
+    Starting,
+    #[default]
+    Running,
+    /// It is being deleted or unloaded.
+    Ending,
+}
+
+/// A message that waits for its stream.
+pub(super) struct Waiting {
     target: Target,
     account: String,
     message: Incoming,
@@ -265,6 +303,10 @@ impl Unit {
     /// Whether work on the stream must wait: another thread has its store, or its consumers are not up to date.
     pub(super) fn rests(&self) -> bool {
         self.meanwhile.as_ref().is_some_and(|meanwhile| meanwhile.is_lent || meanwhile.lags)
+    }
+
+    pub(super) fn phase(&self) -> Phase {
+        self.meanwhile.as_ref().map_or(Phase::Running, |meanwhile| meanwhile.phase)
     }
 
     /// Whether work on its store may take long.
@@ -389,6 +431,32 @@ impl JetStream {
         self.start_task(account.to_owned(), task, None, Then::Opened(stream.to_owned()));
     }
 
+    /// Starts a task that closes a stream's files, and returns warnings.
+    pub(super) fn start_closing(&mut self, account: &str, stream: &str, task: Arc<Task>) {
+        self.opening.insert((account.to_owned(), stream.to_owned()), None);
+        self.start_task(account.to_owned(), task, None, Then::Closed(stream.to_owned()));
+    }
+
+    /// Lends a stream's store to a task that runs `work`; `then` gets the result. Does nothing while the stream rests.
+    pub(super) fn with_lent_store<T: Send + 'static>(
+        &mut self,
+        id: u64,
+        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
+        then: impl FnOnce(&mut JetStream, T, Timestamp, &mut dyn Outside) + Send + 'static,
+    ) {
+        let Some(account) = self.streams.get(&id).map(|entry| entry.account.clone()) else {
+            return;
+        };
+        let Some(lent) = self.lend(id) else { return };
+        let store = lent.clone();
+        let then = Then::Call(Box::new(move |engine, task, now, out| {
+            if let Some(done) = task.take::<Option<T>>().flatten() {
+                then(engine, done, now, out);
+            }
+        }));
+        self.start_task(account, Task::new(move || store.with(work)), Some((id, lent)), then);
+    }
+
     fn lend(&mut self, id: u64) -> Option<Arc<LentStore>> {
         let rests = self.streams.get(&id).is_none_or(Unit::rests);
         if rests { None } else { self.lend_now(id) }
@@ -430,6 +498,13 @@ impl JetStream {
             Then::Opened(stream) => {
                 self.opening.insert((account, stream), Some(task.take().unwrap_or_default()));
             }
+            Then::Closed(stream) => {
+                self.opening.remove(&(account, stream));
+                for warning in task.take::<Vec<String>>().unwrap_or_default() {
+                    out.log(Level::Warn, &warning);
+                }
+            }
+            Then::Call(call) => call(self, &task, now, out),
             Then::Request { message, requester, mut read, reads } => {
                 self.waiting_bytes = self.waiting_bytes.saturating_sub(size(&message));
                 let mut done = None;
@@ -583,6 +658,25 @@ impl JetStream {
         }
     }
 
+    /// Suspends a stream while consumers come or go. Its messages wait.
+    pub(super) fn suspend(&mut self, id: u64, phase: Phase) {
+        let Some(entry) = self.streams.get_mut(&id) else { return };
+        if entry.meanwhile.is_none() {
+            self.busy += 1;
+        }
+        let meanwhile = entry.meanwhile.get_or_insert_default();
+        (meanwhile.phase, meanwhile.lags) = (phase, true);
+    }
+
+    /// Lets a stream run that was starting.
+    pub(super) fn resume(&mut self, id: u64) {
+        let meanwhile = self.streams.get_mut(&id).and_then(|entry| entry.meanwhile.as_mut());
+        if let Some(meanwhile) = meanwhile.filter(|meanwhile| meanwhile.phase == Phase::Starting) {
+            meanwhile.phase = Phase::Running;
+            self.ready.push_back(id);
+        }
+    }
+
     /// Does the next part of a stream's unfinished work.
     fn go_on(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
@@ -612,6 +706,9 @@ impl JetStream {
                 meanwhile.lags = lags;
             }
         };
+        if self.streams.get(&id).is_some_and(|entry| entry.phase() != Phase::Running) {
+            return self.wake_waiting(id);
+        }
         // While the stream is marked as lagging, it does not add itself to the ready queue.
         lags(self, true);
         self.pump_stream(id, now, out);
@@ -637,8 +734,12 @@ impl JetStream {
         self.mark_dirty(id);
         self.pump_stream(id, now, out);
         self.wake_waiting(id);
-        for consumer in due {
-            self.tick_consumer(consumer, now, out);
+        for (position, consumer) in due.into_iter().enumerate() {
+            if position < CONSUMERS_AT_ONCE {
+                self.tick_consumer(consumer, now, out);
+            } else {
+                self.schedule.arm(Asset::Consumer(consumer), Some(now));
+            }
         }
     }
 
@@ -776,6 +877,25 @@ impl JetStream {
         id.filter(|id| self.streams.get(id).is_some_and(|entry| entry.meanwhile.is_some()))
     }
 
+    /// Handles a request again, with `kept`, before the other messages that wait for its stream.
+    pub(super) fn handle_again(
+        &mut self,
+        stream: u64,
+        asker: Asker,
+        kept: Read,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        let Asker { account, message, requester: Noted(requester) } = asker;
+        self.waiting_bytes += size(&message);
+        let (target, read) = (Target::Api, Some(kept));
+        let waiting = Waiting { target, account, message, requester, read, done: None };
+        match self.streams.get_mut(&stream).and_then(|entry| entry.meanwhile.as_mut()) {
+            Some(meanwhile) => meanwhile.waiting.push_front(waiting),
+            None => self.hand_in(Waiting { read: None, ..waiting }, now, out),
+        }
+    }
+
     /// Keeps a message until its stream can take it.
     pub(super) fn keep_waiting(
         &mut self,
@@ -802,6 +922,9 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> bool {
         let entry = self.streams.get(&id);
+        if entry.is_some_and(|entry| entry.phase() != Phase::Running) {
+            return true;
+        }
         if entry.is_some_and(|entry| entry.rests() && !entry.is_lent()) {
             self.go_on(id, now, out);
             self.ready.push_back(id);
@@ -811,8 +934,8 @@ impl JetStream {
             self.ready.push_back(id);
             return true;
         }
-        if let Some((first, last)) = self.next_release(id) {
-            self.release_acked(id, first, last, now, out);
+        if let Some(release) = self.next_release(id) {
+            self.go_on_releasing(id, release, now, out);
             self.ready.push_back(id);
             return true;
         }
@@ -836,37 +959,111 @@ impl JetStream {
                 self.roll_up_beside(id);
                 return true;
             };
-            let Waiting { target, account, message, requester, read, done } = waiting;
-            self.waiting_bytes = self.waiting_bytes.saturating_sub(size(&message));
-            let requester = Noted(requester);
-            if read.is_some() || done.is_some() {
-                let beside = Beside { read, done: RefCell::new(done), ..Beside::default() };
-                self.answer_request(&account, &message, &requester, beside, now, out);
-            } else {
-                self.receive(target, &account, message, &requester, now, out);
-            }
+            self.hand_in(waiting, now, out);
         }
         self.ready.push_back(id);
         true
     }
 
+    fn hand_in(&mut self, waiting: Waiting, now: Timestamp, out: &mut dyn Outside) {
+        let Waiting { target, account, message, requester, read, done } = waiting;
+        self.waiting_bytes = self.waiting_bytes.saturating_sub(size(&message));
+        let requester = Noted(requester);
+        if read.is_some() || done.is_some() {
+            let beside = Beside { read, done: RefCell::new(done), ..Beside::default() };
+            self.answer_request(&account, &message, &requester, beside, now, out);
+        } else {
+            self.receive(target, &account, message, &requester, now, out);
+        }
+    }
+
+    /// Keeps the requests that wait for a stream which is about to be deleted, and returns its account and name if there
+    /// are any. In a cluster they are dropped: the stream may go on elsewhere.
+    pub(super) fn keep_requests_of(&mut self, id: u64) -> Option<(String, String)> {
+        let entry = self.streams.get_mut(&id).filter(|_| self.settings.clustered.is_none())?;
+        let waiting = std::mem::take(&mut entry.meanwhile.as_mut()?.waiting);
+        let name = (entry.account.clone(), entry.name.clone());
+        (!waiting.is_empty()).then(|| {
+            self.behind_deletions.entry(name.clone()).or_default().extend(waiting);
+            name
+        })
+    }
+
+    /// Queues a request behind those that waited for a deleted stream of the same name. Returns it if there are none.
+    pub(super) fn queue_behind_deletion(
+        &mut self,
+        account: &str,
+        message: Incoming,
+        requester: &dyn Requester,
+    ) -> Option<Incoming> {
+        let name =
+            stream_of_request(&message.subject).map(|name| (account.to_owned(), name.to_owned()));
+        let Some(queue) = name.and_then(|name| self.behind_deletions.get_mut(&name)) else {
+            return Some(message);
+        };
+        self.waiting_bytes += size(&message);
+        let (account, requester) = (account.to_owned(), requester.info());
+        queue.push_back(Waiting {
+            target: Target::Api,
+            account,
+            message,
+            requester,
+            read: None,
+            done: None,
+        });
+        None
+    }
+
+    /// Answers the requests that waited for a stream that is deleted now. If one creates it again, the rest wait for
+    /// the new stream, before any message for it.
+    pub(super) fn hand_in_requests(
+        &mut self,
+        name: (String, String),
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        let part = move |engine: &mut JetStream, now, out: &mut dyn Outside| {
+            let Some(mut queue) = engine.behind_deletions.remove(&name) else {
+                return Progress::Done(());
+            };
+            for _ in 0..HANDED_IN {
+                if let Some(id) = engine.stream_id(&name.0, &name.1) {
+                    engine.lag(id);
+                    let entry = engine.streams.get_mut(&id);
+                    if let Some(meanwhile) = entry.and_then(|entry| entry.meanwhile.as_mut()) {
+                        queue.append(&mut meanwhile.waiting);
+                        meanwhile.waiting = queue;
+                    }
+                    return Progress::Done(());
+                }
+                let Some(waiting) = queue.pop_front() else { return Progress::Done(()) };
+                // A result of a task is about the old stream. Messages for that find nothing.
+                engine.hand_in(Waiting { read: None, done: None, ..waiting }, now, out);
+            }
+            engine.behind_deletions.insert(name.clone(), queue);
+            Progress::More
+        };
+        self.in_parts(part, |_, (), _, _| {}, now, out);
+    }
+
     /// Defers the removal of messages that no consumer needs.
-    pub(super) fn release_later(&mut self, id: u64, first: StreamSequence, last: StreamSequence) {
+    pub(super) fn release_later(&mut self, id: u64, release: Release) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         if entry.meanwhile.is_none() {
             self.busy += 1;
             self.ready.push_back(id);
         }
-        entry.meanwhile.get_or_insert_default().releases.push_back((first, last));
+        entry.meanwhile.get_or_insert_default().releases.push_back(release);
     }
 
-    fn next_release(&mut self, id: u64) -> Option<(StreamSequence, StreamSequence)> {
+    fn next_release(&mut self, id: u64) -> Option<Release> {
         let meanwhile = self.streams.get_mut(&id)?.meanwhile.as_mut()?;
         if meanwhile.is_lent { None } else { meanwhile.releases.pop_front() }
     }
 
-    /// Drops the messages that waited for a removed stream.
+    /// Drops the messages that waited for a removed stream, and wakes the work that did.
     pub(super) fn forget_waiting(&mut self, entry: &mut Unit) {
+        self.ready.extend(entry.waiting.drain(..));
         if let Some(meanwhile) = entry.meanwhile.take() {
             let bytes: usize = meanwhile.waiting.iter().map(|waiting| size(&waiting.message)).sum();
             self.waiting_bytes = self.waiting_bytes.saturating_sub(bytes);

@@ -78,9 +78,10 @@ impl Job {
         }
     }
 
-    /// Whether the job mostly computes, and does not only wait for the disk.
+    /// Whether the job may compute for long, and does not only wait for the disk. Removing many files does.
     pub fn computes(&self) -> bool {
         matches!(self.work, Work::Archive(_) | Work::Task(_))
+            || matches!(self.owner, Owner::Removal(_))
     }
 
     /// The error of a finished disk job. A snapshot keeps its own error.

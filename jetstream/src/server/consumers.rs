@@ -1,6 +1,7 @@
 //! Creating, updating and deleting consumers (spec 07b §B2), and handling clients' messages to them.
 
 use super::api::Request;
+use super::beside::Phase;
 use super::files::{Files, open_consumer};
 use super::held::{Awaited, HeldAnswer};
 use super::planning::{complete_consumer, is_wanted_as_it_is};
@@ -20,17 +21,16 @@ use crate::consumers::{
 };
 use crate::disk::remove_dir_if_exists;
 use crate::error::{StoreError, StoreResult};
-use crate::filter::SubjectFilter;
 use crate::headers;
 use crate::steps;
-use crate::store::{Lookup, Store};
-use crate::stream::{ConsumerView, Stream};
+use crate::store::Store;
+use crate::stream::Stream;
 use crate::time::{DateTime, Timestamp};
 use crate::types::StreamSequence;
 use std::sync::Arc;
 
-/// The most messages that one turn checks for whether a consumer still needs them.
-const RELEASED_AT_ONCE: usize = 250;
+/// The cost of adding or removing a consumer with its subscriptions, in subject comparisons.
+const STEPS_OF_A_CONSUMER: usize = 2_000;
 
 /// The prefix of the deliver subjects of consumers that MQTT sessions create (spec 09 §16).
 const MQTT_DELIVERY_PREFIX: &str = "$MQTT.";
@@ -43,24 +43,6 @@ pub(super) fn unsubscribe(id: u64, account: &str, out: &mut dyn Outside) {
         out.unsubscribe_all(target);
     }
     out.watch(account, None, id);
-}
-
-/// A consumer as retention sees it.
-struct View<'a>(&'a Consumer);
-
-impl ConsumerView for View<'_> {
-    fn needs(&self, sequence: StreamSequence, subject: &[u8]) -> bool {
-        self.0.needs(sequence, subject)
-    }
-
-    fn takes(&self, subject: &[u8]) -> bool {
-        self.0.takes(subject)
-    }
-
-    fn delivered(&self) -> StreamSequence {
-        let state = self.0.store().state();
-        state.map(|state| state.delivered.stream.max(state.ack_floor.stream)).unwrap_or_default()
-    }
 }
 
 /// The parts of a consumer other than its store.
@@ -324,27 +306,31 @@ impl JetStream {
         })
     }
 
-    /// Recovers a stored consumer.
+    /// Opens the files of a stored consumer.
+    pub(super) fn open_stored(
+        &mut self,
+        stream_id: u64,
+        name: &str,
+        created: DateTime,
+        config: ConsumerConfig,
+    ) -> StoreResult<ConsumerStore> {
+        let directory = self.consumer_directory(stream_id).ok_or(StoreError::Closed)?;
+        let storage = self.stream(stream_id).ok_or(StoreError::Closed)?.config().storage;
+        open_consumer(&directory, storage, name, created, config)
+    }
+
+    /// Recovers a stored consumer from its open store.
     pub(super) fn restore_consumer(
         &mut self,
         stream_id: u64,
         name: &str,
-        config: ConsumerConfig,
+        own: ConsumerStore,
         created: DateTime,
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> StoreResult<()> {
-        let directory = self.consumer_directory(stream_id).ok_or(StoreError::Closed)?;
         let found = self.new_consumer(stream_id, name, created, now).ok_or(StoreError::Closed)?;
         let stream = self.streams.get_mut(&stream_id).ok_or(StoreError::Closed)?;
-        let opened = self.opened.take_consumer(&stream.account, &stream.name, name, &config);
-        let own = match opened {
-            Some(store) => store,
-            None => {
-                let storage = stream.stream.config().storage;
-                open_consumer(&directory, storage, name, created, config)?
-            }
-        };
         let interest = Listeners { out, account: &stream.account };
         let found = Found { recovering: true, ..found };
         let consumer = found.start(stream.stream.store(), own, &interest)?;
@@ -364,6 +350,7 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> StoreResult<u64> {
         let id = self.next_id();
+        steps::count(STEPS_OF_A_CONSUMER);
         let (is_asleep, config) = (consumer.is_asleep(), consumer.config().clone());
         let entry = ConsumerEntry {
             cluster: None,
@@ -447,7 +434,7 @@ impl JetStream {
     }
 
     /// Updates a stream's interest in the filters of one consumer that was added, changed or removed.
-    fn note_interest(&mut self, stream_id: u64, config: &ConsumerConfig) {
+    pub(super) fn note_interest(&mut self, stream_id: u64, config: &ConsumerConfig) {
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         let count = stream.consumers.len().saturating_sub(stream.direct_consumers) as u64;
         // Only interest streams use the filters.
@@ -498,26 +485,19 @@ impl JetStream {
                 let floor = state.ack_floor.stream.next();
                 state.redelivered.keys().next().map_or(floor, |given_up| floor.min(*given_up))
             });
-        if let Err(error) = entry.consumer.delete(now, false) {
+        if let Err(error) = entry.consumer.delete(now) {
             let name = entry.consumer.name();
             out.log(Level::Warn, &format!("Could not remove consumer '{name}': {error}"));
         }
         // Carry out its last effects before removing it.
         self.pump_consumer(id, now, out);
-        let Some(mut entry) = self.streams.remove_consumer(id) else { return };
-        self.release(std::mem::take(&mut entry.answers), None, out);
-        self.schedule.forget(Asset::Consumer(id));
-        let mut empty = false;
-        let mut retention = RetentionPolicy::Limits;
-        if let Some(stream) = self.streams.get_mut(&stream_id) {
-            unsubscribe(id, &stream.account, out);
-            empty = stream.consumers.is_empty();
-            if empty && std::mem::take(&mut stream.takes_acks) {
-                out.unsubscribe_all(Target::StreamAck(stream_id));
-            }
-            retention = stream.stream.config().retention;
-        }
+        let Some(entry) = self.take_consumer(id, out) else { return };
         self.note_interest(stream_id, entry.consumer.config());
+        self.release(entry.answers, None, out);
+        let Some(stream) = self.streams.get(&stream_id) else { return };
+        // A stream that is starting has consumers that are not open yet.
+        let empty = stream.consumers.is_empty() && stream.phase() == Phase::Running;
+        let retention = stream.stream.config().retention;
         if retention == RetentionPolicy::Interest {
             if empty && !self.stream(stream_id).is_some_and(Stream::is_replicated) {
                 if let Some(stream) = self.streams.get_mut(&stream_id)
@@ -534,115 +514,21 @@ impl JetStream {
         }
     }
 
-    /// Removes the messages in a range that no consumer needs any more, after acknowledgements or a change of interest
-    /// in an interest or work-queue stream. A large range takes several turns, and messages for the stream wait until
-    /// then.
-    pub(super) fn release_acked(
+    /// Takes a consumer out of the engine, and ends its subscriptions.
+    pub(super) fn take_consumer(
         &mut self,
-        stream_id: u64,
-        first: StreamSequence,
-        last: StreamSequence,
-        now: Timestamp,
+        id: u64,
         out: &mut dyn Outside,
-    ) {
-        if self.streams.get(&stream_id).is_some_and(|entry| entry.rests()) {
-            return self.release_later(stream_id, first, last);
+    ) -> Option<Box<ConsumerEntry>> {
+        let entry = self.streams.remove_consumer(id)?;
+        steps::count(STEPS_OF_A_CONSUMER);
+        self.schedule.forget(Asset::Consumer(id));
+        let stream = self.streams.get_mut(&entry.stream)?;
+        unsubscribe(id, &stream.account, out);
+        if stream.consumers.is_empty() && std::mem::take(&mut stream.takes_acks) {
+            out.unsubscribe_all(Target::StreamAck(entry.stream));
         }
-        if let Some(next) = self.release_part(stream_id, first, last, now, out) {
-            self.release_later(stream_id, next, last);
-        }
-        self.mark_dirty(stream_id);
-        self.pump_stream(stream_id, now, out);
-    }
-
-    /// Returns the sequence to continue at, if any is left.
-    fn release_part(
-        &mut self,
-        stream_id: u64,
-        first: StreamSequence,
-        last: StreamSequence,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> Option<StreamSequence> {
-        let Unit { account, name, stream, consumers, filters, last_needed_by, .. } =
-            self.streams.get_mut(&stream_id)?;
-        let mut sequence = first.max(stream.state().first_seq);
-        for _ in 0..RELEASED_AT_ONCE {
-            if sequence > last {
-                return None;
-            }
-            steps::count(1);
-            let needs = |consumer: u64, subject: &[u8]| {
-                let entry = consumers.get(&consumer);
-                entry.is_some_and(|entry| entry.consumer.needs(sequence, subject))
-            };
-            let is_needed = |subject: &[u8]| {
-                if needs(*last_needed_by, subject) {
-                    return true;
-                }
-                let mut found = None;
-                filters.matching(subject, |id| {
-                    if needs(id, subject) {
-                        found = Some(id);
-                    }
-                });
-                *last_needed_by = found.unwrap_or(*last_needed_by);
-                found.is_some()
-            };
-            if let Err(error) = stream.acknowledged(sequence, is_needed, now) {
-                let text = format!(
-                    "Could not remove message {sequence} of stream '{account} > {name}': {error}"
-                );
-                out.log(Level::Warn, &text);
-                return None;
-            }
-            sequence = sequence.next();
-        }
-        // There may be a wide gap.
-        match stream.store().load_next(&SubjectFilter::All, sequence) {
-            Ok(Lookup::Found(next)) => Some(next.sequence()).filter(|next| *next <= last),
-            _ => None,
-        }
-    }
-
-    /// Removes the messages that no consumer of a stream needs: acknowledged ones, and those of deleted consumers.
-    pub(super) fn remove_unneeded(
-        &mut self,
-        stream_id: u64,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) {
-        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
-        let consumers = stream.consumers.values();
-        let views: Vec<View<'_>> = consumers.map(|entry| View(&entry.consumer)).collect();
-        let views: Vec<&dyn ConsumerView> = views.iter().map(|v| v as &dyn ConsumerView).collect();
-        if let Err(error) = stream.stream.remove_unneeded(&views, now) {
-            let label = stream.label();
-            out.log(Level::Warn, &format!("Could not remove messages of stream {label}: {error}"));
-        }
-        self.mark_dirty(stream_id);
-        self.pump_stream(stream_id, now, out);
-    }
-
-    /// After a change of a consumer's interest, removes from an interest stream the messages from `first` on that no
-    /// consumer needs.
-    pub(super) fn release_from(
-        &mut self,
-        stream_id: u64,
-        first: StreamSequence,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) {
-        let stream = self.streams.get_mut(&stream_id).map(|entry| &mut entry.stream);
-        if let Some(stream) = stream
-            && stream.config().retention == RetentionPolicy::Interest
-        {
-            let last = stream.last_sequence();
-            if stream.is_replicated() {
-                return stream.request_review(first, last);
-            }
-            self.release_acked(stream_id, first, last, now, out);
-        }
+        Some(entry)
     }
 
     // ---- what clients send ----

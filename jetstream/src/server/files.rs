@@ -143,7 +143,22 @@ impl Files<'_> {
         self.create_store(account, config, created, true, now)
     }
 
-    /// The same for a new stream. Unless `are_parents_durable`, its first sync covers the account's directories too:
+    /// Opens the store of a stream whose files say `stored`, and gives it the configuration `wanted`.
+    pub fn reopen(
+        &self,
+        account: &str,
+        stored: &StreamMeta,
+        wanted: &StreamConfig,
+        now: Timestamp,
+    ) -> StoreResult<Box<dyn Store>> {
+        let mut store = self.open_store(account, &stored.config, stored.created, now)?;
+        if stored.config != *wanted {
+            store.update_config(wanted.clone(), now)?;
+        }
+        Ok(store)
+    }
+
+    /// Opens the store of a new stream. Unless `are_parents_durable`, its first sync covers the account's directories too:
     /// another stream may have created them, and a replica does not sync for minutes.
     pub fn create_store(
         &self,

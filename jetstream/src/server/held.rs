@@ -11,9 +11,10 @@ use crate::api::subjects::{Call, ConsumerCall, StreamCall};
 use crate::api_error::ErrorKind;
 use crate::config::StorageType;
 use crate::consumers::info::RESET_TYPE;
-use crate::disk::DiskJob;
+use crate::disk::{DiskJob, hide_dir};
 use bytes::Bytes;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// What an answer waits for.
@@ -214,7 +215,18 @@ impl JetStream {
         }
     }
 
-    /// Queues the disk job that completes a stream's removal; returns what an answer must wait for.
+    /// Drops answers whose changes may not be durable.
+    pub(super) fn drop_held(&mut self, answers: Vec<HeldAnswer>) {
+        self.held_answers = self.held_answers.saturating_sub(answers.len());
+    }
+
+    /// Hides a directory of an account at once, and removes it in a job; returns what an answer must wait for.
+    pub(super) fn discard_dir(&mut self, account: &str, dir: &Path) -> io::Result<Awaited> {
+        let removal = hide_dir(&self.disk, dir, dir.file_name().unwrap_or_default())?;
+        Ok(self.start_removal(account, Arc::new(removal)))
+    }
+
+    /// Queues the disk job that completes a removal; returns what an answer must wait for.
     pub(super) fn start_removal(&mut self, account: &str, disk: Arc<DiskJob>) -> Awaited {
         let id = self.next_id();
         self.removals.insert(id, Removal { account: account.to_owned(), answers: Vec::new() });

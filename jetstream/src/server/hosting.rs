@@ -2,7 +2,8 @@
 //! their existence and configuration.
 
 use super::api::{Answer, Answered, Requester, answer_or_error};
-use super::files::{Opened, open_consumer};
+use super::beside::Phase;
+use super::files::open_consumer;
 use super::held::{Awaited, HeldAnswer};
 use super::info::Shown;
 use super::{JetStream, Level, Outside, layout};
@@ -13,9 +14,9 @@ use crate::config::{ConsumerConfig, StreamConfig};
 use crate::consumer::ConsumerStore;
 use crate::consumer::state::ConsumerState;
 use crate::consumers::{AlwaysInterested, Consumer, ConsumerInfo};
-use crate::disk::remove_dir_if_exists;
 use crate::error::{StoreError, StoreResult};
 use crate::headers;
+use crate::store::Store;
 use crate::stream::Action;
 use crate::time::{DateTime, Timestamp};
 use bytes::Bytes;
@@ -107,8 +108,9 @@ impl JetStream {
         };
         let Some(found) = found.filter(|found| is_same(&found.meta)) else {
             // Remove the leftovers of another stream of that name.
-            if let Err(error) = remove_dir_if_exists(self.disk.as_ref(), &dir) {
-                return Err(ErrorKind::StreamCreate.with(error));
+            if self.disk.metadata(&dir).is_ok_and(|found| found.is_dir) {
+                self.discard_dir(account, &dir)
+                    .map_err(|error| ErrorKind::StreamCreate.with(error))?;
             }
             self.control.assignments().assign(account, &config);
             let id =
@@ -116,30 +118,32 @@ impl JetStream {
             return Ok((id, true));
         };
         let mut opened = self.take_opened(account, &config.name).unwrap_or_default();
-        let store = opened.take_stream(account, &found.meta.config);
-        let store = store.unwrap_or_else(|| {
-            self.files().open_store(account, &found.meta.config, found.meta.created, now)
-        });
-        let store = store.and_then(|mut store| {
-            if found.meta.config != config {
-                store.update_config(config.clone(), now)?;
-            }
-            Ok(store)
-        });
+        let store = opened.take_stream(account, &config);
+        let store =
+            store.unwrap_or_else(|| self.files().reopen(account, &found.meta, &config, now));
         let store = store.map_err(|error| {
             let text = format!("Error recreating stream '{account} > {}': {error}", config.name);
             out.log(Level::Error, &text);
             ErrorKind::StreamCreate.with(error)
         })?;
         let created = created.to_timestamp();
-        // It still has the recent message ids.
-        self.opened = opened;
-        let id = self.add_copy(account, config, created, store, is_copy, now, out);
-        self.opened = Opened::default();
+        let ids = opened.take_ids(account, &config.name);
+        let id = self.add_copy(account, config, created, (store, ids), is_copy, now, out);
         if !is_copy {
             self.finish_batches(id, &dir, now, out);
         }
         Ok((id, false))
+    }
+
+    /// Suspends an unreplicated stream that was opened from its files until [`JetStream::begin_hosted_stream`], so that
+    /// its consumers can be opened in several turns.
+    pub fn suspend_hosted_stream(&mut self, id: u64) {
+        self.suspend(id, Phase::Starting);
+    }
+
+    /// Whether a stream is suspended in that way.
+    pub fn is_starting(&self, id: u64) -> bool {
+        self.streams.get(&id).is_some_and(|entry| entry.phase() == Phase::Starting)
     }
 
     /// Lets an unreplicated stream that was opened from its files start its work, once its consumers run: an
@@ -148,7 +152,8 @@ impl JetStream {
         self.begin_stream(id, now, out);
     }
 
-    /// Applies a committed configuration to a stream.
+    /// Applies a committed configuration to a stream. A task does that for a large one: the result is then `false`, and
+    /// the call must be repeated once the stream [`can_apply`](JetStream::can_apply).
     ///
     /// # Errors
     /// When its store fails.
@@ -158,14 +163,33 @@ impl JetStream {
         config: StreamConfig,
         now: Timestamp,
         out: &mut dyn Outside,
-    ) -> Result<(), ApiError> {
+    ) -> Result<bool, ApiError> {
         let entry = self.streams.get_mut(&id).ok_or(ErrorKind::StreamNotFound)?;
-        if *entry.stream.config() == config {
-            return Ok(());
+        if let Some(error) = entry.failed_update.take() {
+            return Err(ErrorKind::StreamUpdate.with(error));
         }
-        let updated = entry.stream.store().update_config(config.clone(), now);
-        self.adopt_config(id, config, now, out);
-        updated.map_err(|error| ErrorKind::StreamUpdate.with(error))
+        let old = entry.stream.config();
+        if *old == config {
+            return Ok(true);
+        }
+        let (wanted, is_scaled) = (config.clone(), old.num_replicas != config.num_replicas);
+        if !entry.is_large() || entry.rests() {
+            let updated = entry.stream.store().update_config(wanted, now);
+            self.adopt_config(id, config, now, out);
+            return updated.map(|()| true).map_err(|error| ErrorKind::StreamUpdate.with(error));
+        }
+        let update = move |store: &mut dyn Store| {
+            store.update_config(wanted, now)?;
+            // The stream is synced when it gains or loses its log. Little is left for that then.
+            if is_scaled { store.sync().map(drop) } else { Ok(()) }
+        };
+        self.with_lent_store(id, update, move |engine, updated: StoreResult<()>, now, out| {
+            engine.adopt_config(id, config, now, out);
+            if let Some(entry) = engine.streams.get_mut(&id) {
+                entry.failed_update = updated.err();
+            }
+        });
+        Ok(false)
     }
 
     /// Creates a consumer, opens the one stored by an earlier run, or updates the running one. A replica stays idle
@@ -400,7 +424,8 @@ impl JetStream {
         self.hold(awaited, asked.answer(&call, json).with_header(header), out);
     }
 
-    /// Deletes a stream with its consumers, if it runs here, and answers `asked` once that is durable.
+    /// Deletes a stream with its consumers, if it runs here, and answers `asked` once that is durable. Many
+    /// consumers take several turns; the stream cannot apply anything meanwhile.
     pub fn remove_hosted_stream(
         &mut self,
         id: Option<u64>,
@@ -408,9 +433,16 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        let deleted = id.map_or(Ok(None), |id| self.delete_stream(id, now, out));
-        let call = Call::Stream { stream: "", call: StreamCall::Delete };
-        self.announce_removal(&call, deleted, asked, out);
+        let asked = asked.map(|asked| (asked.account.to_owned(), asked.reply.to_owned()));
+        let announce = move |engine: &mut JetStream, deleted, _, out: &mut dyn Outside| {
+            let asked = asked.as_ref().map(|(account, reply)| Asked { account, reply });
+            let call = Call::Stream { stream: "", call: StreamCall::Delete };
+            engine.announce_removal(&call, deleted, asked, out);
+        };
+        match id {
+            Some(id) => self.delete_stream(id, announce, now, out),
+            None => announce(self, Ok(None), now, out),
+        }
     }
 
     /// Deletes a consumer, if it runs here, and answers `asked` once that is durable.

@@ -6,6 +6,8 @@ const STREAMS: &str = "streams";
 const CONSUMERS: &str = "obs";
 const SNAPSHOTS: &str = "__snapshots__";
 const BATCHES: &str = "batches";
+/// The label under which the directory of a purged account is hidden until it is removed.
+pub(super) const PURGED: &str = "purged";
 
 /// The directory of an account.
 pub(super) fn account(store: &Path, account: &str) -> PathBuf {

@@ -1,7 +1,7 @@
 //! Limits of accounts that change while the server runs (spec 03 §25, spec 07a §A1.2).
 
 use super::account::{AccountFacts, api_subject};
-use super::{JetStream, OpenedAccount, Outside, Target};
+use super::{Closing, JetStream, OpenedAccount, Outside, Target};
 use crate::api_error::ApiError;
 use crate::time::Timestamp;
 
@@ -19,7 +19,7 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<(), ApiError> {
-        let verdict = self.admit_account(&facts, out);
+        let verdict = self.admit_account(&facts);
         self.apply_account(facts, verdict.is_ok(), now, out);
         verdict
     }
@@ -29,15 +29,11 @@ impl JetStream {
     ///
     /// # Errors
     /// When the limits exceed what the server has.
-    pub fn admit_account(
-        &self,
-        facts: &AccountFacts,
-        out: &mut dyn Outside,
-    ) -> Result<(), ApiError> {
+    pub fn admit_account(&mut self, facts: &AccountFacts) -> Result<(), ApiError> {
         let Some(limits) = &facts.limits else { return Ok(()) };
         self.check_promise(&facts.name, limits)?;
         if !self.accounts.contains_key(&facts.name) {
-            self.remove_unpacked(&facts.name, out);
+            self.remove_unpacked(&facts.name);
         }
         Ok(())
     }
@@ -54,7 +50,8 @@ impl JetStream {
         self.apply_opened_account(facts, is_admitted, None, now, out);
     }
 
-    /// Like [`JetStream::apply_account`], with the streams that [`JetStream::account_opener`] has opened.
+    /// Like [`JetStream::apply_account`], with the streams that [`JetStream::account_opener`] has opened. They are
+    /// started by [`JetStream::recover_account_part`].
     pub fn apply_opened_account(
         &mut self,
         facts: AccountFacts,
@@ -93,11 +90,28 @@ impl JetStream {
         }
     }
 
-    /// Removes an account and stops its streams. File streams are recovered if the account is added again.
+    /// Removes an account and stops its streams, which waits for the disk. File streams are recovered if the account
+    /// is added again.
     pub fn remove_account(&mut self, name: &str, now: Timestamp, out: &mut dyn Outside) {
-        let Some(account) = self.accounts.get(name) else { return };
-        for stream in account.streams.values().copied().collect::<Vec<_>>() {
-            self.unload_stream(stream, now, out);
+        while let Some(closing) = self.remove_account_part(name, now, out) {
+            self.close_now(closing, now, out);
+        }
+    }
+
+    /// A bounded part of [`JetStream::remove_account`]. The caller closes what it returns, on any thread, and calls
+    /// again. `None` when the account is gone.
+    pub fn remove_account_part(
+        &mut self,
+        name: &str,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> Option<Closing> {
+        self.accounts.get_mut(name)?.enabled = false;
+        let mut closing = Closing::default();
+        while let Some(&stream) = self.accounts.get(name)?.streams.values().next() {
+            if !self.unload_part(stream, &mut closing, now, out) || closing.is_full() {
+                return Some(closing);
+            }
         }
         // Another shard may keep the counters alive until the account is added again.
         self.count_usage(name);
@@ -105,17 +119,15 @@ impl JetStream {
         for stream in offline.unwrap_or_default().keys() {
             self.control.assignments().unassign(name, stream);
         }
+        self.accounts_changed = true;
         self.control.forget_account(name);
         out.unsubscribe(name, &api_subject(), Target::Api);
+        Some(closing)
     }
 
-    /// Removes all accounts but these.
-    pub fn keep_accounts(&mut self, names: &[String], now: Timestamp, out: &mut dyn Outside) {
-        let gone: Vec<String> =
-            self.accounts.keys().filter(|name| !names.contains(name)).cloned().collect();
-        for name in gone {
-            self.remove_account(&name, now, out);
-        }
+    /// The names of all accounts.
+    pub fn account_names(&self) -> Vec<String> {
+        self.accounts.keys().cloned().collect()
     }
 
     /// Recounts the bytes of an account's streams on this shard, after its tiers or a stream's tier have changed. This

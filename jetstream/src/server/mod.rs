@@ -30,6 +30,7 @@ mod consumer_api;
 mod consumer_replicas;
 mod consumers;
 mod control;
+mod ending;
 mod files;
 mod held;
 mod hosting;
@@ -42,9 +43,11 @@ mod monitor;
 mod offline;
 mod opening;
 mod outside;
+mod parts;
 mod planning;
 mod pump;
 mod recovery;
+mod releasing;
 mod replicas;
 mod restores;
 mod schedule;
@@ -66,6 +69,7 @@ pub use account::AccountFacts;
 pub use api::{Answered, NoRequester, Requester};
 pub use commit::Job;
 pub use control::Assignments;
+pub use ending::Closing;
 pub use hosting::{Announcement, Asked};
 pub use info::StreamView;
 pub use monitor::{
@@ -91,12 +95,13 @@ use crate::time::Timestamp;
 use account::Account;
 use ahash::RandomState;
 use api::Delayed;
-use beside::{LongWork, Meanwhile, Tasks, Upkeep};
+use beside::{LongWork, Meanwhile, Tasks, Upkeep, Waiting};
 use consumer_replicas::Unsent;
 use control::Control;
 use files::{Files, Opened};
 use held::{HeldAnswer, Removal};
 use ingest::{Burst, Requests};
+use parts::NextPart;
 use pump::News;
 use replicas::ForCluster;
 use restores::Restoring;
@@ -154,7 +159,7 @@ struct Unit {
     answers: Vec<HeldAnswer>,
     /// The number of publish answers that wait for a sync.
     held: usize,
-    /// Consumers that wait for the stream: their next message is not durable yet.
+    /// Consumers and other work that wait for the stream: the next message is not durable yet, or a task has the store.
     waiting: Vec<u64>,
     /// Its subscriptions for mirror and sources, by number.
     sources: BTreeMap<u64, SubscriptionId>,
@@ -172,6 +177,10 @@ struct Unit {
     uncounted: BTreeSet<u64>,
     /// What its info shows of the cluster, if there is one.
     cluster: Option<Box<StreamView>>,
+    /// Consumers that have left it because it is being unloaded.
+    closing: Closing,
+    /// Why a task has failed to apply a committed configuration, until the cluster asks.
+    failed_update: Option<StoreError>,
 }
 
 impl Unit {
@@ -243,10 +252,14 @@ pub struct JetStream {
     committing: BTreeMap<u64, Arc<LentStore>>,
     /// Periodic maintenance of stores.
     upkeep: Upkeep,
+    /// Work that is done in parts, by its id in `ready`.
+    unfinished: ById<NextPart>,
     /// Answers to direct gets that are being sent, with their streams.
     direct_gets: ById<(u64, DirectGet)>,
     /// The subjects of deleted streams: account, subjects, and how many of the first ones are still indexed.
     gone_subjects: ById<(String, Arc<[String]>, usize)>,
+    /// Requests that waited for streams which are deleted now, by account and name.
+    behind_deletions: BTreeMap<(String, String), VecDeque<Waiting>>,
     /// The number of streams whose messages may have to wait.
     busy: usize,
     /// Bytes of messages that wait for tasks.
@@ -264,13 +277,11 @@ pub struct JetStream {
     requests: Requests,
     /// Delayed answers, in the order in which they are due.
     delayed: VecDeque<Delayed>,
-    /// Consumers with something to deliver, and snapshots with something to send.
+    /// Consumers with something to deliver, snapshots with something to send, and other unfinished work.
     ready: VecDeque<u64>,
     /// How streams are opened at the start.
     spread: Spread,
-    /// Stores that were opened ahead, and not yet taken by the engine.
-    opened: Opened,
-    /// Assigned streams whose stores a task opens or (`Some`) has opened, by account and name.
+    /// Assigned streams whose stores a task opens or closes, or (`Some`) has opened, by account and name.
     opening: BTreeMap<(String, String), Option<Opened>>,
     for_cluster: ForCluster,
     /// Why the shard takes no more input.
@@ -379,8 +390,10 @@ impl JetStream {
             committing: BTreeMap::new(),
             upkeep: Upkeep::default(),
             long_work: ById::default(),
+            unfinished: ById::default(),
             direct_gets: ById::default(),
             gone_subjects: ById::default(),
+            behind_deletions: BTreeMap::new(),
             busy: 0,
             waiting_bytes: 0,
             vacated: BTreeMap::new(),
@@ -392,7 +405,6 @@ impl JetStream {
             delayed: VecDeque::new(),
             ready: VecDeque::new(),
             spread: crate::spread::in_turn(),
-            opened: Opened::default(),
             opening: BTreeMap::new(),
             for_cluster: ForCluster::default(),
             failed: None,
@@ -465,6 +477,14 @@ impl JetStream {
         if self.failed.is_some() {
             return;
         }
+        let message = if target == Target::Api && !self.behind_deletions.is_empty() {
+            let Some(message) = self.queue_behind_deletion(account, message, requester) else {
+                return;
+            };
+            message
+        } else {
+            message
+        };
         if self.busy > 0
             && let Some(stream) = self.busy_stream(target, account, &message.subject)
         {
@@ -539,6 +559,9 @@ impl JetStream {
         let mut jobs = Vec::new();
         for id in streams {
             self.stop_consumers(*id, &mut jobs, now, out);
+            let Some(entry) = self.streams.get_mut(id) else { continue };
+            let closing = std::mem::take(&mut entry.closing);
+            self.close_now(closing, now, out);
             let Some(entry) = self.streams.get_mut(id) else { continue };
             let label = format!("stream '{}'", entry.name);
             match entry.stream.start_stop(now) {

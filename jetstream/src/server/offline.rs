@@ -120,14 +120,10 @@ impl JetStream {
         &mut self,
         account: &str,
         stream: &str,
-        out: &mut dyn Outside,
     ) -> Option<Outcome<Awaited>> {
         let found = self.accounts.get_mut(account)?.offline.remove(stream)?;
-        let removed = remove_dir_if_exists(self.disk.as_ref(), &found.dir);
+        let removed = self.discard_dir(account, &found.dir);
         self.control.assignments().unassign(account, stream);
-        self.remove_empty_account(account, out);
-        let streams = layout::streams(&self.settings.store_dir, account);
-        let removed = removed.map(|_| self.keep_removed(account, streams));
         Some(removed.map_err(|error| ErrorKind::StreamDelete.with(error)))
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A store without an index is read from end to end, which takes seconds. So the driver asks each shard for an
 //! [`AccountOpener`], runs it on a thread that holds no lock, and gives the result to
-//! [`JetStream::apply_opened_account`]. It must change no account in between.
+//! [`JetStream::apply_opened_account`]. Then it calls [`JetStream::recover_account_part`] until the streams run, and
+//! [`JetStream::end_recovery`] once they do on all shards. It must change no account in between.
 //!
 //! In a cluster, streams are opened one by one as they are assigned: see [`JetStream::open_ahead`].
 
@@ -53,6 +54,13 @@ pub struct OpenedAccount {
     pub(super) found: Vec<Result<FoundStream, String>>,
     pub(super) opened: Opened,
     pub(super) claim: OpeningClaim,
+}
+
+impl OpenedAccount {
+    /// Whether nothing is stored for this shard, and nothing is to be logged.
+    pub fn is_empty(&self) -> bool {
+        self.dirs.paths.is_empty() && self.dirs.warnings.is_empty()
+    }
 }
 
 /// Keeps an account purge away from the directories until it is dropped.
@@ -128,7 +136,7 @@ impl JetStream {
         {
             return false;
         }
-        let (files, owner) = (OwnedFiles::of(self), account.to_owned());
+        let (files, owner, wanted) = (OwnedFiles::of(self), account.to_owned(), config.clone());
         let task = Task::new(move || {
             let files = files.as_files();
             let found = files.find_stream(&owner, &dir).ok().map(|found| found.meta);
@@ -138,15 +146,15 @@ impl JetStream {
             else {
                 return Opened::default();
             };
-            let store = files.open_store(&owner, &meta.config, meta.created, now);
-            Opened::stream(&owner, meta.config, store, now)
+            let store = files.reopen(&owner, &meta, &wanted, now);
+            Opened::stream(&owner, wanted, store, now)
         });
         self.start_opening(account, &config.name, task);
         self.opening.insert(key, None);
         true
     }
 
-    /// Whether a task has the files of a stream that does not run yet.
+    /// Whether a task has the files of a stream that does not run: it opens or closes them.
     pub fn is_opening(&self, account: &str, stream: &str) -> bool {
         self.opening.get(&(account.to_owned(), stream.to_owned())).is_some_and(Option::is_none)
     }

@@ -403,6 +403,12 @@ impl JetStream {
                 self.send_snapshot(id, now, out);
                 continue;
             }
+            if !self.unfinished.is_empty()
+                && let Some(next) = self.unfinished.remove(&id)
+            {
+                self.run_part(next, now, out);
+                continue;
+            }
             if self.gone_subjects.contains_key(&id) {
                 self.forget_subjects(id);
                 continue;

@@ -1,23 +1,45 @@
 //! Recovery of stored streams and consumers (spec 06 §4.4).
 
+use super::beside::Phase;
 use super::files::{FoundStream, Opened, repaired};
 use super::offline::{OfflineStream, StoredConsumer};
-use super::opening::OpenedAccount;
-use super::{JetStream, Level, Outside, layout};
+use super::opening::{OpenedAccount, OpeningClaim};
+use super::parts::CONSUMERS_AT_ONCE;
+use super::{JetStream, Level, Outside, Unit, layout};
 use crate::disk::remove_dir_if_exists;
 use crate::error::StoreError;
 use crate::text;
 use crate::time::Timestamp;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Streams whose files are opened together, before the engine takes them over.
 const OPENED_TOGETHER: usize = 256;
 /// Progress is logged after this many streams.
 const PROGRESS: usize = 1_000;
 
+/// Stored streams of an account that do not run yet.
+pub(super) struct Recovery {
+    /// Their directories with their contents, the next one last.
+    streams: Vec<(PathBuf, Result<FoundStream, String>)>,
+    opened: Opened,
+    /// The stream whose consumers are being recovered.
+    starting: Option<Starting>,
+    /// The streams that were begun, and those of the account on this shard.
+    done: usize,
+    total: usize,
+    _claim: Option<OpeningClaim>,
+}
+
+struct Starting {
+    id: u64,
+    path: PathBuf,
+    consumers: std::vec::IntoIter<StoredConsumer>,
+    messages: u64,
+}
+
 impl JetStream {
-    /// Brings back this shard's streams of an account, each with its consumers. Unless they were opened before,
-    /// this waits for the disk.
+    /// Brings back this shard's streams of an account, each with its consumers, and waits for the disk. Streams that
+    /// were opened before are left to [`JetStream::recover_account_part`].
     pub(super) fn recover_account(
         &mut self,
         account: &str,
@@ -25,50 +47,122 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        let shard = self.shard;
-        let (dirs, mut before, _claim) = match before {
+        let (dirs, before) = match before {
             Some(OpenedAccount { dirs, found, opened, claim }) => {
-                (dirs, Some((found, opened)), Some(claim))
+                (dirs, Some((found, opened, claim)))
             }
-            None => (self.files().stream_dirs(account, shard), None, None),
+            None => (self.files().stream_dirs(account, self.shard), None),
         };
         for warning in &dirs.warnings {
             out.log(Level::Warn, warning);
         }
-        let (mut done, total) = (0, dirs.paths.len());
-        let at_once = if before.is_some() { total.max(1) } else { OPENED_TOGETHER };
-        for together in dirs.paths.chunks(at_once) {
-            let open = || self.files().open_together(account, together, now);
-            let (found, opened) = before.take().unwrap_or_else(open);
-            self.opened = opened;
-            for (path, found) in together.iter().zip(found) {
-                let recovered =
-                    found.and_then(|found| self.recover_stream(account, path, found, now, out));
-                if let Err(text) = recovered {
-                    out.log(Level::Warn, &text);
-                }
-                done += 1;
-                if done % PROGRESS == 0 && done < total {
-                    let (done, total) = (text::comma(done as i64), text::comma(total as i64));
-                    let mut text = format!("  Recovered {done} of {total} streams of '{account}'");
-                    if shard.count > 1 {
-                        text += &format!(" on shard {} of {}", shard.index + 1, shard.count);
-                    }
-                    out.log(Level::Info, &text);
-                }
+        let total = dirs.paths.len();
+        let recovery = |paths: &[PathBuf], found: Vec<_>, opened, done, _claim| {
+            let streams = paths.iter().cloned().zip(found).rev().collect();
+            Recovery { streams, opened, starting: None, done, total, _claim }
+        };
+        if let Some((found, opened, claim)) = before {
+            if let Some(state) = self.accounts.get_mut(account) {
+                state.recovery =
+                    Some(Box::new(recovery(&dirs.paths, found, opened, 0, Some(claim))));
             }
+            return;
         }
-        self.opened = Opened::default();
+        for (number, paths) in dirs.paths.chunks(OPENED_TOGETHER).enumerate() {
+            let (found, opened) = self.files().open_together(account, paths, now);
+            let mut recovery = recovery(paths, found, opened, number * OPENED_TOGETHER, None);
+            while self.recover_part(account, &mut recovery, now, out) {}
+        }
     }
 
+    /// Starts a bounded part of the streams and consumers that [`JetStream::apply_opened_account`] got. Returns whether
+    /// more are left.
+    pub fn recover_account_part(
+        &mut self,
+        account: &str,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> bool {
+        let recovery = self.accounts.get_mut(account).and_then(|state| state.recovery.take());
+        let Some(mut recovery) = recovery else { return false };
+        let has_more = self.recover_part(account, &mut recovery, now, out);
+        if let Some(state) = self.accounts.get_mut(account) {
+            state.recovery = Some(recovery);
+        }
+        has_more
+    }
+
+    /// Serves an account's requests, now that its streams run on all shards. Before, a new stream could take the name
+    /// or the subjects of a stored one.
+    pub fn end_recovery(&mut self, account: &str) {
+        if let Some(state) = self.accounts.get_mut(account) {
+            state.recovery = None;
+        }
+    }
+
+    /// Starts one stream, or a bounded number of its consumers. False if nothing was left.
+    fn recover_part(
+        &mut self,
+        account: &str,
+        recovery: &mut Recovery,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> bool {
+        if recovery.starting.is_none() {
+            let Some((path, found)) = recovery.streams.pop() else { return false };
+            let opened = &mut recovery.opened;
+            match found
+                .and_then(|found| self.recover_stream(account, path, found, opened, now, out))
+            {
+                Ok(starting) => recovery.starting = starting,
+                Err(text) => out.log(Level::Warn, &text),
+            }
+        }
+        if let Some(starting) = &mut recovery.starting {
+            if !self.change_subjects(starting.id, out) {
+                return true;
+            }
+            for consumer in starting.consumers.by_ref().take(CONSUMERS_AT_ONCE) {
+                let opened = &mut recovery.opened;
+                if let Err(text) = self.recover_consumer(starting.id, consumer, opened, now, out) {
+                    out.log(Level::Warn, &text);
+                }
+            }
+            if starting.consumers.len() > 0 {
+                return true;
+            }
+        }
+        if let Some(Starting { id, path, messages, .. }) = recovery.starting.take() {
+            self.begin_stream(id, now, out);
+            self.finish_batches(id, &path, now, out);
+            self.pump_stream(id, now, out);
+            let label = self.streams.get(&id).map(Unit::label).unwrap_or_default();
+            let messages = text::comma(messages.cast_signed());
+            out.log(Level::Info, &format!("  Restored {messages} messages for stream {label}"));
+        }
+        recovery.done += 1;
+        let (Recovery { done, total, .. }, shard) = (&*recovery, self.shard);
+        if done % PROGRESS == 0 && done < total {
+            let (done, total) = (text::comma(*done as i64), text::comma(*total as i64));
+            let mut text = format!("  Recovered {done} of {total} streams of '{account}'");
+            if shard.count > 1 {
+                text += &format!(" on shard {} of {}", shard.index + 1, shard.count);
+            }
+            out.log(Level::Info, &text);
+        }
+        true
+    }
+
+    /// Adds a stream, suspended until it has its consumers. `None` if it stays offline.
     fn recover_stream(
         &mut self,
         account: &str,
-        path: &Path,
+        path: PathBuf,
         found: FoundStream,
+        opened: &mut Opened,
         now: Timestamp,
         out: &mut dyn Outside,
-    ) -> Result<(), String> {
+    ) -> Result<Option<Starting>, String> {
         let FoundStream { meta, offline, consumers: found } = found;
         if !self.shard.holds(account, &meta.config.name) {
             let name = &meta.config.name;
@@ -88,40 +182,26 @@ impl JetStream {
         });
         if let Some(reason) = reason {
             let consumers = consumers.into_iter().map(|c| (c.name, c.offline)).collect();
-            let (config, dir) = (meta.config, path.to_owned());
+            let (config, dir) = (meta.config, path);
             self.keep_offline(account, OfflineStream { config, reason, dir, consumers }, out);
-            return Ok(());
+            return Ok(None);
         }
         let config = repaired(meta.config);
         let label = format!("'{account} > {}'", config.name);
         out.log(Level::Info, &format!("  Starting restore for stream {label}"));
-        let opened = self.opened.take_stream(account, &config);
         let store = opened
+            .take_stream(account, &config)
             .unwrap_or_else(|| self.files().open_store(account, &config, meta.created, now))
             .map_err(|error| format!("  Error recreating stream {label}: {error}"))?;
-        let messages = store.fast_state().messages;
-        let id = self.add_stream(account, config, meta.created.to_timestamp(), store, now, out);
-        // No client is served yet, so subscribe to everything at once.
-        while !self.change_subjects(id, out) {}
+        let (messages, ids) = (store.fast_state().messages, opened.take_ids(account, &config.name));
+        let id =
+            self.add_stream(account, config, meta.created.to_timestamp(), (store, ids), now, out);
+        self.suspend(id, Phase::Starting);
         if !consumers.is_empty() {
             let count = consumers.len();
             out.log(Level::Info, &format!("  Recovering {count} consumers for stream - {label}"));
         }
-        for consumer in consumers {
-            if let Err(text) = self.recover_consumer(id, consumer, now, out) {
-                out.log(Level::Warn, &text);
-            }
-        }
-        self.begin_stream(id, now, out);
-        self.finish_batches(id, path, now, out);
-        self.mark_dirty(id);
-        self.pump_stream(id, now, out);
-        let text = format!(
-            "  Restored {} messages for stream {label}",
-            text::comma(messages.cast_signed())
-        );
-        out.log(Level::Info, &text);
-        Ok(())
+        Ok(Some(Starting { id, path, consumers: consumers.into_iter(), messages }))
     }
 
     /// Completes the atomic batch that a stream was committing when the server stopped, and drops other ones.
@@ -143,7 +223,8 @@ impl JetStream {
 
     /// Starts a stream once its consumers are recovered.
     pub(super) fn begin_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
-        self.remove_unneeded(id, now, out);
+        self.release_opened(id, now, out);
+        self.resume(id);
         if let Some(entry) = self.streams.get_mut(&id) {
             entry.stream.start(now);
         }
@@ -185,13 +266,19 @@ impl JetStream {
         &mut self,
         stream: u64,
         found: StoredConsumer,
+        opened: &mut Opened,
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<(), String> {
         let StoredConsumer { name, meta, .. } = found;
         // The reference writes no time for some that have no name of their own.
         let created = if meta.created.is_zero() { now.to_date_time() } else { meta.created };
-        let restored = self.restore_consumer(stream, &name, meta.config, created, now, out);
+        let own = self.streams.get(&stream).and_then(|entry| {
+            opened.take_consumer(&entry.account, &entry.name, &name, &meta.config)
+        });
+        let own = own.map_or_else(|| self.open_stored(stream, &name, created, meta.config), Ok);
+        let restored =
+            own.and_then(|own| self.restore_consumer(stream, &name, own, created, now, out));
         let Err(error) = restored else { return Ok(()) };
         let text = format!("    Error restoring consumer '{name}' state: {error}");
         // Its delivery state is unknown, so remove it: its client must create it again.

@@ -9,10 +9,11 @@
 
 use super::advisory::TransferEvent;
 use super::api::{Outcome, Request};
-use super::beside::Task;
+use super::beside::{Phase, Task};
 use super::commit::Owner;
 use super::files::Opened;
 use super::info::Shown;
+use super::parts::{CONSUMERS_AT_ONCE, Progress};
 use super::schedule::Asset;
 use super::unpacking::{Complete, Placed, Plan, Unpacker, failed};
 use super::usage::Claim;
@@ -27,7 +28,8 @@ use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::clock::ClockStep;
 use crate::config::StreamConfig;
-use crate::disk::remove_dir_if_exists;
+use crate::disk::DiskJob;
+use crate::store::Store;
 use crate::stream::{Action, RecentIds};
 use crate::text::friendly_bytes;
 use crate::time::{DateTime, Timestamp};
@@ -239,9 +241,9 @@ impl JetStream {
         restoring.waiting_bytes = restoring.chunks.iter().map(|(_, chunk)| chunk.len()).sum();
         if restoring.task.is_none() {
             restoring.is_placed = false;
-            restoring.unpacker = None;
-            let dir = restoring.dir.clone();
-            self.remove_unpacked_dir(&dir, out);
+            let (account, dir) = (restoring.account.clone(), restoring.dir.clone());
+            let unpacker = restoring.unpacker.take();
+            self.discard_unpacked(&account, dir, unpacker);
         }
         self.go_on_restoring(id, now, out);
     }
@@ -290,9 +292,10 @@ impl JetStream {
         let Some(step) = restoring.task.take().and_then(|task| task.take::<Step>()) else { return };
         restoring.deadline = now.saturating_add(CHUNK_WAIT);
         if let Some(error) = restoring.failed.clone() {
-            if let Step::Placed(Ok((mut placed, _))) = step {
-                // The first error is the one to tell.
-                let _ = placed.store.delete();
+            let account = restoring.account.clone();
+            match step {
+                Step::Placed(Ok((placed, _))) => self.discard_store(&account, placed.store),
+                other => self.free_beside(&account, other),
             }
             return self.fail_restore(id, error, now, out);
         }
@@ -318,16 +321,14 @@ impl JetStream {
                 Err(error) => error,
             },
             Step::Placed(Ok((placed, ids))) => match self.take_in(id, *placed, ids, now, out) {
-                Ok(stream) => {
-                    let reply = self.restores.get_mut(&id).and_then(|r| r.chunks.pop_front());
-                    let reply = reply.map(|(reply, _)| reply).unwrap_or_default();
-                    return self.end_restore(id, &reply, Ok(stream), now, out);
-                }
+                Ok(()) => return,
                 Err(error) => error,
             },
-            Step::Unpacked(_, Err(error))
-            | Step::Complete(Err(error))
-            | Step::Placed(Err(error)) => error,
+            Step::Unpacked(unpacker, Err(error)) => {
+                restoring.unpacker = Some(*unpacker);
+                error
+            }
+            Step::Complete(Err(error)) | Step::Placed(Err(error)) => error,
         };
         self.fail_restore(id, error, now, out);
     }
@@ -400,7 +401,7 @@ impl JetStream {
         })
     }
 
-    /// Adds a placed stream and its consumers to the engine.
+    /// Adds a placed stream to the engine, then its consumers in parts, and ends the restore.
     fn take_in(
         &mut self,
         restore: u64,
@@ -408,8 +409,8 @@ impl JetStream {
         ids: Option<Box<RecentIds>>,
         now: Timestamp,
         out: &mut dyn Outside,
-    ) -> Result<u64, ApiError> {
-        let Placed { mut store, meta, consumers, consumers_in_memory, claim } = placed;
+    ) -> Result<(), ApiError> {
+        let Placed { store, meta, consumers, consumers_in_memory, claim } = placed;
         let Some(restoring) = self.restores.get_mut(&restore) else {
             return Err(ErrorKind::StreamNotFound.into());
         };
@@ -423,48 +424,89 @@ impl JetStream {
             checked.map(|_| assignments.assign(account, &config))
         };
         if let Err(error) = assigned {
-            // Report only the first error.
-            let _ = store.delete();
+            self.discard_store(account, store);
             return Err(error);
         }
         let created = if meta.created.is_zero() { now.to_date_time() } else { meta.created };
         let created = created.to_timestamp();
         drop(claim);
-        let id = self.add_stream(account, config.clone(), created, store, now, out);
+        let id = self.add_stream(account, config.clone(), created, (store, ids), now, out);
         if let Some(entry) = self.streams.get_mut(&id) {
-            entry.stream.set_recent_ids(ids);
             entry.stream.advise(Action::Create, now);
         }
-        self.opened = Opened::consumers(account, &config, consumers_in_memory);
-        let recovered = consumers.into_iter().try_for_each(|found| {
-            let recovered = found.and_then(|consumer| match consumer.offline {
-                Some(reason) => Err(format!("consumer {:?}: {reason}", consumer.name)),
-                None => self.recover_consumer(id, consumer, now, out),
-            });
-            recovered.map_err(|error| {
-                failed(format!("error restoring consumer: {}", error.trim_start()))
-            })
-        });
-        self.opened = Opened::default();
-        let updated = recovered.and_then(|()| match self.streams.get_mut(&id) {
-            Some(entry) if meta.config != config => {
-                entry.stream.update_config(config, now).map_err(failed)
+        self.suspend(id, Phase::Starting);
+        let mut opened = Opened::consumers(account, &config, consumers_in_memory);
+        let mut consumers = consumers.into_iter();
+        let part = move |engine: &mut JetStream, now, out: &mut dyn Outside| {
+            if !engine.is_starting(id) {
+                return Progress::Done(Err(failed("the stream was removed")));
             }
-            // Only the files change, so there is no advisory of an update.
-            Some(entry) if has_other_time => entry
-                .stream
-                .store()
-                .update_config(config, now)
-                .map_err(|error| failed(error.to_string())),
-            _ => Ok(()),
-        });
-        if let Err(error) = updated {
-            // Report only the first error.
-            let _ = self.delete_stream(id, now, out);
-            return Err(error);
+            let recovered = consumers.by_ref().take(CONSUMERS_AT_ONCE).try_for_each(|found| {
+                let consumer = found?;
+                match consumer.offline {
+                    Some(reason) => Err(format!("consumer {:?}: {reason}", consumer.name)),
+                    None => engine.recover_consumer(id, consumer, &mut opened, now, out),
+                }
+            });
+            if recovered.is_ok() && consumers.len() > 0 {
+                return Progress::More;
+            }
+            Progress::Done(recovered.map_err(|error| {
+                failed(format!("error restoring consumer: {}", error.trim_start()))
+            }))
+        };
+        let end =
+            move |engine: &mut JetStream, recovered: Outcome<()>, now, out: &mut dyn Outside| {
+                let updated = recovered.and_then(|()| match engine.streams.get_mut(&id) {
+                    Some(entry) if meta.config != config => {
+                        entry.stream.update_config(config, now).map_err(failed)
+                    }
+                    // Only the files change, so there is no advisory of an update.
+                    Some(entry) if has_other_time => {
+                        entry.stream.store().update_config(config, now).map_err(failed)
+                    }
+                    _ => Ok(()),
+                });
+                engine.begin_restored(restore, id, updated, now, out);
+            };
+        self.in_parts(part, end, now, out);
+        Ok(())
+    }
+
+    /// Starts a restored stream and answers, or deletes it again if the restore has failed.
+    fn begin_restored(
+        &mut self,
+        restore: u64,
+        stream: u64,
+        outcome: Outcome<()>,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        let restoring = self.restores.get_mut(&restore);
+        if let Some(restoring) = restoring.filter(|found| found.failed.is_none() && outcome.is_ok())
+        {
+            let reply = restoring.chunks.pop_front().map(|(reply, _)| reply).unwrap_or_default();
+            self.begin_stream(stream, now, out);
+            return self.end_restore(restore, &reply, Ok(stream), now, out);
         }
-        self.begin_stream(id, now, out);
-        Ok(id)
+        // Report only the first error.
+        let fail = move |engine: &mut JetStream, _, now, out: &mut dyn Outside| {
+            engine.fail_restore(restore, outcome.err().unwrap_or_default(), now, out);
+        };
+        if self.is_starting(stream) {
+            self.delete_stream(stream, fail, now, out);
+        } else {
+            fail(self, Ok(None), now, out);
+        }
+    }
+
+    /// Deletes the store of a stream that was restored in vain.
+    fn discard_store(&mut self, account: &str, mut store: Box<dyn Store>) {
+        // Report only the first error.
+        if let Ok(Some(removal)) = store.start_delete() {
+            self.start_removal(account, removal);
+        }
+        self.free_beside(account, store);
     }
 
     /// Ends a restore: publishes the advisory, and answers the client if there is a reply subject.
@@ -506,21 +548,30 @@ impl JetStream {
 
     /// Unsubscribes a restore, and removes its unpacked files unless they were moved into place.
     fn forget_restore(&mut self, id: u64, out: &mut dyn Outside) -> Option<Restoring> {
-        let restoring = self.restores.remove(&id)?;
+        let mut restoring = self.restores.remove(&id)?;
         self.schedule.forget(Asset::Restore(id));
         out.unsubscribe_all(Target::Restore(id));
-        self.remove_unpacked_dir(&restoring.dir, out);
+        self.discard_unpacked(&restoring.account, restoring.dir.clone(), restoring.unpacker.take());
         Some(restoring)
     }
 
     /// Removes the leftovers of an account's interrupted restores.
-    pub(super) fn remove_unpacked(&self, account: &str, out: &mut dyn Outside) {
-        self.remove_unpacked_dir(&layout::snapshots(&self.settings.store_dir, account), out);
+    pub(super) fn remove_unpacked(&mut self, account: &str) {
+        let dir = layout::snapshots(&self.settings.store_dir, account);
+        for entry in self.disk.list(&dir).unwrap_or_default() {
+            self.discard_unpacked(account, dir.join(entry.name), None);
+        }
     }
 
-    fn remove_unpacked_dir(&self, dir: &Path, out: &mut dyn Outside) {
-        if let Err(error) = remove_dir_if_exists(self.disk.as_ref(), dir) {
-            out.log(Level::Warn, &format!("Could not remove {}: {error}", dir.display()));
+    /// Has other threads free what was unpacked. No other restore gets the directory's name.
+    fn discard_unpacked(&mut self, account: &str, dir: PathBuf, unpacker: Option<Unpacker>) {
+        if let Some(unpacker) = unpacker {
+            self.free_beside(account, unpacker);
+        }
+        if self.disk.exists(&dir) {
+            let mut removal = DiskJob::default();
+            removal.remove_dir(self.disk.clone(), dir);
+            self.start_removal(account, Arc::new(removal));
         }
     }
 }

@@ -104,6 +104,7 @@ pub(super) fn stream_of_request(subject: &[u8]) -> Option<&str> {
 /// One shard's contribution to a gathering; the shard that asked knows the type.
 type Part = Box<dyn Any + Send>;
 type Query = Arc<dyn Fn(&mut JetStream, Timestamp, &mut dyn Outside) -> Part + Send + Sync>;
+type Continuation = Box<dyn FnOnce(&mut JetStream, Timestamp, &mut dyn Outside) + Send>;
 type Completion = Box<dyn FnOnce(&mut JetStream, Vec<Part>, Timestamp, &mut dyn Outside) + Send>;
 
 /// A message from one shard to another. The driver gives it to [`JetStream::shard_message`] of the receiver.
@@ -114,6 +115,8 @@ enum Content {
     Query { from: usize, number: u64, query: Query },
     /// The answer to that.
     Part { number: u64, part: Part },
+    /// Work that the receiver continues.
+    Call(Continuation),
     /// The sender cannot store anything any more, and JetStream ends on all shards.
     Failed(String),
 }
@@ -152,6 +155,16 @@ impl Exchange {
     pub fn is_full(&self) -> bool {
         self.waiting_bytes > MAX_WAITING_BYTES
     }
+
+    /// Counts the memory of a request that waits for the other shards.
+    pub fn add_waiting(&mut self, bytes: usize) {
+        self.waiting_bytes += bytes;
+    }
+
+    /// That request is answered.
+    pub fn remove_waiting(&mut self, bytes: usize) {
+        self.waiting_bytes -= bytes;
+    }
 }
 
 impl JetStream {
@@ -180,6 +193,7 @@ impl JetStream {
                 }
                 self.advance_gatherings(now, out);
             }
+            Content::Call(call) => call(self, now, out),
             Content::Failed(reason) => self.stop_serving(reason, out),
         }
     }
@@ -188,6 +202,21 @@ impl JetStream {
     pub(super) fn announce_failure(&mut self, reason: &str) {
         let failed = |to| (to, ShardMessage(Content::Failed(reason.to_owned())));
         self.exchange.outbox.extend(self.shard.others().map(failed));
+    }
+
+    /// Continues with `call` on a shard, at once if it is this one.
+    pub(super) fn on_shard(
+        &mut self,
+        shard: usize,
+        call: impl FnOnce(&mut JetStream, Timestamp, &mut dyn Outside) + Send + 'static,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        if shard == self.shard.index {
+            call(self, now, out);
+        } else {
+            self.exchange.outbox.push((shard, ShardMessage(Content::Call(Box::new(call)))));
+        }
     }
 
     /// Runs `query` on every shard, then `completion` here with the results in any order. Without other shards
@@ -202,7 +231,7 @@ impl JetStream {
     ) {
         let exchange = &mut self.exchange;
         exchange.last_number += 1;
-        exchange.waiting_bytes += bytes;
+        exchange.add_waiting(bytes);
         exchange.gatherings.push_back(Gathering {
             number: exchange.last_number,
             query: Arc::new(move |engine, now, out| Box::new(query(engine, now, out))),
@@ -225,7 +254,7 @@ impl JetStream {
                 && let Some(complete) = exchange.gatherings.pop_front()
             {
                 exchange.active -= 1;
-                exchange.waiting_bytes -= complete.bytes;
+                exchange.remove_waiting(complete.bytes);
                 (complete.completion)(self, complete.parts, now, out);
                 continue;
             }

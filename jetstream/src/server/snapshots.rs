@@ -8,11 +8,15 @@
 //! [`Job`](super::Job) reads a bounded part at a time while the engine serves other clients.
 
 use super::advisory::TransferEvent;
-use super::api::{Outcome, Request};
+use super::api::{Asker, Outcome, Request};
+use super::beside::{self, LONG_BODY};
 use super::control::AccountCounters;
 use super::offline::STREAM_CLOSED;
+use super::parts::Progress;
 use super::schedule::Asset;
-use super::{ClientId, Delivery, JetStream, Job, Level, Outgoing, Outside, Target, layout, usage};
+use super::{
+    ClientId, Delivery, JetStream, Job, Level, Outgoing, Outside, Target, Unit, layout, usage,
+};
 use crate::api::decode::is_empty;
 use crate::api::requests::SnapshotRequest;
 use crate::api::responses::SnapshotStarted;
@@ -20,7 +24,7 @@ use crate::api::shapes;
 use crate::api_error::ErrorKind;
 use crate::backup::{BackupWriter, ConsumerBackup};
 use crate::clock::ClockStep;
-use crate::config::StorageType;
+use crate::config::{StorageType, StreamConfig};
 use crate::consumer::files::encode_meta;
 use crate::consumers::Consumer;
 use crate::disk::DiskJob;
@@ -221,6 +225,35 @@ impl Archive {
     }
 }
 
+/// The most consumers whose states are copied in one turn.
+const CAPTURED_AT_ONCE: usize = 256;
+
+/// Copies of consumers for an archive.
+enum Captured {
+    Tar(Vec<store::ConsumerSnapshot>),
+    Backup(Vec<StoreResult<ConsumerBackup>>),
+}
+
+impl Captured {
+    fn new(is_tar: bool) -> Captured {
+        if is_tar { Captured::Tar(Vec::new()) } else { Captured::Backup(Vec::new()) }
+    }
+
+    /// Adds a consumer, unless it serves a mirror or source: those recreate theirs.
+    fn add(&mut self, consumer: &Consumer, now: Timestamp) {
+        match self {
+            _ if consumer.config().direct => {}
+            Captured::Tar(entries) => entries.extend(tar_entry(consumer, now)),
+            Captured::Backup(backups) => backups.push(consumer.store().state().map(|own| {
+                // A follower has only the state that its group has committed.
+                let state = consumer.agreed_state().unwrap_or(own).clone();
+                let (name, created) = (consumer.name().to_owned(), Some(consumer.created()));
+                ConsumerBackup { name, created, config: consumer.config().clone(), state }
+            })),
+        }
+    }
+}
+
 /// A consumer's entry in a tar backup; `None` for a consumer in memory. A replica has its state in its RAFT log, and no
 /// files to take it from.
 fn tar_entry(consumer: &Consumer, now: Timestamp) -> Option<store::ConsumerSnapshot> {
@@ -269,9 +302,7 @@ impl JetStream {
         let label = format!("'{} > {name}'", request.account);
         let entry = self.streams.get(&stream).ok_or(ErrorKind::StreamNotFound)?;
         let config = entry.stream.config().clone();
-        // Tar backups cannot hold a stream in memory.
-        let is_for_old_peers = self.has_old_peers && config.storage == StorageType::File;
-        let (dir, taken) = if self.settings.tar_backups || is_for_old_peers {
+        let (dir, taken) = if self.is_tar(&config) {
             (None, self.take_tar(request, stream, &asked, now)?)
         } else {
             let (dir, taken) = self.take_backup(request, stream, &asked, now)?;
@@ -338,11 +369,10 @@ impl JetStream {
         asked: &SnapshotRequest,
         now: Timestamp,
     ) -> Outcome<StoreResult<store::Snapshot>> {
-        let mut consumers = Vec::new();
-        if !asked.no_consumers {
-            let all = self.stored_consumers(stream);
-            consumers.extend(all.filter_map(|consumer| tar_entry(consumer, now)));
-        }
+        let consumers = match self.consumers_for(request, stream, asked, true, now) {
+            Captured::Tar(entries) => entries,
+            Captured::Backup(_) => Vec::new(),
+        };
         let wanted =
             store::SnapshotRequest { check_messages: asked.check_messages, consumers, now };
         self.on_store(request, stream, move |store| store.snapshot(wanted))
@@ -364,20 +394,14 @@ impl JetStream {
         })?;
         let entry = self.streams.get(&stream).ok_or(ErrorKind::StreamNotFound)?;
         let created = entry.stream.created();
-        let mut consumers = Vec::new();
-        if !asked.no_consumers {
-            let backups = self.stored_consumers(stream).map(|consumer| {
-                // A follower has only the state that its group has committed.
-                let own = consumer.store().state()?;
-                let state = consumer.agreed_state().unwrap_or(own).clone();
-                let (name, created) = (consumer.name().to_owned(), Some(consumer.created()));
-                Ok(ConsumerBackup { name, created, config: consumer.config().clone(), state })
-            });
-            match backups.collect() {
-                Ok(found) => consumers = found,
-                Err(error) => return Ok((dir, Err(error))),
-            }
-        }
+        let consumers = match self.consumers_for(request, stream, asked, false, now) {
+            Captured::Backup(backups) => backups.into_iter().collect(),
+            Captured::Tar(_) => Ok(Vec::new()),
+        };
+        let consumers: Vec<ConsumerBackup> = match consumers {
+            Ok(consumers) => consumers,
+            Err(error) => return Ok((dir, Err(error))),
+        };
         let taken = frozen.map(|frozen| {
             let state = StreamState { consumers: consumers.len() as u64, ..frozen.state.clone() };
             let archive = Box::new(BackupWriter::new(frozen, consumers, created, now));
@@ -386,9 +410,77 @@ impl JetStream {
         Ok((dir, taken))
     }
 
-    /// A stream's consumers, except those of mirrors and sources, which recreate theirs.
-    fn stored_consumers(&self, stream: u64) -> impl Iterator<Item = &Consumer> {
-        self.streams.get(&stream).into_iter().flat_map(super::Unit::public_consumers)
+    /// Whether a stream's archive is in the form of servers before 2.15. That cannot hold a stream in memory.
+    fn is_tar(&self, config: &StreamConfig) -> bool {
+        self.settings.tar_backups || (self.has_old_peers && config.storage == StorageType::File)
+    }
+
+    /// Copies the states of a stream's consumers in parts if there are many, and then handles the request again.
+    /// Returns whether it does. The stream is suspended meanwhile, so that no acknowledgement changes them.
+    pub(super) fn captures_first(
+        &mut self,
+        name: &str,
+        request: &Request<'_>,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> bool {
+        let id = self.stream_id(request.account, name).unwrap_or_default();
+        let has_many = |entry: &&Unit| entry.consumers.len() > CAPTURED_AT_ONCE && !entry.rests();
+        let Some(entry) = self.streams.get(&id).filter(has_many) else { return false };
+        // A long body needs the place for the result itself.
+        if !request.beside.is_first_pass() || request.body.len() > LONG_BODY {
+            return false;
+        }
+        let mut captured = Some(Captured::new(self.is_tar(entry.stream.config())));
+        let mut left = entry.consumer_ids.values().copied().collect::<Vec<u64>>().into_iter();
+        self.suspend(id, beside::Phase::Starting);
+        let part = move |engine: &mut JetStream, now, _: &mut dyn Outside| {
+            let entries =
+                left.by_ref().take(CAPTURED_AT_ONCE).filter_map(|id| engine.streams.consumer(id));
+            if let Some(captured) = &mut captured {
+                entries.for_each(|entry| captured.add(&entry.consumer, now));
+            }
+            if left.len() > 0 { Progress::More } else { Progress::Done(captured.take()) }
+        };
+        let asker = Asker::of(request);
+        let again = move |engine: &mut JetStream,
+                          captured: Option<Captured>,
+                          now,
+                          out: &mut dyn Outside| {
+            engine.resume(id);
+            engine.handle_again(id, asker, Arc::new(Mutex::new(captured)), now, out);
+        };
+        self.in_parts(part, again, now, out);
+        true
+    }
+
+    /// The consumers that a request wants in its archive.
+    fn consumers_for(
+        &self,
+        request: &Request<'_>,
+        stream: u64,
+        asked: &SnapshotRequest,
+        is_tar: bool,
+        now: Timestamp,
+    ) -> Captured {
+        let mut captured = Captured::new(is_tar);
+        if asked.no_consumers {
+            return captured;
+        }
+        if let Some(before) = request.beside.kept::<Mutex<Option<Captured>>>() {
+            // A tar archive takes them in an earlier pass, and needs none in the last.
+            let before = before.lock().unwrap_or_else(PoisonError::into_inner).take();
+            match before {
+                Some(before) if matches!(before, Captured::Tar(_)) != is_tar => {}
+                Some(before) => return before,
+                None if request.beside.has_result() => return captured,
+                None => {}
+            }
+        }
+        for consumer in self.streams.get(&stream).into_iter().flat_map(Unit::public_consumers) {
+            captured.add(consumer, now);
+        }
+        captured
     }
 
     /// Runs one turn of a snapshot.

@@ -28,6 +28,29 @@ impl JetStream {
         self.subdirectories(store).flat_map(of_account).collect()
     }
 
+    /// Removes what deletions that were cut short have left of purged accounts, and in a cluster of streams. It waits
+    /// for the disk, so it is for the start.
+    pub fn remove_hidden(&self, out: &mut dyn Outside) {
+        let store = &self.settings.store_dir;
+        let hidden_in = |dir: PathBuf, label: &str| {
+            let entries = self.disk.list(&dir).unwrap_or_default().into_iter();
+            let is_hidden =
+                |name: &str| name.strip_prefix('.').is_some_and(|n| n.starts_with(label));
+            let entries = entries.filter(|entry| entry.is_dir && is_hidden(&entry.name));
+            entries.map(|entry| dir.join(entry.name)).collect::<Vec<_>>()
+        };
+        let mut hidden = hidden_in(store.clone(), layout::PURGED);
+        // A single server finds its hidden streams when it opens their account.
+        for account in self.subdirectories(store).filter(|_| self.settings.clustered.is_some()) {
+            hidden.extend(hidden_in(layout::streams(store, &account), ""));
+        }
+        for dir in hidden {
+            if let Err(error) = remove_dir_if_exists(self.disk.as_ref(), &dir) {
+                out.log(Level::Warn, &format!("Could not remove {}: {error}", dir.display()));
+            }
+        }
+    }
+
     /// The stored configuration of a stream, if it can be read.
     pub fn stored_stream(&self, account: &str, stream: &str) -> Option<StreamMeta> {
         let dir = Some(self.stream_dir(account, stream)).filter(|dir| self.disk.exists(dir))?;

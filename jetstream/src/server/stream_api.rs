@@ -1,6 +1,6 @@
 //! Requests about streams (spec 07c §C3).
 
-use super::api::{Answer, Outcome, Request, answer, answer_or_error};
+use super::api::{Answer, Asker, Outcome, Request, answer, answer_or_error};
 use super::held::Awaited;
 use super::info::{Shown, filter_of, page_of_subjects, subjects_of};
 use super::offline::{Listed, MixedPage, STREAM_CLOSED};
@@ -27,6 +27,14 @@ use std::collections::BTreeMap;
 
 /// The header that asks for a create response instead of an info response.
 const RESPONSE_TYPE: &str = "Nats-Response-Type";
+
+/// The answer to a stream's deletion, which is sent when that is durable.
+fn deletion_answer(deleted: Outcome<Option<Awaited>>) -> Answer {
+    let awaited = deleted.as_ref().ok().copied().flatten();
+    let call = Call::Stream { stream: "", call: StreamCall::Delete };
+    answer(&call, deleted.map(|_| Success { success: true }), Success::default())
+        .once_durable(awaited)
+}
 
 impl JetStream {
     /// The stream of that name in the request's account.
@@ -75,12 +83,7 @@ impl JetStream {
                     }
                 }
             }
-            StreamCall::Delete => {
-                let deleted = self.delete_request(name, request, now, out);
-                let awaited = deleted.as_ref().ok().copied().flatten();
-                let outcome = deleted.map(|_| Success { success: true });
-                answer(call, outcome, Success::default()).once_durable(awaited)
-            }
+            StreamCall::Delete => return self.delete_request(name, request, now, out),
             StreamCall::Purge => {
                 let executed = self.purge_request(name, request, now, out);
                 let removed = self.removed_of(request, name, executed.is_ok());
@@ -111,6 +114,7 @@ impl JetStream {
             | StreamCall::PeerEvacuate => {
                 answer(call, Err(ErrorKind::ClusterRequired.into()), Nothing {})
             }
+            StreamCall::Snapshot if self.captures_first(name, request, now, out) => return None,
             StreamCall::Snapshot => {
                 let outcome = self.snapshot_request(name, request, now, out);
                 answer_or_error(call, outcome)
@@ -215,22 +219,33 @@ impl JetStream {
         })
     }
 
+    /// Returns the answer, unless it is sent when the stream is gone.
     fn delete_request(
         &mut self,
         name: &str,
         request: &Request<'_>,
         now: Timestamp,
         out: &mut dyn Outside,
-    ) -> Outcome<Option<Awaited>> {
-        self.admit(request)?;
+    ) -> Option<Answer> {
+        if let Err(error) = self.admit(request) {
+            return Some(deletion_answer(Err(error)));
+        }
         if !is_empty(request.body) {
-            return Err(ErrorKind::NotEmptyRequest.into());
+            return Some(deletion_answer(Err(ErrorKind::NotEmptyRequest.into())));
         }
-        if let Some(deleted) = self.delete_offline(request.account, name, out) {
-            return deleted.map(Some);
+        if let Some(deleted) = self.delete_offline(request.account, name) {
+            return Some(deletion_answer(deleted.map(Some)));
         }
-        let id = self.find_stream(request, name)?;
-        self.delete_stream(id, now, out)
+        let id = match self.find_stream(request, name) {
+            Ok(id) => id,
+            Err(error) => return Some(deletion_answer(Err(error))),
+        };
+        let asker = Asker::of(request);
+        let then = move |engine: &mut JetStream, deleted, now, out: &mut dyn Outside| {
+            asker.answer(engine, deletion_answer(deleted), now, out);
+        };
+        self.delete_stream(id, then, now, out);
+        None
     }
 
     fn purge_request(

@@ -1,21 +1,19 @@
-//! Creating, updating and deleting streams (spec 07a §A3.1, §A4, §A5).
+//! Creating and updating streams (spec 07a §A3.1, §A4).
 
 use super::api::Request;
 use super::control::{Assignments, check_overlap_with};
-use super::held::Awaited;
 use super::ingest::Burst;
 use super::planning::{Planned, Scope};
-use super::schedule::Asset;
 use super::usage::StreamResources;
 use super::{
-    ById, ClientId, Incoming, JetStream, Level, NoRequester, Outside, Target, Unit, layout,
+    ById, ClientId, Closing, Incoming, JetStream, Level, NoRequester, Outside, Target, Unit, layout,
 };
 use crate::api_error::{ApiError, ErrorKind};
 use crate::api_level;
 use crate::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConfig};
 use crate::consumers::FilterIndex;
 use crate::disk::SharedDisk;
-use crate::error::{StoreError, StoreResult};
+use crate::error::StoreResult;
 use crate::filestore::encryption::EncryptionConfig;
 use crate::filestore::{FileStore, FileStoreOptions, MAX_BLOCK_SIZE};
 use crate::steps;
@@ -24,7 +22,7 @@ use crate::stream::config::{
     ConfigContext, StreamLookup, check_consumer_limits, check_lengths, check_update, validate,
 };
 use crate::stream::context::{MemoryStaging, StagingArea};
-use crate::stream::{Action, DirectGet, Inbound, Origin, Stream, StreamContext, Traced};
+use crate::stream::{Action, DirectGet, Inbound, Origin, RecentIds, Stream, StreamContext, Traced};
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
@@ -295,7 +293,7 @@ impl JetStream {
             self.control.assignments().unassign(account, &config.name);
             ErrorKind::StreamCreate.with("error creating store for stream")
         })?;
-        let id = self.add_copy(account, config, created, store, is_copy, now, out);
+        let id = self.add_copy(account, config, created, (store, None), is_copy, now, out);
         if let Some(entry) = self.streams.get_mut(&id) {
             entry.is_new = entry.stream.config().storage == StorageType::File;
             if !is_copy {
@@ -322,13 +320,13 @@ impl JetStream {
         assignments.check_overlap(account, config)
     }
 
-    /// Adds a stream with its open store, and subscribes for it.
+    /// Adds a stream with its open store and, if they were read with it, its recent message ids. Subscribes for it.
     pub(super) fn add_stream(
         &mut self,
         account: &str,
         config: StreamConfig,
         created: Timestamp,
-        store: Box<dyn Store>,
+        store: (Box<dyn Store>, Option<Box<RecentIds>>),
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> u64 {
@@ -342,7 +340,7 @@ impl JetStream {
         account: &str,
         config: StreamConfig,
         created: Timestamp,
-        store: Box<dyn Store>,
+        (store, ids): (Box<dyn Store>, Option<Box<RecentIds>>),
         is_copy: bool,
         now: Timestamp,
         out: &mut dyn Outside,
@@ -377,7 +375,7 @@ impl JetStream {
         self.control.assignments().start(account, &config, self.shard.stream_key(id));
         let name = config.name.clone();
         let mut stream = Stream::new(config, created, store, context);
-        stream.set_recent_ids(self.opened.take_ids(account, &name));
+        stream.set_recent_ids(ids);
         if is_copy {
             stream.replicate(self.queue_limits(), now);
         }
@@ -410,6 +408,8 @@ impl JetStream {
             news: None,
             uncounted: BTreeSet::new(),
             cluster: None,
+            closing: Closing::default(),
+            failed_update: None,
         };
         self.streams.insert(id, entry);
         if let Some(state) = self.accounts.get_mut(account) {
@@ -637,79 +637,6 @@ impl JetStream {
         if changes_tier {
             self.count_usage(&account);
         }
-    }
-
-    /// Deletes a stream with its consumers. Returns what the answer must wait for until that is durable, if anything.
-    pub(super) fn delete_stream(
-        &mut self,
-        id: u64,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> Result<Option<Awaited>, ApiError> {
-        let Some(entry) = self.streams.get_mut(&id) else {
-            return Err(ErrorKind::StreamNotFound.into());
-        };
-        let consumers: Vec<u64> = entry.consumer_ids.values().copied().collect();
-        for consumer in consumers {
-            self.remove_consumer(consumer, now, out);
-        }
-        self.abort_snapshots_of(id, now, out);
-        let Some(entry) = self.streams.get_mut(&id) else { return Ok(None) };
-        let is_large = entry.is_large();
-        let deleted = entry.stream.start_delete(now);
-        self.pump_stream(id, now, out);
-        let Some(mut entry) = self.streams.remove(&id) else { return Ok(None) };
-        self.forget_waiting(&mut entry);
-        self.release(entry.answers, None, out);
-        self.schedule.forget(Asset::Stream(id));
-        self.held = self.held.saturating_sub(entry.held);
-        for target in super::of_stream(id) {
-            out.unsubscribe_all(target);
-        }
-        if self.settings.clustered.is_none() {
-            out.limit_rate(&entry.account, &entry.name, None);
-        }
-        self.control.assignments().unassign(&entry.account, &entry.name);
-        if let Some(state) = self.accounts.get_mut(&entry.account) {
-            state.streams.remove(&entry.name);
-            self.accounts_changed |= state.streams.is_empty();
-        }
-        let count = entry.subjects.len();
-        self.gone_subjects.insert(id, (entry.account.clone(), entry.subjects.clone(), count));
-        self.forget_subjects(id);
-        if is_large {
-            self.free_beside(&entry.account, entry.stream);
-        }
-        match deleted {
-            Ok(removal) => Ok(removal.map(|disk| self.start_removal(&entry.account, disk))),
-            Err(StoreError::Closed) => Ok(None),
-            Err(error) => Err(ErrorKind::StreamDelete.with(error)),
-        }
-    }
-
-    /// Stops a stream and removes it from the engine. Its files stay.
-    pub fn unload_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
-        self.abort_snapshots_of(id, now, out);
-        let Some(entry) = self.streams.get_mut(&id) else { return };
-        let bytes = entry.stream.store().fast_state().bytes;
-        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
-        self.stop_streams(&[id], now, out);
-        self.leave_stream(id, out);
-        let Some(mut entry) = self.streams.remove(&id) else { return };
-        self.forget_waiting(&mut entry);
-        self.schedule.forget(Asset::Stream(id));
-        for consumer in entry.consumer_ids.values() {
-            self.schedule.forget(Asset::Consumer(*consumer));
-        }
-        self.held = self.held.saturating_sub(entry.held);
-        let config = entry.stream.config();
-        self.usage.used.add_on(self.shard, config.storage, -bytes);
-        if let Some(state) = self.accounts.get_mut(&entry.account) {
-            state.streams.remove(&entry.name);
-        }
-        let mut assignments = self.control.assignments();
-        assignments.unassign(&entry.account, &entry.name);
-        assignments.forget_subjects(&entry.account, self.shard.stream_key(id), &entry.subjects);
     }
 
     /// Removes a bounded number of a deleted stream's subjects from the index.

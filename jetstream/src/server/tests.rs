@@ -6,6 +6,7 @@ mod consuming;
 mod costing;
 mod damaging;
 mod delivering;
+mod ending;
 mod expiring;
 mod forging;
 mod interrupting;

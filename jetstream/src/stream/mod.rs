@@ -54,7 +54,6 @@ pub use removal::{LARGE, PurgedStore};
 pub use replicated::{
     Agreed, BatchPlace, Change, Demand, NotApplied, QueueLimits, Standing, Verdict,
 };
-pub use retention::{ConsumerView, is_unneeded};
 pub use rules::stored_size;
 pub use tracing::Traced;
 

@@ -1,30 +1,14 @@
 //! Retention for interest and work-queue streams: which messages may be removed (spec 07a §A6).
 //!
-//! The stream does not own its consumers: the driver supplies their filters, and passes [`ConsumerView`]s when a
-//! decision depends on what they still need.
+//! The stream does not own its consumers: the driver supplies their filters, and says whether one of them
+//! still needs a message.
 
 use super::Stream;
 use crate::config::RetentionPolicy;
 use crate::error::StoreResult;
-use crate::filter::SubjectFilter;
-use crate::store::{Lookup, PurgeRequest};
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use sublist::gsl::SimpleSublist;
-
-/// What retention asks of a consumer.
-pub trait ConsumerView {
-    /// Whether the consumer has not yet acknowledged the message of this sequence and subject,
-    /// and is to deliver it.
-    fn needs(&self, sequence: StreamSequence, subject: &[u8]) -> bool;
-
-    /// Whether the consumer is to deliver messages of this subject.
-    fn takes(&self, subject: &[u8]) -> bool;
-
-    /// The last sequence that was delivered or acknowledged: the consumer still needs every later
-    /// message that it takes.
-    fn delivered(&self) -> StreamSequence;
-}
 
 /// The filters of all consumers of the stream.
 #[derive(Debug, Default)]
@@ -53,15 +37,6 @@ impl Interest {
             let _ = self.filters.insert(filter, ());
         }
     }
-}
-
-/// Whether no consumer needs a message any more.
-pub fn is_unneeded<'a>(
-    sequence: StreamSequence,
-    subject: &[u8],
-    consumers: impl IntoIterator<Item = &'a dyn ConsumerView>,
-) -> bool {
-    !consumers.into_iter().any(|consumer| consumer.needs(sequence, subject))
 }
 
 impl Stream {
@@ -142,73 +117,5 @@ impl Stream {
         let removed = self.store.remove(sequence);
         self.settle(now);
         removed
-    }
-
-    /// Removes all messages that no consumer needs, after a restart or a change to interest retention. Returns how
-    /// many were removed. A work queue keeps messages that match no consumer, since one may be added later.
-    ///
-    /// Checks every message up to the last delivered one. Few remain, as most were removed when acknowledged, and
-    /// one below every ack floor may still be needed after its last delivery.
-    ///
-    /// # Errors
-    /// Any store error.
-    pub fn remove_unneeded(
-        &mut self,
-        consumers: &[&dyn ConsumerView],
-        now: Timestamp,
-    ) -> StoreResult<u64> {
-        if !self.removes_acknowledged() || self.replica.is_some() {
-            return Ok(0);
-        }
-        let end = consumers.iter().map(|consumer| consumer.delivered()).max().unwrap_or_default();
-        let removed = self.remove_unneeded_to(end, consumers, now)?;
-        Ok(removed + self.remove_unwanted(now)?)
-    }
-
-    /// Removes messages that match no consumer's filter: the server may have stopped between deleting a consumer
-    /// and removing its messages.
-    fn remove_unwanted(&mut self, now: Timestamp) -> StoreResult<u64> {
-        if self.config.retention != RetentionPolicy::Interest {
-            return Ok(0);
-        }
-        let mut removed = 0;
-        for (subject, _) in self.store.subjects_totals(b">")? {
-            if !self.interest.has_interest(&subject) {
-                let (filter, below) = (SubjectFilter::new(&subject), StreamSequence::default());
-                removed += self.purge_store(PurgeRequest { filter, below, keep: 0 })?;
-            }
-        }
-        self.settle(now);
-        Ok(removed)
-    }
-
-    fn remove_unneeded_to(
-        &mut self,
-        end: StreamSequence,
-        consumers: &[&dyn ConsumerView],
-        now: Timestamp,
-    ) -> StoreResult<u64> {
-        let mut removed = 0;
-        // A work queue keeps what nobody takes yet.
-        let needs_taker = self.config.retention == RetentionPolicy::WorkQueue;
-        let mut next = self.store.fast_state().first_seq;
-        while next <= end {
-            let Ok(Lookup::Found(message)) = self.store.load_next(&SubjectFilter::All, next) else {
-                break;
-            };
-            let (sequence, subject) = (message.sequence(), message.subject_bytes());
-            if sequence > end {
-                break;
-            }
-            let unneeded = (!needs_taker || consumers.iter().any(|view| view.takes(&subject)))
-                && is_unneeded(sequence, &subject, consumers.iter().copied());
-            if unneeded && self.store.remove(sequence)? {
-                removed += 1;
-            }
-            self.drain_store();
-            next = sequence.next();
-        }
-        self.settle(now);
-        Ok(removed)
     }
 }

@@ -1,9 +1,9 @@
 //! Changes of accounts while the server runs: a reload, or claims that are fetched or updated.
 //!
-//! All shards get the same changes in the same order. On a single server an account may bring stored streams, and a
-//! store without an index takes seconds to open. So changes pass through the thread `jetstream-open`, which opens
-//! the stores while the shards go on, and then hands them over with the change. In a cluster the assignments decide
-//! what is opened, and changes go straight to the shards.
+//! An account may bring or take away many stored streams, and a store without an index takes seconds to open. So
+//! changes pass through the thread `jetstream-open`, one after the other. It opens and closes the stores while the
+//! shards go on, and has each shard start or stop the streams a bounded part at a time. In a cluster the assignments
+//! decide what is opened.
 
 use super::Handle;
 use super::worker::now;
@@ -13,7 +13,7 @@ use cluster::server::Member;
 use jetstream::server::{AccountFacts, Level, OpenedAccount, Outside};
 use jetstream::time::Timestamp;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -28,36 +28,28 @@ pub(super) type AccountOrder = Box<dyn FnOnce(&Handle) + Send>;
 type OpenedAccounts = BTreeMap<(usize, usize), OpenedAccount>;
 
 /// New limits of accounts, on their way to all shards.
-struct AccountChanges<F: FnOnce()> {
+struct AccountChanges {
     /// Each with whether it is admitted, which the first shard to get there decides for all.
     accounts: Vec<(AccountFacts, OnceLock<bool>)>,
     opened: Mutex<OpenedAccounts>,
-    /// Shards that have not applied them yet, and what the last one calls.
-    left: Mutex<(usize, Option<F>)>,
 }
 
-impl<F: FnOnce()> AccountChanges<F> {
+impl AccountChanges {
     fn apply(&self, engine: &mut Member, now: Timestamp, out: &mut dyn Outside) {
         for (position, (facts, verdict)) in self.accounts.iter().enumerate() {
             let is_admitted = *verdict.get_or_init(|| {
-                let Err(error) = engine.admit_account(facts, out) else { return true };
+                let Err(error) = engine.admit_account(facts) else { return true };
                 let name = &facts.name;
                 let text = format!("Error configuring jetstream for account [{name}]: {error}");
                 out.log(Level::Error, &text);
                 false
             });
-            let opened = self.opened.lock().remove(&(engine.shard().index, position));
+            // The stores of an account that is refused are freed by the thread that opened them.
+            let key = (engine.shard().index, position);
+            let opened = is_admitted.then(|| self.opened.lock().remove(&key)).flatten();
             engine.apply_opened_account(facts.clone(), is_admitted, opened, now, out);
         }
         engine.accounts_changed(now, out);
-        let done = {
-            let (left, done) = &mut *self.left.lock();
-            *left -= 1;
-            done.take_if(|_| *left == 0)
-        };
-        if let Some(done) = done {
-            done();
-        }
     }
 }
 
@@ -70,46 +62,30 @@ impl Handle {
         done: impl FnOnce() + Send + 'static,
     ) -> bool {
         self.order(move |handle| {
-            let changes = Arc::new(AccountChanges {
-                opened: Mutex::new(handle.open_stored(&accounts).unwrap_or_default()),
-                accounts: accounts.into_iter().map(|facts| (facts, OnceLock::new())).collect(),
-                left: Mutex::new((handle.shards.len(), Some(done))),
-            });
-            let shared = changes.clone();
-            if handle.broadcast(move |engine, now, out| shared.apply(engine, now, out)).is_none() {
-                let done = changes.left.lock().1.take();
-                done.into_iter().for_each(|done| done());
-            }
+            handle.apply_accounts(accounts);
+            done();
         })
     }
 
     /// Tells all shards that an account is deleted.
     pub fn remove_account(&self, name: String) {
         // A worker that has ended has nothing to remove.
-        self.order(move |handle| {
-            handle.broadcast(move |engine, now, out| {
-                engine.remove_account(&name, now, out);
-                engine.accounts_changed(now, out);
-            });
-        });
+        self.order(move |handle| _ = handle.unload_account(&name));
     }
 
     /// Tells all shards that only these accounts are left.
     pub(super) fn keep_accounts(&self, names: Vec<String>) {
         self.order(move |handle| {
-            handle.broadcast(move |engine, now, out| {
-                engine.keep_accounts(&names, now, out);
-                engine.accounts_changed(now, out);
-            });
+            let known = handle.on_shard(0, |engine, _, _| engine.account_names());
+            let kept: BTreeSet<String> = names.into_iter().collect();
+            for name in known.iter().flatten().filter(|name| !kept.contains(*name)) {
+                handle.unload_account(name);
+            }
         });
     }
 
     /// Makes a change after those before it. `false` if JetStream has stopped.
     fn order(&self, change: impl FnOnce(&Handle) + Send + 'static) -> bool {
-        if self.settings.clustered.is_some() {
-            change(self);
-            return true;
-        }
         self.account_orders.send(Box::new(change)).is_ok()
     }
 
@@ -124,35 +100,104 @@ impl Handle {
         }
     }
 
-    /// Opens the streams that these accounts would bring back. `None` in a cluster, or if JetStream stops.
+    /// Gives all shards the accounts, and starts their stored streams. `None` if JetStream stops.
+    fn apply_accounts(&self, accounts: Vec<AccountFacts>) -> Option<()> {
+        let opened = self.open_stored(&accounts)?;
+        let names = opened.keys().filter_map(|(_, position)| accounts.get(*position));
+        let recovering: BTreeSet<String> = names.map(|facts| facts.name.clone()).collect();
+        let changes = Arc::new(AccountChanges {
+            opened: Mutex::new(opened),
+            accounts: accounts.into_iter().map(|facts| (facts, OnceLock::new())).collect(),
+        });
+        let shared = changes.clone();
+        self.on_all_shards(move |engine, now, out| shared.apply(engine, now, out))?;
+        for name in recovering {
+            loop {
+                let name = name.clone();
+                let has_more = self.on_all_shards(move |engine, now, out| {
+                    engine.recover_account_part(&name, now, out)
+                })?;
+                if !has_more.contains(&true) {
+                    break;
+                }
+            }
+            self.on_all_shards(move |engine, _, _| engine.end_recovery(&name))?;
+        }
+        Some(())
+    }
+
+    /// Opens the streams that these accounts would bring back. `None` if JetStream stops.
     fn open_stored(&self, accounts: &[AccountFacts]) -> Option<OpenedAccounts> {
+        let mut opened = OpenedAccounts::new();
         if self.settings.clustered.is_some() {
-            return None;
+            return Some(opened);
         }
         let accounts: Arc<[AccountFacts]> = accounts.into();
-        let answers = self.broadcast(move |engine, _, _| {
+        let openers = self.on_all_shards(move |engine, _, _| {
             accounts.iter().map(|facts| engine.account_opener(facts)).collect::<Vec<_>>()
         })?;
-        // Every shard has applied the earlier changes once it has answered, and so has closed what they stop.
-        let openers: Vec<_> =
-            answers.iter().map(|answer| self.wait_for(answer)).collect::<Option<_>>()?;
-        let mut opened = OpenedAccounts::new();
         for (shard, openers) in openers.into_iter().enumerate() {
             for (position, opener) in openers.into_iter().enumerate() {
                 let found = opener.map(|opener| in_background(|| opener.open(now())));
                 opened.extend(found.map(|found| ((shard, position), found)));
             }
         }
+        // Most accounts have nothing stored, and are served at once.
+        let stored = opened.iter().filter(|(_, found)| !found.is_empty());
+        let stored: BTreeSet<usize> = stored.map(|((_, position), _)| *position).collect();
+        opened.retain(|(_, position), _| stored.contains(position));
         Some(opened)
     }
 
-    /// Waits for a shard's answer as long as JetStream runs.
+    /// Stops the streams of an account, closes their files, and removes it. `None` if JetStream stops.
+    fn unload_account(&self, name: &str) -> Option<()> {
+        let spread = self.on_shard(0, |engine, _, _| engine.spread())?;
+        // The first shard takes the account's requests, so none is left for the others.
+        for shard in 0..self.shards.len() {
+            let mut warnings: Vec<String> = Vec::new();
+            loop {
+                let name = name.to_owned();
+                let part = self.on_shard(shard, move |engine, now, out| {
+                    warnings.iter().for_each(|warning| out.log(Level::Warn, warning));
+                    engine.remove_account_part(&name, now, out)
+                });
+                let Some(closing) = part? else { break };
+                warnings = in_background(|| closing.run(&spread, now()));
+            }
+        }
+        Some(())
+    }
+
+    /// Asks one shard, and waits for the answer as long as JetStream runs.
+    fn on_shard<T: Send + 'static>(
+        &self,
+        shard: usize,
+        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Send + 'static,
+    ) -> Option<T> {
+        self.wait_for(&self.shards.get(shard)?.post(question)?)
+    }
+
+    /// The same for all shards at once.
+    fn on_all_shards<T: Send + 'static>(
+        &self,
+        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Clone + Send + 'static,
+    ) -> Option<Vec<T>> {
+        self.broadcast(question)?.iter().map(|answer| self.wait_for(answer)).collect()
+    }
+
+    /// Waits for a shard's answer.
     fn wait_for<T>(&self, answer: &Receiver<T>) -> Option<T> {
         loop {
             match answer.recv_timeout(STOP_CHECK) {
-                Err(RecvTimeoutError::Timeout) if !self.account_orders.inbox().is_closed() => {}
-                outcome => return outcome.ok(),
+                Err(RecvTimeoutError::Timeout) if self.has_workers() => {}
+                Err(_) => return answer.try_recv().ok(),
+                Ok(answer) => return Some(answer),
             }
         }
+    }
+
+    /// Whether a shard may still answer. An answer may bring files that must be closed, so none is given up earlier.
+    fn has_workers(&self) -> bool {
+        *self.running.lock() > 1
     }
 }

@@ -190,6 +190,7 @@ pub(super) fn start(
     let began = Instant::now();
     server.log.noticef(format_args!("Starting JetStream"));
     announce(server, &settings);
+    crate::base::process::allocator::give_way();
     let secrets: Secrets = Arc::new(|| Box::new(SystemRandom));
     let seed = server.random_below(u64::MAX);
     let syncs = Arc::new(Histogram::new(FIRST_NANOS));
@@ -248,9 +249,12 @@ pub(super) fn start(
 
 /// Brings back what is stored, account by account.
 fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String> {
+    if let Some(first) = workers.first_mut() {
+        first.drive(|engine, _, out| engine.remove_hidden(out));
+    }
     for account in accounts(server, &server.options()) {
         if let Some(first) = workers.first_mut() {
-            let admitted = first.drive(|engine, _, out| engine.admit_account(&account, out));
+            let admitted = first.drive(|engine, _, _| engine.admit_account(&account));
             admitted.map_err(|error| error.to_string())?;
         }
         for worker in &mut *workers {

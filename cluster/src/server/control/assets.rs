@@ -112,16 +112,16 @@ impl Assets {
     }
 
     /// The groups of a stream and of its consumers.
-    pub fn of_stream(&self, stream: &Asset) -> Vec<u64> {
+    pub fn of_stream(&self, stream: &Asset) -> impl Iterator<Item = u64> {
         let from = self.by_asset.range(stream..);
         let own =
             from.take_while(|(a, _)| a.account == stream.account && a.stream == stream.stream);
-        own.map(|(_, id)| *id).collect()
+        own.map(|(_, id)| *id)
     }
 
-    pub fn of_account(&self, account: &str) -> Vec<u64> {
+    pub fn of_account(&self, account: &str) -> impl Iterator<Item = u64> {
         let from = self.by_asset.range(super::asset(account, "", None)..);
-        from.take_while(|(asset, _)| asset.account == account).map(|(_, id)| *id).collect()
+        from.take_while(move |(asset, _)| asset.account == account).map(|(_, id)| *id)
     }
 }
 

@@ -21,6 +21,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Assets that are opened or removed in one turn.
 const CHANGES_PER_TURN: usize = 8;
+/// RAFT groups that are left in one turn when a stream or an account goes.
+const GROUPS_PER_TURN: usize = 64;
 /// How long changes wait for the claims of their account.
 const ACCOUNT_WAIT: Time = Time::from_secs(4);
 /// How often the claims of a missing account are requested again.
@@ -53,6 +55,10 @@ struct Blocked {
 #[derive(Default)]
 pub(super) struct Changes {
     queued: VecDeque<(Change, Origin)>,
+    /// The change that is being carried out needs more turns, and is to be repeated.
+    is_unfinished: bool,
+    /// Unreplicated streams that were opened, by their ids, with the consumers that they still wait for.
+    reopening: VecDeque<(u64, VecDeque<Change>)>,
     /// By stream.
     blocked: BTreeMap<Asset, Blocked>,
     /// Accounts with streams on this server that are not loaded, and when to ask for each again.
@@ -65,7 +71,7 @@ pub(super) struct Changes {
 
 impl Changes {
     pub fn has_queued(&self) -> bool {
-        !self.queued.is_empty()
+        !self.queued.is_empty() || !self.reopening.is_empty()
     }
 
     pub fn has_blocked(&self) -> bool {
@@ -108,6 +114,13 @@ impl Cluster {
 
     /// Carries out a bounded number of queued changes.
     pub(super) fn host_queued(&mut self, turn: &mut Turn<'_>) {
+        if let Some((stream, consumers)) = self.control.changes.reopening.pop_front()
+            && turn.engine.is_starting(stream)
+        {
+            self.meta.is_starting = true;
+            self.reopen_consumers(stream, consumers, turn);
+            self.meta.is_starting = false;
+        }
         for _ in 0..CHANGES_PER_TURN {
             let Some((change, origin)) = self.control.changes.queued.pop_front() else { return };
             let stream = stream_of(&change);
@@ -116,11 +129,14 @@ impl Cluster {
                 self.control.changes.block(stream, change, origin, turn.time);
             } else if !self.control.is_disabled() {
                 self.meta.is_starting = origin != Origin::Log;
+                self.control.changes.is_unfinished = false;
                 self.follow(&change, origin, turn);
                 self.meta.is_starting = false;
                 turn.engine.close_opened(&stream.account, &stream.stream);
-                if turn.engine.is_opening(&stream.account, &stream.stream) {
-                    // The change is carried out again when the store is open.
+                if self.control.changes.is_unfinished
+                    || turn.engine.is_opening(&stream.account, &stream.stream)
+                {
+                    // The change is carried out again soon, and not before the store is open or closed.
                     self.control.changes.block(stream, change, origin, turn.time);
                 }
             }
@@ -162,6 +178,16 @@ impl Cluster {
         }
     }
 
+    /// Leaves a bounded number of the groups of an account that is being removed. Returns whether it had any.
+    pub(crate) fn leave_account_groups(&mut self, account: &str, turn: &mut Turn<'_>) -> bool {
+        let groups: Vec<u64> =
+            self.control.assets.of_account(account).take(GROUPS_PER_TURN).collect();
+        for id in &groups {
+            self.stop_group(*id, Files::Keep, turn);
+        }
+        !groups.is_empty()
+    }
+
     /// Starts the streams of newly loaded accounts, and stops the groups of removed accounts.
     pub(crate) fn tick_accounts(&mut self, turn: &mut Turn<'_>) {
         let accounts = self.control.changes.accounts.iter();
@@ -169,9 +195,7 @@ impl Cluster {
             accounts.filter(|name| !turn.engine.has_streams(name)).cloned().collect();
         for account in gone {
             self.control.changes.accounts.remove(&account);
-            for id in self.control.assets.of_account(&account) {
-                self.stop_group(id, Files::Keep, turn);
-            }
+            while self.leave_account_groups(&account, turn) {}
             if !turn.engine.is_enabled(&account) {
                 self.control.changes.missing_accounts.insert(account, turn.time + ACCOUNT_RETRY);
             }
@@ -244,7 +268,7 @@ impl Cluster {
                 self.follow_stream(new, old.as_deref(), origin, turn);
                 let (account, name) = (new.account(), new.name());
                 let Some(failure) = failure else { return };
-                if turn.engine.is_opening(account, name) {
+                if turn.engine.is_opening(account, name) || self.control.changes.is_unfinished {
                     self.control.failures.insert(asset(account, name, None), failure);
                 } else if turn.engine.hosted(account, name).is_some() {
                     // Its consumers were skipped while it did not run.
@@ -252,10 +276,9 @@ impl Cluster {
                 }
             }
             Change::NoStream(gone, reply) => {
-                if origin == Origin::Recovery {
-                    self.set_aside_missing(gone, turn);
+                if origin != Origin::Recovery || self.set_aside_missing(gone, turn) {
+                    self.follow_stream_removal(gone, reply, turn);
                 }
-                self.follow_stream_removal(gone, reply, turn);
             }
             Change::Consumer(new, old) => self.follow_consumer(new, old.as_deref(), origin, turn),
             Change::NoConsumer(gone, reply) => self.follow_consumer_removal(gone, reply, turn),
@@ -274,8 +297,8 @@ impl Cluster {
         if origin == Origin::Unconfirmed && !self.is_stored_as_assigned(new, turn) {
             return;
         }
-        if origin != Origin::Unconfirmed {
-            self.set_aside_namesake(new, turn);
+        if origin != Origin::Unconfirmed && !self.set_aside_namesake(new, turn) {
+            return;
         }
         if !new.group.has(self.own) {
             return self.remove_local_stream(&stream, None, turn);
@@ -302,7 +325,8 @@ impl Cluster {
         let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, self.own));
         let grown = grown.map(|group| new.with_group(group));
         match self.host_stream(grown.as_ref().unwrap_or(new), turn) {
-            Ok(id) => {
+            Ok(None) => self.control.changes.is_unfinished = true,
+            Ok(Some(id)) => {
                 self.control.changes.accounts.insert(account.to_owned());
                 self.assignment_hosted(stream, id, reply, turn);
             }
@@ -316,19 +340,22 @@ impl Cluster {
         }
     }
 
-    /// Opens or updates a stream, and joins or leaves its group. Returns its id in the engine.
+    /// Opens or updates a stream, and joins or leaves its group. Returns its id in the engine; `None` while a task
+    /// updates its store.
     fn host_stream(
         &mut self,
         new: &StreamAssignment,
         turn: &mut Turn<'_>,
-    ) -> Result<u64, ApiError> {
+    ) -> Result<Option<u64>, ApiError> {
         if let Some(draining) = self.with_unreplayed_log(new, turn) {
             return self.host_stream(&draining, turn);
         }
         let (account, group, config) = (new.account(), &new.group, new.running_config());
         let id = match turn.engine.hosted(account, new.name()) {
             Some(id) => {
-                turn.engine.change_hosted_stream(id, config, turn.now, turn.out)?;
+                if !turn.engine.change_hosted_stream(id, config, turn.now, turn.out)? {
+                    return Ok(None);
+                }
                 id
             }
             None if !turn.engine.is_enabled(account) => {
@@ -343,8 +370,10 @@ impl Cluster {
                     .engine
                     .host_stream(account, config, created, is_replica, turn.now, turn.out)?;
                 if !is_new && !is_replica {
-                    self.reopen_consumers(new, turn);
-                    turn.engine.begin_hosted_stream(id, turn.now, turn.out);
+                    let assigned = self.meta.assignments().stream(account, new.name());
+                    let mut changes = assigned.map(|found| found.as_changes()).unwrap_or_default();
+                    changes.retain(|change| matches!(change, Change::Consumer(..)));
+                    self.reopen_consumers(id, changes.into(), turn);
                 }
                 id
             }
@@ -370,17 +399,27 @@ impl Cluster {
             self.join_group(id, new, turn);
             self.group_joined(asset(account, new.name(), None), id, group, turn);
         }
-        Ok(id)
+        Ok(Some(id))
     }
 
-    /// Reopens a stream's consumers. An unreplicated stream accepts messages as soon as it is open, and must know by
-    /// then which consumers need them.
-    fn reopen_consumers(&mut self, stream: &StreamAssignment, turn: &mut Turn<'_>) {
-        let assigned = self.meta.assignments().stream(stream.account(), stream.name());
-        for change in assigned.map(|found| found.as_changes()).unwrap_or_default() {
+    /// Reopens a bounded number of an unreplicated stream's consumers, and starts the stream after the last one: it must
+    /// know which consumers need a message before it accepts one.
+    fn reopen_consumers(
+        &mut self,
+        stream: u64,
+        mut consumers: VecDeque<Change>,
+        turn: &mut Turn<'_>,
+    ) {
+        turn.engine.suspend_hosted_stream(stream);
+        for change in consumers.drain(..consumers.len().min(CHANGES_PER_TURN)) {
             if let Change::Consumer(consumer, _) = change {
                 self.follow_consumer(&consumer, None, Origin::Unconfirmed, turn);
             }
+        }
+        if consumers.is_empty() {
+            turn.engine.begin_hosted_stream(stream, turn.now, turn.out);
+        } else {
+            self.control.changes.reopening.push_back((stream, consumers));
         }
     }
 
@@ -481,28 +520,60 @@ impl Cluster {
 
     /// Deletes the local replica of a stream, if there is one, with those of its consumers.
     fn remove_local_stream(&mut self, stream: &Asset, reply: Option<&str>, turn: &mut Turn<'_>) {
-        for id in self.control.assets.of_stream(stream) {
-            self.stop_group(id, Files::Delete, turn);
+        if !self.leave_stream_groups(stream, Files::Delete, turn) {
+            return;
         }
         let id = turn.engine.hosted(&stream.account, &stream.stream);
         let asked = reply.map(|reply| Asked { account: &self.settings.system_account, reply });
         turn.engine.remove_hosted_stream(id, asked, turn.now, turn.out);
     }
 
+    /// Leaves a bounded number of the groups of a stream's consumers, and last the stream's own. Returns whether none is
+    /// left; if not, the current change is repeated.
+    pub(super) fn leave_stream_groups(
+        &mut self,
+        stream: &Asset,
+        logs: Files,
+        turn: &mut Turn<'_>,
+    ) -> bool {
+        let mut groups: Vec<u64> =
+            self.control.assets.of_stream(stream).take(GROUPS_PER_TURN + 1).collect();
+        let is_done = groups.len() <= GROUPS_PER_TURN;
+        if !is_done {
+            // The stream's own group comes first, if it has one.
+            groups.remove(0);
+            self.control.changes.is_unfinished = true;
+        }
+        for id in groups {
+            self.stop_group(id, logs, turn);
+        }
+        is_done
+    }
+
     /// Stops a stream that needs a newer server, and leaves its files alone.
     fn take_offline(&mut self, stream: &Asset, reason: &str, turn: &mut Turn<'_>) {
-        turn.out.log(Level::Warn, &format!("JetStream cluster {stream} is offline: {reason}"));
+        // The change may be repeated.
+        turn.out.warn_seldom(&format!("JetStream cluster {stream} is offline: {reason}"));
         self.unload_stream(stream, Files::Keep, turn);
     }
 
-    /// Stops a stream and its consumers. Their stores stay; `logs` says whether their RAFT logs do.
-    pub(super) fn unload_stream(&mut self, stream: &Asset, logs: Files, turn: &mut Turn<'_>) {
-        for id in self.control.assets.of_stream(stream) {
-            self.stop_group(id, logs, turn);
+    /// Takes the next step to stop a stream and its consumers. Their stores stay; `logs` says whether their RAFT logs
+    /// do. Returns whether the files are closed; if not, the current change is repeated.
+    pub(super) fn unload_stream(
+        &mut self,
+        stream: &Asset,
+        logs: Files,
+        turn: &mut Turn<'_>,
+    ) -> bool {
+        if !self.leave_stream_groups(stream, logs, turn) {
+            return false;
         }
         if let Some(id) = turn.engine.hosted(&stream.account, &stream.stream) {
-            turn.engine.unload_stream(id, turn.now, turn.out);
+            turn.engine.start_unloading(id, turn.now, turn.out);
+            self.control.changes.is_unfinished = true;
+            return false;
         }
+        !turn.engine.is_opening(&stream.account, &stream.stream)
     }
 
     /// Whether a stream's files match this assignment, which then cannot be badly out of date.

@@ -192,7 +192,7 @@ impl Cluster {
         if !has_changed {
             return;
         }
-        for id in self.control.assets.of_account(account) {
+        for id in self.control.assets.of_account(account).collect::<Vec<_>>() {
             self.apply_observer_rules(id, turn);
             if !self.must_observe(id) {
                 let time = turn.time;

@@ -131,7 +131,7 @@ impl Control {
 
     /// Whether [`Cluster::run_control`] has something to do.
     pub fn has_work(&self) -> bool {
-        self.changes.has_queued()
+        self.changes.has_queued() || self.orphans.is_checking()
     }
 
     /// Whether changes of a stream or of its consumers wait for its store.
@@ -177,6 +177,7 @@ impl Cluster {
         self.check_recovered(turn);
         self.follow_restores(turn);
         self.host_queued(turn);
+        self.go_on_checking_orphans(turn);
         self.send_replies(turn);
     }
 

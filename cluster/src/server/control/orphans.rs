@@ -38,6 +38,8 @@ const KEPT_SECONDS: i64 = 24 * 60 * 60;
 const LOW_SPACE_BYTES: u64 = 1 << 30;
 /// How often orphans are checked for deletion.
 const SWEEP_INTERVAL: Time = Time::from_secs(600);
+/// Streams that are compared with their assignments in one turn.
+const CHECKED_PER_TURN: usize = 32;
 /// How soon proposals that may have been lost are repeated.
 const ADOPTION_RETRY: Time = Time::from_millis(500);
 
@@ -55,6 +57,22 @@ pub(super) struct Orphans {
     /// On the meta shard: the groups of each stream shard that has finished its check.
     checked: BTreeMap<usize, Vec<String>>,
     next_sweep: Option<Time>,
+    /// The check that is under way.
+    check: Option<Check>,
+}
+
+/// A comparison of the stored streams with the assignments, which takes several turns.
+struct Check {
+    /// The accounts and names of the streams that are left.
+    streams: BTreeSet<(String, String)>,
+    /// Some stream must be checked again.
+    is_waiting: bool,
+}
+
+impl Orphans {
+    pub fn is_checking(&self) -> bool {
+        self.check.is_some()
+    }
 }
 
 impl Cluster {
@@ -109,12 +127,20 @@ impl Cluster {
     }
 
     fn check_orphans(&mut self, turn: &mut Turn<'_>) {
-        let (own, is_adopting) = (self.own, self.is_adopting(turn));
-        let mut is_waiting = false;
         let mut streams: BTreeSet<(String, String)> =
             self.stored_streams(turn).into_iter().collect();
         streams.extend(turn.engine.hosted_streams());
-        for (account, name) in streams {
+        self.control.orphans.check = Some(Check { streams, is_waiting: false });
+        self.go_on_checking_orphans(turn);
+    }
+
+    /// Does the next part of the check that is under way.
+    pub(super) fn go_on_checking_orphans(&mut self, turn: &mut Turn<'_>) {
+        let Some(Check { mut streams, mut is_waiting }) = self.control.orphans.check.take() else {
+            return;
+        };
+        let (own, is_adopting) = (self.own, self.is_adopting(turn));
+        for (account, name) in std::iter::from_fn(|| streams.pop_first()).take(CHECKED_PER_TURN) {
             let assigned = self.meta.assignments().stream(&account, &name);
             if turn.engine.is_opening(&account, &name) {
                 is_waiting = true;
@@ -123,8 +149,12 @@ impl Cluster {
             } else if is_adopting && assigned.is_none() {
                 is_waiting |= self.adopt_stream(&account, &name, turn);
             } else {
-                self.set_aside(&account, &name, is_adopting, turn);
+                is_waiting |= !self.set_aside(&account, &name, is_adopting, turn);
             }
+        }
+        if !streams.is_empty() {
+            self.control.orphans.check = Some(Check { streams, is_waiting });
+            return;
         }
         self.control.orphans.next_check = is_waiting.then_some(turn.time + ADOPTION_RETRY);
         if is_waiting {
@@ -232,7 +262,7 @@ impl Cluster {
         Group { name, peers: vec![self.own], storage, cluster, ..Group::default() }
     }
 
-    /// Proposes a stored stream with one replica on this server. Returns whether its assignment is pending.
+    /// Proposes a stored stream with one replica on this server. Returns whether it must be checked again.
     fn adopt_stream(&mut self, account: &str, name: &str, turn: &mut Turn<'_>) -> bool {
         let stored = turn.engine.stored_stream(account, name);
         let collides = |stored: &StreamMeta| {
@@ -247,8 +277,7 @@ impl Cluster {
         let Some(stored) =
             stored.filter(|stored| stored.config.num_replicas <= 1 && !collides(stored))
         else {
-            self.set_aside(account, name, true, turn);
-            return false;
+            return !self.set_aside(account, name, true, turn);
         };
         if self.meta_members().contains(&self.own) && self.shards.view.leader.is_some() {
             turn.out.log(
@@ -264,8 +293,13 @@ impl Cluster {
         true
     }
 
-    /// Sets aside a local stream that has the assigned stream's name but a different creation time.
-    pub(super) fn set_aside_namesake(&mut self, assigned: &StreamAssignment, turn: &mut Turn<'_>) {
+    /// Sets aside a local stream that has the assigned stream's name but a different creation time. False while
+    /// that stream is being stopped.
+    pub(super) fn set_aside_namesake(
+        &mut self,
+        assigned: &StreamAssignment,
+        turn: &mut Turn<'_>,
+    ) -> bool {
         let (account, name) = (assigned.account(), assigned.name());
         let created = match turn.engine.hosted(account, name) {
             Some(id) => turn.engine.stream(id).map(jetstream::stream::Stream::created),
@@ -274,21 +308,21 @@ impl Cluster {
                 turn.engine.stored_stream(account, name).map(|stored| stored.created.to_timestamp())
             }
         };
-        if created.is_some_and(|created| created != assigned.created.to_timestamp()) {
-            let is_conflict = self.is_adopting(turn);
-            self.set_aside(account, name, is_conflict, turn);
-        }
+        created.is_none_or(|created| created == assigned.created.to_timestamp())
+            || self.set_aside(account, name, self.is_adopting(turn), turn)
     }
 
     /// Sets aside a stream whose assignment went while this server was down. It may only be missing from a snapshot,
-    /// which does not show that anybody deleted it.
-    pub(super) fn set_aside_missing(&mut self, gone: &StreamAssignment, turn: &mut Turn<'_>) {
+    /// which does not show that anybody deleted it. False while the stream is being stopped.
+    pub(super) fn set_aside_missing(
+        &mut self,
+        gone: &StreamAssignment,
+        turn: &mut Turn<'_>,
+    ) -> bool {
         let stored = turn.engine.stored_stream(gone.account(), gone.name());
-        if gone.group.has(self.own)
-            && stored.is_some_and(|stored| is_removed_by(stored.created, gone))
-        {
-            self.set_aside(gone.account(), gone.name(), false, turn);
-        }
+        let is_here = gone.group.has(self.own)
+            && stored.is_some_and(|stored| is_removed_by(stored.created, gone));
+        !is_here || self.set_aside(gone.account(), gone.name(), false, turn)
     }
 
     /// Deletes the files of a stream that was deleted while it did not run here.
@@ -329,7 +363,7 @@ impl Cluster {
     /// Sets aside all stored streams. None of them may be running.
     pub(super) fn set_aside_all(&mut self, turn: &mut Turn<'_>) {
         for (account, name) in self.stored_streams(turn) {
-            self.set_aside(&account, &name, false, turn);
+            Self::move_files(&account, &name, false, turn);
         }
     }
 
@@ -343,9 +377,19 @@ impl Cluster {
         }
     }
 
-    fn set_aside(&mut self, account: &str, name: &str, is_conflict: bool, turn: &mut Turn<'_>) {
-        self.unload_stream(&asset(account, name, None), Files::Delete, turn);
-        Self::move_files(account, name, is_conflict, turn);
+    /// Stops a stream and moves its files away. False while it is being stopped: the call must be repeated.
+    fn set_aside(
+        &mut self,
+        account: &str,
+        name: &str,
+        is_conflict: bool,
+        turn: &mut Turn<'_>,
+    ) -> bool {
+        let is_closed = self.unload_stream(&asset(account, name, None), Files::Delete, turn);
+        if is_closed {
+            Self::move_files(account, name, is_conflict, turn);
+        }
+        is_closed
     }
 
     fn move_files(account: &str, name: &str, is_conflict: bool, turn: &mut Turn<'_>) {

@@ -173,7 +173,12 @@ impl Cluster {
     fn stop_all(&mut self, logs: Files, turn: &mut Turn<'_>) {
         self.order_all(move |shard, turn| {
             for (account, stream) in turn.engine.hosted_streams() {
-                shard.unload_stream(&super::asset(&account, &stream, None), logs, turn);
+                while !shard.leave_stream_groups(&super::asset(&account, &stream, None), logs, turn)
+                {
+                }
+                if let Some(id) = turn.engine.hosted(&account, &stream) {
+                    turn.engine.unload_stream(id, turn.now, turn.out);
+                }
             }
         });
         self.withdraw(self.meta.id, turn);

@@ -4,6 +4,7 @@ mod acknowledging;
 mod clocks;
 mod consuming;
 mod copying;
+mod crowds;
 mod deliveries;
 mod departures;
 mod entries;

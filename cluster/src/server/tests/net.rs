@@ -374,7 +374,7 @@ impl Net {
     fn set_account(&mut self, server: usize, facts: &AccountFacts) {
         self.drive_all(server, |member, now, out| {
             if member.shard().index == META_SHARD {
-                member.admit_account(facts, out).expect("there is room");
+                member.admit_account(facts).expect("there is room");
             }
             member.apply_account(facts.clone(), true, now, out);
             member.accounts_changed(now, out);

@@ -136,7 +136,7 @@ fn creation_and_deletion_are_told() {
     assert_eq!(fixture.take_events(), [Event::Created]);
     fixture.pull("a", "1");
     fixture.pull("b", "1");
-    fixture.consumer.delete(START, false).expect("deleted");
+    fixture.consumer.delete(START).expect("deleted");
     fixture.collect();
     assert_eq!(fixture.take_events(), [Event::Deleted]);
     let header = "NATS/1.0 409 Consumer Deleted\r\n\r\n".to_owned();

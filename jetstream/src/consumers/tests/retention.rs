@@ -124,34 +124,12 @@ fn given_up_messages_are_kept() {
 }
 
 #[test]
-fn review_tells_what_went_unheard_once() {
-    let mut fixture =
-        retaining(RetentionPolicy::Interest, push(|config| config.filter_subject = "a".to_owned()));
-    for subject in ["a", "b", "a", "a", "a"] {
-        fixture.publish(subject, "");
-    }
-    fixture.deliver();
-    for sequence in [1, 3, 5] {
-        fixture.ack(sequence);
-    }
-    acked(&mut fixture);
-    fixture.turn(|consumer, turn| consumer.review_interest(turn));
-    assert_eq!(acked(&mut fixture), [(1, 1), (3, 3), (5, 5)]);
-    fixture.turn(|consumer, turn| consumer.review_interest(turn));
-    assert_eq!(acked(&mut fixture), [(5, 5)]);
-    fixture.ack(4);
-    acked(&mut fixture);
-    fixture.turn(|consumer, turn| consumer.review_interest(turn));
-    assert_eq!(acked(&mut fixture), [(4, 4), (5, 5)]);
-}
-
-#[test]
 fn reset_forward_tells_what_is_left_behind() {
     let mut fixture = retaining(RetentionPolicy::Interest, pull(|_| {}));
     fixture.publish_many(4);
     let result = fixture.turn(|consumer, turn| consumer.reset(turn, Some(4.into())));
     assert_eq!(result, Ok(4.into()));
-    assert_eq!(acked(&mut fixture), [(1, 1), (2, 2), (3, 3)]);
+    assert_eq!(acked(&mut fixture), [(1, 3)]);
     assert_eq!(needed(&fixture, "foo", 5), [4, 5]);
 }
 

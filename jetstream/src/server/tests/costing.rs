@@ -19,9 +19,19 @@ const LENGTH: usize = 200_000;
 
 impl Bench {
     /// Serves a message to its end; the steps of the longest call of the engine.
-    fn longest_turn(&mut self, subject: &str, header: &str, body: &str) -> u64 {
+    pub(super) fn longest_turn(&mut self, subject: &str, header: &str, body: &str) -> u64 {
+        self.longest_turn_in("$G", subject, header, body)
+    }
+
+    pub(super) fn longest_turn_in(
+        &mut self,
+        account: &str,
+        subject: &str,
+        header: &str,
+        body: &str,
+    ) -> u64 {
         let matching = |(a, s, _): &&(String, String, Target)| {
-            a == "$G" && match_literal(subject.as_bytes(), s.as_bytes())
+            a == account && match_literal(subject.as_bytes(), s.as_bytes())
         };
         let targets: Vec<Target> =
             self.world.subscriptions.iter().filter(matching).map(|(.., t)| *t).collect();
@@ -38,7 +48,7 @@ impl Bench {
         for target in targets {
             let message = message.clone();
             turn(&mut || {
-                engine.received(target, "$G", message.clone(), &NoRequester, *now, world);
+                engine.received(target, account, message.clone(), &NoRequester, *now, world);
             });
         }
         loop {

@@ -33,7 +33,7 @@ fn take_job(bench: &mut Bench) -> Option<Job> {
 
 impl Bench {
     /// What was sent to a subject.
-    fn sent_to(&self, subject: &str) -> Vec<String> {
+    pub(super) fn sent_to(&self, subject: &str) -> Vec<String> {
         let mine = self.world.sent.iter().filter(|(to, ..)| to == subject);
         mine.map(|(.., body)| String::from_utf8_lossy(body).into_owned()).collect()
     }
@@ -127,7 +127,7 @@ fn a_server_stops_while_a_stream_is_lent_and_finds_it_again() {
 fn an_account_is_purged_while_its_stream_is_lent() {
     let (mut bench, job) = lent("STREAM.PURGE.s", r#"{"filter":"s.7"}"#);
     bench.publish_in("$G", "s.7", "stored", "", "new");
-    bench.engine.keep_accounts(&[], bench.now, &mut bench.world);
+    bench.engine.remove_account("$G", bench.now, &mut bench.world);
     bench.end(&job);
     assert!(bench.sent_to("stored").is_empty());
     assert_eq!(bench.engine.busy, 0);

@@ -70,8 +70,8 @@ impl Server {
     }
 
     fn set_account(&mut self, facts: &AccountFacts) -> bool {
-        let (first, world) = &mut self.shards[0];
-        let is_admitted = first.admit_account(facts, world).is_ok();
+        let (first, _) = &mut self.shards[0];
+        let is_admitted = first.admit_account(facts).is_ok();
         for (engine, world) in &mut self.shards {
             engine.apply_account(facts.clone(), is_admitted, self.now, world);
         }
@@ -385,10 +385,11 @@ fn a_stream_that_is_created_while_its_account_is_purged_keeps_its_files() {
     let mut server = Server::with(SHARDS, disk.clone(), &settings(), AccountLimits::UNLIMITED);
     let subject = "$JS.API.ACCOUNT.PURGE.$G";
     let asked = shard_of_request("$SYS", subject.as_bytes(), SHARDS);
-    let (old, new) = (nth_name_on((asked + 1) % SHARDS, 0), nth_name_on((asked + 1) % SHARDS, 1));
+    let (old, new) = (nth_name_on(0, 0), nth_name_on(0, 1));
     server.create(&old, "");
     let purge = server.send_in("$SYS", subject, "");
-    assert!(server.deliver_from(asked), "the other shards delete their streams");
+    server.deliver_from(asked);
+    assert!(!server.shards[0].0.has_streams("$G"), "the first shard has deleted its stream");
     server.send(&format!("STREAM.CREATE.{new}"), &stream(&new, ""));
     let published = server.send_in("$G", &new, "x");
     assert_eq!(server.answer(&purge)["initiated"], true);
@@ -553,6 +554,8 @@ fn the_streams_of_an_account_that_comes_back_are_opened_beside_the_shards() {
         let dir = layout::stream(&engine.settings().store_dir, "$G", &name);
         crate::disk::Disk::rename(&*disk, &dir.join("meta.sum"), &dir.join("away")).expect("there");
         engine.apply_opened_account(back.clone(), true, Some(opened), now, world);
+        while engine.recover_account_part("$G", now, world) {}
+        engine.end_recovery("$G");
     }
     for name in names() {
         assert_eq!(server.publish(&name, "x")["seq"], 2);

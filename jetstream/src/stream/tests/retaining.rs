@@ -8,18 +8,10 @@ struct View {
     acknowledged: BTreeSet<u64>,
 }
 
-impl ConsumerView for View {
+impl View {
     fn needs(&self, sequence: StreamSequence, subject: &[u8]) -> bool {
         let number = sequence.get();
         self.filter.matches(subject) && number > self.floor && !self.acknowledged.contains(&number)
-    }
-
-    fn takes(&self, subject: &[u8]) -> bool {
-        self.filter.matches(subject)
-    }
-
-    fn delivered(&self) -> StreamSequence {
-        sequence(self.acknowledged.last().copied().unwrap_or_default().max(self.floor))
     }
 }
 
@@ -95,34 +87,6 @@ fn work_queue_removes_what_is_acknowledged() {
     bench.put("foo");
     assert_eq!(bench.stream.acknowledged_by_all(sequence(2), START), Ok(true));
     assert_eq!(bench.held(), [1]);
-    assert_eq!(bench.stream.remove_unneeded(&[], START), Ok(0), "it waits for consumers");
-}
-
-#[test]
-fn what_nobody_needs_is_removed_after_a_restart() {
-    let mut bench = interest();
-    bench.interested_in(&[""]);
-    for subject in ["foo.a", "foo.b", "foo.a", "foo.b", "foo.a", "foo.b"] {
-        bench.put(subject);
-    }
-    let (a, b) = (view("foo.a", 2, &[]), view("foo.b", 5, &[]));
-    assert_eq!(bench.stream.remove_unneeded(&[&a, &b], START), Ok(3));
-    assert_eq!(bench.held(), [3, 5, 6]);
-}
-
-#[test]
-fn stream_that_becomes_one_by_interest_drops_what_is_acknowledged() {
-    let mut bench = Bench::new(config(&["foo"]));
-    for _ in 0..3 {
-        bench.put("foo");
-    }
-    let interest =
-        StreamConfig { retention: RetentionPolicy::Interest, ..bench.stream.config().clone() };
-    bench.update(interest).expect("allowed");
-    bench.interested_in(&["foo"]);
-    let consumer = view("foo", 2, &[]);
-    assert_eq!(bench.stream.remove_unneeded(&[&consumer], START), Ok(2));
-    assert_eq!(bench.held(), [3]);
 }
 
 #[test]

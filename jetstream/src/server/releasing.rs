@@ -1,0 +1,201 @@
+//! Removing the messages that no consumer of an interest or work-queue stream needs any more (spec 07a §A6).
+//!
+//! A large range takes several turns, and messages for the stream wait until it is done.
+
+use super::{JetStream, Level, Outside, Unit};
+use crate::config::RetentionPolicy;
+use crate::consumers::index::filters as filters_of;
+use crate::error::StoreResult;
+use crate::filter::SubjectFilter;
+use crate::steps;
+use crate::store::{Lookup, Store};
+use crate::time::Timestamp;
+use crate::types::StreamSequence;
+use sublist::gsl::SimpleSublist;
+
+/// The most messages that one turn checks for whether a consumer still needs them.
+const RELEASED_AT_ONCE: usize = 250;
+
+/// Messages that are still to be checked.
+#[derive(Clone, Copy)]
+pub(super) enum Release {
+    /// A range of sequences.
+    Range(Range),
+    /// Those whose subjects no consumer takes. A task finds them.
+    Unwanted,
+}
+
+/// Sequences from `first` to `last`.
+#[derive(Clone, Copy)]
+pub(super) struct Range {
+    first: StreamSequence,
+    last: StreamSequence,
+    /// Messages that match no consumer stay: in a work queue, one may be added later.
+    keeps_unwanted: bool,
+}
+
+/// The first message whose subject matches none of the filters.
+fn first_unwanted(
+    store: &mut dyn Store,
+    filters: &[String],
+) -> StoreResult<Option<StreamSequence>> {
+    let mut wanted = SimpleSublist::new();
+    for filter in filters {
+        // Filters of consumers are valid subjects.
+        let _ = wanted.insert(filter.as_bytes(), ());
+    }
+    let mut first = None;
+    for (subject, _) in store.subjects_totals(b">")? {
+        if !wanted.has_interest(&subject) {
+            let filter = SubjectFilter::new(&subject);
+            let own = store.filtered_state(StreamSequence::ZERO, &filter)?.first;
+            first = Some(first.map_or(own, |first| own.min(first)));
+        }
+    }
+    Ok(first)
+}
+
+impl JetStream {
+    /// Checks a range after acknowledgements or a change of interest.
+    pub(super) fn release_acked(
+        &mut self,
+        stream: u64,
+        first: StreamSequence,
+        last: StreamSequence,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        self.release_range(stream, Range { first, last, keeps_unwanted: false }, now, out);
+    }
+
+    /// After a change of a consumer's interest, checks an interest stream from `first` on.
+    pub(super) fn release_from(
+        &mut self,
+        stream_id: u64,
+        first: StreamSequence,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        let stream = self.streams.get_mut(&stream_id).map(|entry| &mut entry.stream);
+        if let Some(stream) = stream
+            && stream.config().retention == RetentionPolicy::Interest
+        {
+            let last = stream.last_sequence();
+            if stream.is_replicated() {
+                return stream.request_review(first, last);
+            }
+            self.release_acked(stream_id, first, last, now, out);
+        }
+    }
+
+    /// Checks an unreplicated stream that was opened. The server may have stopped between an acknowledgement or a
+    /// consumer's deletion and the removal of the messages.
+    pub(super) fn release_opened(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
+        let Some(entry) = self.streams.get(&id) else { return };
+        let stream = &entry.stream;
+        if !stream.removes_acknowledged() || stream.is_replicated() {
+            return;
+        }
+        let is_interest = stream.config().retention == RetentionPolicy::Interest;
+        let searches = is_interest && entry.is_large();
+        // A consumer needs every message that it takes and has not delivered yet.
+        let states = entry.consumers.values().filter_map(|c| c.consumer.store().state().ok());
+        let delivered = states.map(|state| state.delivered.stream.max(state.ack_floor.stream));
+        let delivered = delivered.max().unwrap_or_default().min(stream.last_sequence());
+        let last = if is_interest && !searches { stream.last_sequence() } else { delivered };
+        let range = Range { first: StreamSequence::ZERO, last, keeps_unwanted: !is_interest };
+        self.release_range(id, range, now, out);
+        if searches {
+            self.release_later(id, Release::Unwanted);
+        }
+    }
+
+    /// Continues with a check that was put off.
+    pub(super) fn go_on_releasing(
+        &mut self,
+        id: u64,
+        release: Release,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        match release {
+            Release::Range(range) => self.release_range(id, range, now, out),
+            Release::Unwanted => {
+                let configs = self.consumer_configs(id).map(|(_, config)| config);
+                let filters: Vec<String> =
+                    configs.flat_map(filters_of).map(str::to_owned).collect();
+                let search = move |store: &mut dyn Store| first_unwanted(store, &filters);
+                self.with_lent_store(id, search, move |engine, found, now, out| match found {
+                    Ok(None) => {}
+                    Ok(Some(first)) => engine.release_from(id, first, now, out),
+                    Err(error) => {
+                        let label = engine.streams.get(&id).map(Unit::label).unwrap_or_default();
+                        let text = format!("Could not remove messages of stream {label}: {error}");
+                        out.log(Level::Warn, &text);
+                    }
+                });
+            }
+        }
+    }
+
+    fn release_range(&mut self, id: u64, range: Range, now: Timestamp, out: &mut dyn Outside) {
+        if self.streams.get(&id).is_some_and(|entry| entry.rests()) {
+            return self.release_later(id, Release::Range(range));
+        }
+        if let Some(first) = self.release_part(id, range, now, out) {
+            self.release_later(id, Release::Range(Range { first, ..range }));
+        }
+        self.mark_dirty(id);
+        self.pump_stream(id, now, out);
+    }
+
+    /// Returns the sequence to continue at, if any is left.
+    fn release_part(
+        &mut self,
+        id: u64,
+        Range { first, last, keeps_unwanted }: Range,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> Option<StreamSequence> {
+        let Unit { account, name, stream, consumers, filters, last_needed_by, .. } =
+            self.streams.get_mut(&id)?;
+        let mut sequence = first.max(stream.state().first_seq);
+        for _ in 0..RELEASED_AT_ONCE {
+            if sequence > last {
+                return None;
+            }
+            steps::count(1);
+            let needs = |consumer: u64, subject: &[u8]| {
+                let entry = consumers.get(&consumer);
+                entry.is_some_and(|entry| entry.consumer.needs(sequence, subject))
+            };
+            let is_needed = |subject: &[u8]| {
+                if needs(*last_needed_by, subject) {
+                    return true;
+                }
+                let (mut found, mut is_wanted) = (None, false);
+                filters.matching(subject, |id| {
+                    is_wanted = true;
+                    if needs(id, subject) {
+                        found = Some(id);
+                    }
+                });
+                *last_needed_by = found.unwrap_or(*last_needed_by);
+                found.is_some() || (keeps_unwanted && !is_wanted)
+            };
+            if let Err(error) = stream.acknowledged(sequence, is_needed, now) {
+                let text = format!(
+                    "Could not remove message {sequence} of stream '{account} > {name}': {error}"
+                );
+                out.log(Level::Warn, &text);
+                return None;
+            }
+            sequence = sequence.next();
+        }
+        // There may be a wide gap.
+        match stream.store().load_next(&SubjectFilter::All, sequence) {
+            Ok(Lookup::Found(next)) => Some(next.sequence()).filter(|next| *next <= last),
+            _ => None,
+        }
+    }
+}
