@@ -1026,7 +1026,7 @@ impl JetStream {
             let Some(mut queue) = engine.behind_deletions.remove(&name) else {
                 return Progress::Done(());
             };
-            for _ in 0..HANDED_IN {
+            for handed_in in 0.. {
                 if let Some(id) = engine.stream_id(&name.0, &name.1) {
                     engine.lag(id);
                     let entry = engine.streams.get_mut(&id);
@@ -1035,6 +1035,9 @@ impl JetStream {
                         meanwhile.waiting = queue;
                     }
                     return Progress::Done(());
+                }
+                if handed_in == HANDED_IN || (handed_in > 0 && out.is_turn_over()) {
+                    break;
                 }
                 let Some(waiting) = queue.pop_front() else { return Progress::Done(()) };
                 // A result of a task is about the old stream. Messages for that find nothing.

@@ -275,14 +275,14 @@ impl JetStream {
         self.has_old_peers = has_old_peers;
     }
 
-    /// Starts a snapshot; its first turn follows the answer.
+    /// Starts a snapshot; its first turn follows the answer. `None` if the request is handled again later.
     pub(super) fn snapshot_request(
         &mut self,
         name: &str,
         request: &Request<'_>,
         now: Timestamp,
         out: &mut dyn Outside,
-    ) -> Outcome<SnapshotStarted> {
+    ) -> Outcome<Option<SnapshotStarted>> {
         self.admit(request)?;
         if is_empty(request.body) {
             return Err(ErrorKind::BadRequest.into());
@@ -299,6 +299,9 @@ impl JetStream {
         let Some(allowance) = Allowance::take(&account.counters) else {
             return Err(ErrorKind::StreamSnapshot.with("too many snapshots in progress"));
         };
+        if !asked.no_consumers && self.captures_first(stream, request, now, out) {
+            return Ok(None);
+        }
         let label = format!("'{} > {name}'", request.account);
         let entry = self.streams.get(&stream).ok_or(ErrorKind::StreamNotFound)?;
         let config = entry.stream.config().clone();
@@ -358,7 +361,7 @@ impl JetStream {
         };
         self.snapshots.insert(id, snapshot);
         self.ready.push_back(id);
-        Ok(SnapshotStarted { config, state: taken.state })
+        Ok(Some(SnapshotStarted { config, state: taken.state }))
     }
 
     /// Takes the archive in the form of servers before 2.15.
@@ -417,14 +420,13 @@ impl JetStream {
 
     /// Copies the states of a stream's consumers in parts if there are many, and then handles the request again.
     /// Returns whether it does. The stream is suspended meanwhile, so that no acknowledgement changes them.
-    pub(super) fn captures_first(
+    fn captures_first(
         &mut self,
-        name: &str,
+        id: u64,
         request: &Request<'_>,
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> bool {
-        let id = self.stream_id(request.account, name).unwrap_or_default();
         let has_many = |entry: &&Unit| entry.consumers.len() > CAPTURED_AT_ONCE && !entry.rests();
         let Some(entry) = self.streams.get(&id).filter(has_many) else { return false };
         // A long body needs the place for the result itself.

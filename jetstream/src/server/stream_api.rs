@@ -114,9 +114,8 @@ impl JetStream {
             | StreamCall::PeerEvacuate => {
                 answer(call, Err(ErrorKind::ClusterRequired.into()), Nothing {})
             }
-            StreamCall::Snapshot if self.captures_first(name, request, now, out) => return None,
             StreamCall::Snapshot => {
-                let outcome = self.snapshot_request(name, request, now, out);
+                let outcome = self.snapshot_request(name, request, now, out).transpose()?;
                 answer_or_error(call, outcome)
             }
             StreamCall::Restore => {

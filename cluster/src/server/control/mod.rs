@@ -177,7 +177,10 @@ impl Cluster {
         self.check_recovered(turn);
         self.follow_restores(turn);
         self.host_queued(turn);
-        self.go_on_checking_orphans(turn);
+        // A stream whose deletion is queued would look like an orphan.
+        if !self.control.changes.has_queued() {
+            self.go_on_checking_orphans(turn);
+        }
         self.send_replies(turn);
     }
 

@@ -136,9 +136,8 @@ impl Cluster {
 
     /// Does the next part of the check that is under way.
     pub(super) fn go_on_checking_orphans(&mut self, turn: &mut Turn<'_>) {
-        let Some(Check { mut streams, mut is_waiting }) = self.control.orphans.check.take() else {
-            return;
-        };
+        let check = self.control.orphans.check.take().filter(|_| !self.control.is_disabled());
+        let Some(Check { mut streams, mut is_waiting }) = check else { return };
         let (own, is_adopting) = (self.own, self.is_adopting(turn));
         for (account, name) in std::iter::from_fn(|| streams.pop_first()).take(CHECKED_PER_TURN) {
             let assigned = self.meta.assignments().stream(&account, &name);
@@ -146,6 +145,11 @@ impl Cluster {
                 is_waiting = true;
             } else if assigned.is_some_and(|stream| stream.assignment.group.has(own)) {
                 is_waiting |= self.check_consumers(&account, &name, is_adopting, turn);
+            } else if self.control.is_blocked(&account, &name)
+                || turn.engine.hosted(&account, &name).is_some_and(|id| !turn.engine.can_apply(id))
+            {
+                // Its deletion may be under way.
+                is_waiting = true;
             } else if is_adopting && assigned.is_none() {
                 is_waiting |= self.adopt_stream(&account, &name, turn);
             } else {

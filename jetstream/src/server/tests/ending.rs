@@ -90,6 +90,21 @@ fn no_request_overtakes_those_that_waited_for_a_deletion() {
 }
 
 #[test]
+fn no_publish_overtakes_the_requests_behind_a_creation_that_ends_a_turn() {
+    let mut bench = crowded(&Arc::new(SimDisk::new(1)));
+    bench.world.is_turn_over = true;
+    for (call, body) in [("DELETE", ""), ("CREATE", r#"{"name":"s"}"#), ("PURGE", "")] {
+        bench.publish_in("$G", &format!("$JS.API.STREAM.{call}.s"), call, "", body);
+    }
+    while bench.engine.streams.consumer_count() > 0 {
+        bench.engine.work(bench.now, &mut bench.world);
+    }
+    assert!(bench.engine.has_streams("$G") && bench.sent_to("PURGE").is_empty());
+    assert_eq!(bench.request("s", "x"), r#"{"stream":"s","seq":1}"#);
+    assert_eq!(bench.json_to("PURGE")[0]["purged"], 0);
+}
+
+#[test]
 fn a_deletion_fails_if_its_stream_is_unloaded_first() {
     let mut bench = crowded(&Arc::new(SimDisk::new(1)));
     bench.publish_in("$G", "$JS.API.STREAM.DELETE.s", "deleted", "", "");
@@ -263,6 +278,18 @@ fn many_consumers_are_backed_up_and_restored_in_parts() {
         let settings = Settings { tar_backups, ..settings() };
         let mut bench = Bench::with(disk, settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
         assert_eq!(bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.s.c299", "", "1"), ["x"]);
+        bench.publish_in(
+            "$G",
+            "$JS.API.STREAM.SNAPSHOT.s",
+            "refused",
+            "",
+            r#"{"deliver_subject":"*"}"#,
+        );
+        assert_eq!(
+            (bench.sent_to("refused").len(), bench.engine.busy),
+            (1, 0),
+            "nothing is copied"
+        );
         let (_, archive) = bench.snapshot("s", "");
         bench.api("STREAM.DELETE.s", "");
         let restored =
