@@ -341,11 +341,11 @@ impl Desk {
                 })
             };
             if counts {
-                let is_new = !self.is_loaded(name);
-                self.apply(&claims, &token);
-                if is_new {
+                // First, or a login could see the claims before it is held.
+                if !self.is_loaded(name) {
                     self.hold_logins(name, number);
                 }
+                self.apply(&claims, &token);
                 stored.extend(self.jetstream_facts(name));
             }
         }
@@ -371,11 +371,10 @@ impl Desk {
         }
     }
 
-    /// Makes the logins of a new account wait until its load is settled. In a cluster nothing is opened for it.
+    /// Makes the logins of a new account wait until its load is settled, and so JetStream answers its requests.
     fn hold_logins(&mut self, name: &str, load: u64) {
-        if self.server.jetstream().is_some_and(|handle| handle.settings().clustered.is_none())
-            && let Some(account) = self.server.account(name)
-        {
+        if self.server.jetstream().is_some() {
+            let account = self.server.account_registry().get_or_make(name);
             account.is_opening.store(true, Ordering::Relaxed);
             let before = self.loading.opening.remove(name);
             let waiters = before.map(|before| before.waiters).unwrap_or_default();
