@@ -72,7 +72,8 @@ fn a_session_moves_between_servers_and_survives_the_loss_of_one() {
         std::iter::repeat_with(|| device.receive()).find(|message| message.brief().1 != "live");
     assert_eq!(kept.expect("a message").brief(), ("one/b", "kept", 1));
     device.leave();
-    // SCENARIOS 16: new sessions need only a quorum.
+    // SCENARIOS 16: new sessions need only a quorum. Nobody answers a request for a consumer during the election.
+    cluster.meta_leader();
     let mut other = connect(&cluster, 1, &Hello::new("other"));
     assert_eq!(other.subscribe(&[("three", 1)]), [1]);
     assert!(!connect(&cluster, 1, &Hello::clean("device")).present);
