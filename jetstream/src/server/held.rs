@@ -220,7 +220,7 @@ impl JetStream {
         self.held_answers = self.held_answers.saturating_sub(answers.len());
     }
 
-    /// Hides a directory of an account at once, and removes it in a job; returns what an answer must wait for.
+    /// Hides a stream's directory at once, and removes it in a job; returns what an answer must wait for.
     pub(super) fn discard_dir(&mut self, account: &str, dir: &Path) -> io::Result<Awaited> {
         let removal = hide_dir(&self.disk, dir, dir.file_name().unwrap_or_default())?;
         Ok(self.start_removal(account, Arc::new(removal)))

@@ -152,7 +152,7 @@ impl Handle {
     /// Stops the streams of an account, closes their files, and removes it. `None` if JetStream stops.
     fn unload_account(&self, name: &str) -> Option<()> {
         let spread = self.on_shard(0, |engine, _, _| engine.spread())?;
-        // The first shard takes the account's requests, so none is left for the others.
+        // The first shard holds the account's subscription to the API. It goes first, so that requests stop early.
         for shard in 0..self.shards.len() {
             let mut warnings: Vec<String> = Vec::new();
             loop {
