@@ -281,6 +281,9 @@ pub trait Store: Send {
         Ok(())
     }
 
+    /// Panics when an invariant of the store does not hold. It may visit every message.
+    fn check_invariants(&self) {}
+
     /// Whether removals are still persisted while the store cannot accept messages.
     fn keeps_removals(&self) -> bool {
         true

@@ -81,6 +81,10 @@ impl Store for FileStore {
         self.write_again().is_ok() && self.look_for_room(bytes).is_ok()
     }
 
+    fn check_invariants(&self) {
+        FileStore::check_invariants(self);
+    }
+
     fn keeps_removals(&self) -> bool {
         self.unmarked.is_empty() && (self.failed.is_none() || self.can_try_again)
     }

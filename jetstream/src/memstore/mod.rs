@@ -384,6 +384,10 @@ impl MemoryStore {
 }
 
 impl Store for MemoryStore {
+    fn check_invariants(&self) {
+        MemoryStore::check_invariants(self);
+    }
+
     fn config(&self) -> &StreamConfig {
         &self.config
     }

@@ -1,5 +1,6 @@
 //! Message deduplication: the ids of recently stored messages (spec 07a §A7.4).
 
+use super::id_log::{Entry, IdLog};
 use crate::clock::ClockStep;
 use crate::error::StoreError;
 use crate::filter::SubjectFilter;
@@ -7,29 +8,18 @@ use crate::headers;
 use crate::store::{Lookup, Store};
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
-use bytes::Bytes;
-use hashbrown::HashMap;
-use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Expired ids are cleared away no more often than this.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Entry {
-    sequence: StreamSequence,
-    stored: Timestamp,
-}
+/// The most ids that one call clears away.
+const EXPIRED_AT_ONCE: usize = 4_000;
 
 /// The ids of a window of time. As many are held as were stored within the window.
-///
-/// Invariant: `order` has an element for every entry of `entries`, the oldest first, and maybe
-/// more for ids that were stored again.
 #[derive(Debug, Default)]
 pub(super) struct Dedupe {
     window: Duration,
-    entries: HashMap<Bytes, Entry, ahash::RandomState>,
-    order: VecDeque<(Timestamp, Bytes)>,
+    ids: IdLog,
     deadline: Option<Timestamp>,
 }
 
@@ -101,7 +91,7 @@ impl Dedupe {
 
     /// The sequence under which a message of this id is stored.
     pub(super) fn find(&self, id: &[u8], now: Timestamp) -> Option<StreamSequence> {
-        let entry = self.entries.get(id)?;
+        let entry = self.ids.latest(id)?;
         (!self.is_expired(entry.stored, now)).then_some(entry.sequence)
     }
 
@@ -110,12 +100,7 @@ impl Dedupe {
         if self.window.is_zero() {
             return;
         }
-        let (id, entry) = (Bytes::copy_from_slice(id), Entry { sequence, stored });
-        if self.entries.insert(id.clone(), entry) == Some(entry) {
-            // A replica replays its log.
-            return;
-        }
-        self.order.push_back((stored, id));
+        self.ids.push(id, Entry { sequence, stored });
         if self.deadline.is_none() {
             self.deadline = Some(stored.saturating_add(self.window));
         }
@@ -123,7 +108,7 @@ impl Dedupe {
 
     /// Forgets the ids of messages that were cut off behind `last`.
     pub(super) fn forget_above(&mut self, last: StreamSequence) {
-        self.entries.retain(|_, entry| entry.sequence <= last);
+        self.ids.forget_above(last);
     }
 
     /// Takes over another window, which also counts for the ids held.
@@ -138,8 +123,7 @@ impl Dedupe {
 
     /// Shifts the timestamps after a step of the wall clock, so that the window keeps its length.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(self.entries.values_mut().map(|entry| &mut entry.stored));
-        step.shift(self.order.iter_mut().map(|(stored, _)| stored));
+        step.shift(self.ids.times_mut());
         step.shift(&mut self.deadline);
     }
 
@@ -147,29 +131,23 @@ impl Dedupe {
         self.deadline
     }
 
-    /// Forgets the ids that are past the window.
+    /// Clears away a bounded number of the ids that are past the window. If more are left, it is due again at once.
     pub(super) fn expire(&mut self, now: Timestamp) {
-        while let Some((stored, _)) = self.order.front()
-            && self.is_expired(*stored, now)
-        {
-            let Some((stored, id)) = self.order.pop_front() else { break };
-            if self.entries.get(&id).is_some_and(|entry| entry.stored == stored) {
-                self.entries.remove(&id);
+        for _ in 0..EXPIRED_AT_ONCE {
+            let Some(oldest) = self.ids.oldest() else { break };
+            if !self.is_expired(oldest.stored, now) {
+                let expires = oldest.stored.saturating_add(self.window);
+                self.deadline = Some(expires.max(now.saturating_add(MIN_INTERVAL)));
+                return;
             }
+            self.ids.pop_oldest();
         }
-        self.deadline = self.order.front().map(|(stored, _)| {
-            stored.saturating_add(self.window).max(now.saturating_add(MIN_INTERVAL))
-        });
-        if self.order.is_empty() {
-            // A burst of ids should not hold memory for good.
-            self.entries.shrink_to_fit();
-            self.order.shrink_to_fit();
-        }
+        self.deadline = self.ids.oldest().map(|_| now);
     }
 
     /// How many ids are held.
     pub(super) fn len(&self) -> usize {
-        self.entries.len()
+        self.ids.len()
     }
 }
 
@@ -246,6 +224,27 @@ mod tests {
         assert_eq!(dedupe.find(b"b", at(30)), Some(sequence(2)));
         dedupe.set_window(0, at(30));
         assert_eq!(dedupe.len(), 0);
+    }
+
+    #[test]
+    fn many_ids_come_and_go_in_short_steps() {
+        const IDS: u64 = 100_000;
+        let mut dedupe = Dedupe::new(SECOND);
+        let mut longest = 0;
+        for number in 1..=IDS {
+            let insert = || dedupe.insert(&number.to_le_bytes(), sequence(number), at(10));
+            longest = longest.max(crate::steps::of(insert).0);
+        }
+        for number in 1..=IDS {
+            assert_eq!(dedupe.find(&number.to_le_bytes(), at(10)), Some(sequence(number)));
+        }
+        dedupe.forget_above(sequence(IDS - 1));
+        assert_eq!(dedupe.find(&IDS.to_le_bytes(), at(10)), None);
+        while dedupe.next_deadline().is_some_and(|deadline| deadline <= at(11)) {
+            longest = longest.max(crate::steps::of(|| dedupe.expire(at(11))).0);
+        }
+        assert!((1..=IDS / 10).contains(&longest), "{longest} ids in one step");
+        assert_eq!((dedupe.len(), dedupe.next_deadline()), (0, None));
     }
 
     proptest! {

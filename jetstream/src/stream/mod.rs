@@ -29,6 +29,7 @@ mod decimal;
 mod dedupe;
 mod direct_get;
 mod full_disk;
+mod id_log;
 mod message;
 mod outbox;
 mod parts;
@@ -569,6 +570,10 @@ impl Stream {
             state.last_seq
         );
         self.sourcing.check_invariants();
+        // The store's check visits every message, and this one runs after every entry of a shard.
+        if state.messages <= 16 && self.write_error.is_none() {
+            self.store.check_invariants();
+        }
     }
 }
 

@@ -1,0 +1,225 @@
+//! Message ids in the order in which they were stored, with an index.
+//!
+//! A duplicate window can hold millions of ids, and one hash table or vector of that size would hold its shard for
+//! hundreds of milliseconds whenever it grows. So the ids are in small pages, and a large index is many tables.
+//!
+//! Invariant: the index has at most one position for an id, that of its latest record, and no position below `first`.
+
+use crate::steps;
+use crate::time::Timestamp;
+use crate::types::StreamSequence;
+use hashbrown::HashTable;
+use hashbrown::hash_table::Entry as Slot;
+use std::collections::VecDeque;
+
+/// Records in a page.
+const PAGE: u64 = 256;
+/// The most ids that are indexed in a single table.
+const MOST_IN_ONE_TABLE: usize = 7_000;
+/// The number of tables beyond that.
+const TABLES: usize = 256;
+
+/// Where and when a message with an id was stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Entry {
+    pub sequence: StreamSequence,
+    pub stored: Timestamp,
+}
+
+#[derive(Debug)]
+struct Record {
+    id: Box<[u8]>,
+    entry: Entry,
+}
+
+/// Records by position. Positions count up from zero, and the oldest record leaves first.
+#[derive(Debug, Default)]
+struct Pages {
+    /// Each begins at a multiple of [`PAGE`]; the first one has the position `first`.
+    pages: VecDeque<Vec<Record>>,
+    first: u64,
+    /// The position of the next record.
+    end: u64,
+}
+
+impl Pages {
+    fn get(&self, position: u64) -> Option<&Record> {
+        let page = (position / PAGE).checked_sub(self.first / PAGE)?;
+        self.pages.get(usize::try_from(page).ok()?)?.get((position % PAGE) as usize)
+    }
+
+    fn push(&mut self, record: Record) {
+        match self.pages.back_mut() {
+            Some(page) if !self.end.is_multiple_of(PAGE) => page.push(record),
+            _ => self.pages.push_back(vec![record]),
+        }
+        self.end += 1;
+    }
+
+    fn pop_oldest(&mut self) {
+        self.first += 1;
+        if self.first.is_multiple_of(PAGE) {
+            self.pages.pop_front();
+        }
+    }
+}
+
+/// The position of a record. With the hash, a table grows without reading the ids.
+#[derive(Clone, Copy, Debug)]
+struct Indexed {
+    hash: u64,
+    position: u64,
+}
+
+/// Ids, the oldest first.
+#[derive(Debug, Default)]
+pub(super) struct IdLog {
+    records: Pages,
+    /// None, one or [`TABLES`].
+    tables: Vec<HashTable<Indexed>>,
+    hasher: ahash::RandomState,
+}
+
+impl IdLog {
+    /// Selects a table by hash bits that the tables themselves do not use.
+    fn table_of(&self, hash: u64) -> usize {
+        (hash >> 40) as usize & self.tables.len().saturating_sub(1)
+    }
+
+    /// The number of different ids.
+    pub fn len(&self) -> usize {
+        self.tables.iter().map(HashTable::len).sum()
+    }
+
+    /// The latest entry of an id.
+    pub fn latest(&self, id: &[u8]) -> Option<Entry> {
+        let hash = self.hasher.hash_one(id);
+        let found = self.tables.get(self.table_of(hash))?.find(hash, |indexed| {
+            indexed.hash == hash && self.records.get(indexed.position).is_some_and(|r| *r.id == *id)
+        })?;
+        Some(self.records.get(found.position)?.entry)
+    }
+
+    /// Adds an entry, unless it is the latest one of its id already, as when a replica replays its log.
+    pub fn push(&mut self, id: &[u8], entry: Entry) {
+        self.make_room();
+        let hash = self.hasher.hash_one(id);
+        let (at, records) = (self.table_of(hash), &mut self.records);
+        let Some(table) = self.tables.get_mut(at) else { return };
+        let is_it = |indexed: &Indexed| {
+            indexed.hash == hash && records.get(indexed.position).is_some_and(|r| *r.id == *id)
+        };
+        let rehash = |indexed: &Indexed| {
+            steps::count(1);
+            indexed.hash
+        };
+        let slot = table.entry(hash, is_it, rehash);
+        if let Slot::Occupied(known) = &slot
+            && records.get(known.get().position).is_some_and(|record| record.entry == entry)
+        {
+            return;
+        }
+        slot.insert(Indexed { hash, position: records.end });
+        records.push(Record { id: id.into(), entry });
+    }
+
+    /// Creates the first table, or splits it when it is full.
+    fn make_room(&mut self) {
+        match self.tables.as_mut_slice() {
+            [] => self.tables = vec![HashTable::new()],
+            [only] if only.len() >= MOST_IN_ONE_TABLE => {
+                let all = std::mem::take(only);
+                steps::count(all.len());
+                self.tables.resize_with(TABLES, HashTable::new);
+                for indexed in all {
+                    let at = self.table_of(indexed.hash);
+                    if let Some(table) = self.tables.get_mut(at) {
+                        table.insert_unique(indexed.hash, indexed, |indexed| indexed.hash);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// The oldest entry. Its id may have a later one, or be forgotten.
+    pub fn oldest(&self) -> Option<Entry> {
+        Some(self.records.get(self.records.first)?.entry)
+    }
+
+    /// Removes the oldest entry.
+    pub fn pop_oldest(&mut self) {
+        steps::count(1);
+        if self.records.first + 1 >= self.records.end {
+            // A burst of ids should not hold memory for good.
+            (self.records, self.tables) = Default::default();
+            return;
+        }
+        self.unindex(self.records.first);
+        self.records.pop_oldest();
+    }
+
+    /// Forgets the id of a record, unless it has a later one.
+    fn unindex(&mut self, position: u64) {
+        let Some(record) = self.records.get(position) else { return };
+        let hash = self.hasher.hash_one(&*record.id);
+        let at = self.table_of(hash);
+        if let Some(table) = self.tables.get_mut(at)
+            && let Ok(found) = table.find_entry(hash, |indexed| indexed.position == position)
+        {
+            found.remove();
+        }
+    }
+
+    /// Forgets the ids whose latest entries are behind `last`.
+    pub fn forget_above(&mut self, last: StreamSequence) {
+        for position in self.records.first..self.records.end {
+            if self.records.get(position).is_some_and(|record| record.entry.sequence > last) {
+                self.unindex(position);
+            }
+        }
+    }
+
+    /// The times of all entries.
+    pub fn times_mut(&mut self) -> impl Iterator<Item = &mut Timestamp> {
+        self.records.pages.iter_mut().flatten().map(|record| &mut record.entry.stored)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::HashMap;
+
+    /// Long enough to split the index, to end pages, and to run empty in between.
+    #[test]
+    fn behaves_like_a_queue_with_a_map() {
+        let (mut log, mut queue, mut latest) = (IdLog::default(), VecDeque::new(), HashMap::new());
+        let mut number = 0_u64;
+        for (pushes, pops) in
+            [(1, 1), (256, 256), (300, 44), (12_000, 5_000), (3_000, 10_256), (2, 1)]
+        {
+            for _ in 0..pushes {
+                number += 1;
+                let id = (number * number % 20_011).to_le_bytes();
+                let entry =
+                    Entry { sequence: StreamSequence::new(number), stored: Timestamp::ZERO };
+                log.push(&id, entry);
+                log.push(&id, entry);
+                queue.push_back((id, entry));
+                latest.insert(id, entry);
+            }
+            for (id, entry) in queue.drain(..pops) {
+                assert_eq!(log.oldest(), Some(entry));
+                log.pop_oldest();
+                if latest.get(&id) == Some(&entry) {
+                    latest.remove(&id);
+                }
+                assert_eq!(log.latest(&id), latest.get(&id).copied());
+            }
+            assert_eq!(log.len(), latest.len());
+            assert_eq!(log.oldest(), queue.front().map(|(_, entry)| *entry));
+            assert!(latest.iter().all(|(id, entry)| log.latest(id) == Some(*entry)));
+        }
+    }
+}
