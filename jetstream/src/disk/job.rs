@@ -8,8 +8,9 @@
 //! later with [`DiskJob::try_again`]. A failed file sync is never retried: the operating system may have dropped
 //! the unwritten data.
 
+use super::gate::Gate;
 use super::{
-    DiskFile, Durability, OpenMode, SharedDisk, is_exhausted, is_full, lacks_descriptor,
+    Disk, DiskFile, Durability, OpenMode, SharedDisk, is_exhausted, is_full, lacks_descriptor,
     remove_dir_if_exists, replace_together, staging_path,
 };
 use std::io;
@@ -30,21 +31,25 @@ enum Step {
 }
 
 impl Step {
-    fn run(&self) -> Result<(), JobError> {
+    fn run(&self, gate: &Gate) -> Result<(), JobError> {
         let (path, done) = match self {
             Step::SyncFile(file, path) => (path, file.sync_data()),
             Step::SyncNamed(disk, path) => {
-                let file = disk.open(path, OpenMode::ReadWrite);
+                let file = gate.on(disk).open(path, OpenMode::ReadWrite);
                 (path, file.and_then(|file| file.sync_data()))
             }
             Step::SyncDir(disk, path) => (path, disk.sync_dir(path)),
             Step::Replace(disk, path, content, durability) => {
-                (path, disk.write_atomic(path, content, *durability))
+                (path, gate.on(disk).write_atomic(path, content, *durability))
             }
-            Step::ReplaceTogether(disk, dir, files) => (dir, replace_together(&**disk, dir, files)),
-            Step::Rename(disk, from, to) => (from, disk.rename(from, to)),
-            Step::RemoveDir(disk, path) => (path, remove_dir_if_exists(&**disk, path).map(|_| ())),
-            Step::After(job) => return job.run(),
+            Step::ReplaceTogether(disk, dir, files) => {
+                (dir, replace_together(&gate.on(disk), dir, files))
+            }
+            Step::Rename(disk, from, to) => (from, gate.on(disk).rename(from, to)),
+            Step::RemoveDir(disk, path) => {
+                (path, remove_dir_if_exists(&gate.on(disk), path).map(|_| ()))
+            }
+            Step::After(job) => return gate.pass(|| job.run()).unwrap_or(Ok(())),
         };
         done.map_err(|error| JobError {
             path: path.clone(),
@@ -97,18 +102,23 @@ enum State {
 
 /// A list of disk operations that runs once, in order, on any thread.
 #[derive(Debug)]
-pub struct DiskJob(Mutex<State>);
+pub struct DiskJob {
+    state: Mutex<State>,
+    /// Closed when the job is abandoned.
+    gate: Gate,
+}
 
 impl Default for DiskJob {
     /// An empty job.
     fn default() -> Self {
-        DiskJob(Mutex::new(State::Waiting(Vec::new())))
+        DiskJob { state: Mutex::new(State::Waiting(Vec::new())), gate: Gate::default() }
     }
 }
 
 impl DiskJob {
     fn add(&mut self, step: Step) {
-        if let State::Waiting(steps) = self.0.get_mut().unwrap_or_else(PoisonError::into_inner) {
+        if let State::Waiting(steps) = self.state.get_mut().unwrap_or_else(PoisonError::into_inner)
+        {
             steps.push(step);
         }
     }
@@ -177,18 +187,22 @@ impl DiskJob {
 
     /// Whether the job has no steps. Meaningful only before the job runs.
     pub fn is_empty(&self) -> bool {
-        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         matches!(&*state, State::Waiting(steps) if steps.is_empty())
     }
 
-    /// Cancels the job if it has not started; otherwise waits for the thread that is running it.
+    /// Cancels the job: from now on it changes no file by path, and it counts as done. If a thread is running it, this
+    /// waits for a call that names a file, but not for a sync, unless that belongs to a job added with [`DiskJob::after`].
     pub fn abandon(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = State::Done(Ok(()));
+        self.gate.close();
+        if let Ok(mut state) = self.state.try_lock() {
+            *state = State::Done(Ok(()));
+        }
     }
 
     /// Whether the job has finished or failed. False while a thread is running it.
     pub fn is_done(&self) -> bool {
-        self.0.try_lock().is_ok_and(|state| !matches!(&*state, State::Waiting(_)))
+        self.state.try_lock().is_ok_and(|state| !matches!(&*state, State::Waiting(_)))
     }
 
     /// Runs the steps in order, up to the first error. If another thread is running the job, waits for it. If the
@@ -198,7 +212,7 @@ impl DiskJob {
     /// The first error.
     pub fn run(&self) -> Result<(), JobError> {
         // Poisoning is harmless: a panic here comes from a disk call and leaves the steps intact.
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let steps = match &mut *state {
             State::Done(result) => return result.clone(),
             State::Stuck(_, error) => return Err(error.clone()),
@@ -207,7 +221,11 @@ impl DiskJob {
         let mut result = Ok(());
         let mut done = 0;
         for step in &*steps {
-            result = step.run();
+            result = step.run(&self.gate);
+            if self.gate.is_closed() {
+                result = Ok(());
+                break;
+            }
             if result.is_err() {
                 break;
             }
@@ -224,7 +242,7 @@ impl DiskJob {
 
     /// Makes the next [`DiskJob::run`] resume at the failed step, if that step can be retried.
     pub fn try_again(&self) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if let State::Stuck(steps, _) = &mut *state {
             let steps = std::mem::take(steps);
             for step in &steps {
@@ -240,8 +258,9 @@ impl DiskJob {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::{Disk, Fault, OpenMode, SimDisk};
+    use crate::disk::{Fault, OpenMode, SimDisk};
     use std::path::Path;
+    use std::sync::Barrier;
 
     fn job(disk: &SimDisk) -> DiskJob {
         let mut job = DiskJob::default();
@@ -288,6 +307,51 @@ mod tests {
         disk.power_loss();
         assert_eq!(disk.read(Path::new("/d/a")).expect("there"), b"data");
         assert_eq!(disk.read(Path::new("/d/b")).expect("there"), b"new");
+    }
+
+    /// A file whose sync lasts until the test ends it.
+    #[derive(Debug)]
+    struct SlowFile(Barrier);
+
+    impl DiskFile for SlowFile {
+        fn read_at(&self, _: &mut [u8], _: u64) -> io::Result<usize> {
+            Ok(0)
+        }
+
+        fn write_at(&self, _: &[u8], _: u64) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn set_len(&self, _: u64) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn len(&self) -> io::Result<u64> {
+            Ok(0)
+        }
+
+        fn sync_data(&self) -> io::Result<()> {
+            self.0.wait();
+            self.0.wait();
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_job_is_abandoned_without_waiting_for_its_sync_and_then_changes_nothing() {
+        let disk = SimDisk::new(3);
+        disk.create_dir_all(Path::new("/d")).expect("made");
+        let (file, mut job) = (Arc::new(SlowFile(Barrier::new(2))), DiskJob::default());
+        job.sync_file(file.clone(), "/d/a".into());
+        job.replace(Arc::new(disk.clone()), "/d/b".into(), b"new".to_vec(), Durability::Lazy);
+        std::thread::scope(|scope| {
+            let running = scope.spawn(|| job.run());
+            file.0.wait();
+            job.abandon();
+            file.0.wait();
+            assert_eq!(running.join().expect("ends"), Ok(()));
+        });
+        assert_eq!(disk.list(Path::new("/d")).expect("there"), []);
     }
 
     #[test]

@@ -10,6 +10,7 @@
 //!   returned, not before;
 //! * a rename within one directory is atomic: after a crash, the file has either its old or its new name.
 
+mod gate;
 mod job;
 mod real;
 mod sim;

@@ -126,6 +126,9 @@ impl Disk for RealDisk {
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
+        // The last user of a directory frees its blocks, which can wait for the disk. Without this handle that would
+        // be `rmdir`, while it has the parent locked against shards that create or rename their streams there.
+        let _last_user = File::open(path);
         fs::remove_dir_all(path)
     }
 

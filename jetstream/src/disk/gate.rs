@@ -1,0 +1,111 @@
+//! Stopping a running job from changing files, without waiting for its syncs.
+//!
+//! A deleted stream or consumer frees its paths at once, and a successor may take them. A job of the old one must then
+//! not create, rename or remove anything. It may finish writing or syncing a file that it has open: that is the old one.
+
+use super::{DirEntry, Disk, DiskFile, Metadata, OpenMode, SharedDisk};
+use std::io;
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Lets calls pass until it is closed.
+#[derive(Debug, Default)]
+pub(super) struct Gate {
+    is_closed: Mutex<bool>,
+}
+
+impl Gate {
+    fn lock(&self) -> MutexGuard<'_, bool> {
+        self.is_closed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for the call that is passing, and refuses all later ones.
+    pub fn close(&self) {
+        *self.lock() = true;
+    }
+
+    pub fn is_closed(&self) -> bool {
+        *self.lock()
+    }
+
+    /// Makes a call, unless the gate is closed.
+    pub fn pass<T>(&self, call: impl FnOnce() -> T) -> Option<T> {
+        let is_closed = self.lock();
+        (!*is_closed).then(call)
+    }
+
+    /// The disk behind this gate.
+    pub fn on<'a>(&'a self, disk: &'a SharedDisk) -> GatedDisk<'a> {
+        GatedDisk { gate: self, disk: disk.as_ref() }
+    }
+}
+
+/// A disk on which calls that open or change a path fail once the gate is closed.
+#[derive(Debug)]
+pub(super) struct GatedDisk<'a> {
+    gate: &'a Gate,
+    disk: &'a dyn Disk,
+}
+
+impl GatedDisk<'_> {
+    fn pass<T>(&self, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        self.gate.pass(call).unwrap_or_else(|| Err(io::Error::other("the job was abandoned")))
+    }
+}
+
+impl Disk for GatedDisk<'_> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>> {
+        self.pass(|| self.disk.open(path, mode))
+    }
+
+    fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.pass(|| self.disk.create_dir_all(path))
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
+        self.disk.list(dir)
+    }
+
+    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        self.disk.metadata(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.pass(|| self.disk.rename(from, to))
+    }
+
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.pass(|| self.disk.hard_link(from, to))
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.pass(|| self.disk.remove_file(path))
+    }
+
+    fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.pass(|| self.disk.remove_dir_all(path))
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.disk.sync_dir(dir)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::{Durability, SimDisk};
+    use std::sync::Arc;
+
+    #[test]
+    fn behind_a_closed_gate_the_files_of_a_successor_stay_as_they_are() {
+        let (disk, gate): (SharedDisk, _) = (Arc::new(SimDisk::new(1)), Gate::default());
+        let (gated, file) = (gate.on(&disk), Path::new("/a"));
+        gated.write_atomic(file, b"kept", Durability::Lazy).expect("written");
+        gate.close();
+        assert!(gated.write_atomic(file, b"late", Durability::Lazy).is_err());
+        assert!(gated.rename(file, Path::new("/b")).is_err());
+        assert!(gated.remove_file(file).is_err());
+        assert_eq!(disk.read(file).expect("there"), b"kept");
+    }
+}
