@@ -4,12 +4,18 @@
 //! its processor. Since 6.12 a thread may ask for a longer slice: it keeps its share of the processor, but threads with
 //! shorter slices interrupt it at once. Older kernels ignore the request.
 
-/// Runs `work` on this thread, and lets other threads interrupt it sooner. Threads that it starts inherit that.
+use std::time::Duration;
+
+/// Runs `work` on this thread, and lets other threads interrupt it sooner. Threads that it starts inherit that. The work
+/// begins some 0.1 ms later, or 1 ms when all processors are busy.
 pub fn in_background<T>(work: impl FnOnce() -> T) -> T {
     /// Any slice above the default of a few milliseconds would do.
     const LONG_SLICE_NANOS: u64 = 20_000_000;
     const DEFAULT_SLICE: u64 = 0;
-    imp::set_slice(LONG_SLICE_NANOS);
+    if imp::set_slice(LONG_SLICE_NANOS) {
+        // The new slice begins when the thread next wakes. Until then others would wait for a tick, up to 4 ms.
+        std::thread::sleep(Duration::from_nanos(1));
+    }
     let result = work();
     imp::set_slice(DEFAULT_SLICE);
     result
@@ -43,14 +49,19 @@ mod imp {
         }
     }
 
-    /// Keeps the thread's policy and niceness. A refusal costs only latency, and is ignored.
-    pub fn set_slice(nanos: u64) {
-        let is_usual = |found: &libc::sched_attr| found.sched_policy == libc::SCHED_OTHER as u32;
-        if *IS_ALLOWED && let Some(mut wanted) = attributes().filter(is_usual) {
-            wanted.sched_runtime = nanos;
-            // SAFETY: the kernel only reads the struct, whose size it has filled in itself.
-            unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const wanted, 0) };
-        }
+    /// Keeps the thread's policy and niceness. Returns whether the kernel has taken the request; a refusal costs only
+    /// latency.
+    pub fn set_slice(nanos: u64) -> bool {
+        // Kernels that ignore the request report no slice.
+        let has_slice = |found: &libc::sched_attr| {
+            found.sched_policy == libc::SCHED_OTHER as u32 && found.sched_runtime > 0
+        };
+        let Some(mut wanted) = IS_ALLOWED.then(attributes).flatten().filter(has_slice) else {
+            return false;
+        };
+        wanted.sched_runtime = nanos;
+        // SAFETY: the kernel only reads the struct, whose size it has filled in itself.
+        unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const wanted, 0) == 0 }
     }
 
     #[cfg(test)]
@@ -80,5 +91,7 @@ mod imp {
 
 #[cfg(not(target_os = "linux"))]
 mod imp {
-    pub fn set_slice(_: u64) {}
+    pub fn set_slice(_: u64) -> bool {
+        false
+    }
 }
