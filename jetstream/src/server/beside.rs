@@ -105,7 +105,10 @@ pub(super) struct Tasks {
 
 impl Tasks {
     pub fn push(&mut self, account: &str, owner: Owner, task: Arc<Task>) {
-        let job = Job::task(owner, task);
+        self.push_job(account, Job::task(owner, task));
+    }
+
+    pub fn push_job(&mut self, account: &str, job: Job) {
         match self.accounts.iter_mut().find(|(name, _)| name == account) {
             Some((_, jobs)) => jobs.push_back(job),
             None => self.accounts.push_back((account.to_owned(), VecDeque::from([job]))),
@@ -114,6 +117,11 @@ impl Tasks {
 
     pub fn has_next(&self) -> bool {
         !self.accounts.is_empty() && self.running < MOST_TASKS
+    }
+
+    /// Whether a task of the account waits for a thread.
+    pub fn has_queued(&self, account: &str) -> bool {
+        self.accounts.iter().any(|(name, _)| name == account)
     }
 
     /// The next task if it has let enough other jobs pass; otherwise counts one more of those.

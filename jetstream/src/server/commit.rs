@@ -32,7 +32,10 @@ pub(super) enum Owner {
     Stream(u64),
     Consumer(u64),
     Snapshot(u64),
+    /// The removal of a directory.
     Removal(u64),
+    /// Short work that no stream or consumer follows up, such as the sync after a removal.
+    Shard(u64),
     Restore(u64),
     LongWork(u64),
     Upkeep(u64),
@@ -176,7 +179,8 @@ impl JetStream {
     /// The next job that no thread has taken yet. Stream syncs go first: publishers wait for them. A server
     /// that is short of processor time always has a sync to start, so now and then a task goes ahead.
     pub fn next_job(&mut self) -> Option<Job> {
-        if let Some(job) = self.tasks.next_overdue().or_else(|| self.jobs.pop_front()) {
+        let overdue = self.tasks.next_overdue().or_else(|| self.removal_jobs.next_overdue());
+        if let Some(job) = overdue.or_else(|| self.jobs.pop_front()) {
             return Some(job);
         }
         if self.writing < MAX_WRITING
@@ -185,7 +189,7 @@ impl JetStream {
             self.writing += 1;
             return Some(job);
         }
-        self.next_upkeep().or_else(|| self.tasks.next())
+        self.next_upkeep().or_else(|| self.tasks.next()).or_else(|| self.removal_jobs.next())
     }
 
     /// Whether [`JetStream::next_job`] has a job.
@@ -194,6 +198,7 @@ impl JetStream {
             || (!self.writes.is_empty() && self.writing < MAX_WRITING)
             || self.upkeep.has_next()
             || self.tasks.has_next()
+            || self.removal_jobs.has_next()
     }
 
     /// Handles the result of a job that has run.
@@ -216,7 +221,11 @@ impl JetStream {
                 self.writing = self.writing.saturating_sub(1);
                 self.send_chunks(id, now, out);
             }
-            Owner::Removal(id) => self.end_removal(id, job, out),
+            Owner::Removal(id) => {
+                self.removal_jobs.ended();
+                self.end_removal(id, job, out);
+            }
+            Owner::Shard(id) => self.end_removal(id, job, out),
             Owner::Restore(id) => self.end_restore_task(id, now, out),
             Owner::LongWork(id) => self.end_long_work(id, now, out),
             Owner::Upkeep(id) => self.end_upkeep(id, now, out),

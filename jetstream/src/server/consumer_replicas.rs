@@ -255,7 +255,7 @@ impl JetStream {
         match write {
             Ok(write) => {
                 // No answer waits for this write.
-                let owner = Owner::Removal(self.next_id());
+                let owner = Owner::Shard(self.next_id());
                 self.jobs.extend(write.map(|write| Job::disk(owner, write)));
             }
             Err(error) => out.log(

@@ -230,7 +230,7 @@ impl JetStream {
     pub(super) fn start_removal(&mut self, account: &str, disk: Arc<DiskJob>) -> Awaited {
         let id = self.next_id();
         self.removals.insert(id, Removal { account: account.to_owned(), answers: Vec::new() });
-        self.jobs.push_back(Job::disk(Owner::Removal(id), disk));
+        self.removal_jobs.push_job(account, Job::disk(Owner::Removal(id), disk));
         Awaited::Removal(id)
     }
 
@@ -251,7 +251,7 @@ impl JetStream {
         for (dir, id) in std::mem::take(&mut self.vacated) {
             let mut sync = DiskJob::default();
             sync.sync_dir(self.disk.clone(), dir);
-            self.jobs.push_back(Job::disk(Owner::Removal(id), Arc::new(sync)));
+            self.jobs.push_back(Job::disk(Owner::Shard(id), Arc::new(sync)));
         }
     }
 
@@ -268,7 +268,10 @@ impl JetStream {
                 &format!("Could not remove a stream or consumer of '{account}': {error}"),
             );
         }
-        self.remove_empty_account(&account, out);
+        // Until its last removal the account's directory is not empty, and may take long to list.
+        if !self.removal_jobs.has_queued(&account) {
+            self.remove_empty_account(&account, out);
+        }
         self.release(answers, failed.as_deref(), out);
     }
 }

@@ -50,14 +50,17 @@ impl JetStream {
         assert_eq!(self.held, streams().map(|entry| entry.held).sum::<usize>(), "held answers");
     }
 
-    /// Checks the invariants of a small shard in debug builds. The driver calls this after every call of the engine;
-    /// the entries for messages, jobs and time also begin with it.
+    /// Checks the invariants in debug builds. The driver calls this after every call of the engine; the entries for
+    /// messages, jobs and time also begin with it. A shard with `n` assets, if those are many, is checked every `n`th time.
     #[inline]
     pub fn debug_check(&self) {
-        if cfg!(debug_assertions)
-            && self.accounts.len() + self.streams.len() + self.streams.consumer_count()
-                <= CHECKED_IN_EVERY_TURN
-        {
+        if !cfg!(debug_assertions) {
+            return;
+        }
+        let assets = self.accounts.len() + self.streams.len() + self.streams.consumer_count();
+        self.unchecked.set(self.unchecked.get() + 1);
+        if assets <= CHECKED_IN_EVERY_TURN || self.unchecked.get() >= assets {
+            self.unchecked.set(0);
             self.check_invariants();
         }
     }

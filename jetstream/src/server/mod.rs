@@ -73,7 +73,8 @@ pub use ending::Closing;
 pub use hosting::{Announcement, Asked};
 pub use info::StreamView;
 pub use monitor::{
-    AccountDetail, AccountsInUse, ConsumerRaftGroup, StreamDetail, Totals, Unhealthy, Wanted,
+    AccountDetail, AccountsInUse, ConsumerRaftGroup, DetailCursor, StoredStreams, StreamDetail,
+    Totals, Unhealthy, Wanted,
 };
 pub use opening::{AccountOpener, OpenedAccount};
 pub use outside::{ClientId, Delivery, Incoming, Level, Outgoing, Outside, Target};
@@ -108,6 +109,7 @@ use restores::Restoring;
 use schedule::Schedule;
 use shards::Exchange;
 use snapshots::Snapshot;
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -245,6 +247,8 @@ pub struct JetStream {
     writing: usize,
     /// Streams and consumers that are being removed from the disk.
     removals: ById<Removal>,
+    /// The jobs that remove directories. They have their own queue, so that neither syncs nor tasks wait behind thousands.
+    removal_jobs: Tasks,
     /// Background tasks other than disk jobs, and what follows each.
     tasks: Tasks,
     long_work: ById<LongWork>,
@@ -288,6 +292,8 @@ pub struct JetStream {
     failed: Option<String>,
     api_total: u64,
     api_errors: u64,
+    /// Calls of [`JetStream::debug_check`] since its last check.
+    unchecked: Cell<usize>,
 }
 
 /// Randomness that need not be secret: ids, names, seeds. It comes from a seed, so that a run can
@@ -386,6 +392,7 @@ impl JetStream {
             writes: VecDeque::new(),
             writing: 0,
             removals: ById::default(),
+            removal_jobs: Tasks::default(),
             tasks: Tasks::default(),
             committing: BTreeMap::new(),
             upkeep: Upkeep::default(),
@@ -410,6 +417,7 @@ impl JetStream {
             failed: None,
             api_total: 0,
             api_errors: 0,
+            unchecked: Cell::new(0),
         }
     }
 

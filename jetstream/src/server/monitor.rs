@@ -2,17 +2,25 @@
 
 use super::info::Shown;
 use super::usage::{self, UNTIERED};
-use super::{JetStream, Outside};
+use super::{JetStream, Outside, layout};
 use crate::api::responses::ClusterInfo;
 use crate::config::{StorageType, StreamConfig};
 use crate::consumers::ConsumerInfo;
+use crate::disk::Disk;
 use crate::quote::quote;
+use crate::steps;
 use crate::stream::sourcing::StreamSourceInfo;
 use crate::time::Timestamp;
 use crate::types::StreamState;
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::path::Path;
+
+/// The most streams and consumers that one call of [`JetStream::account_detail`] shows.
+const SHOWN_AT_ONCE: usize = 128;
+/// The cost of showing one, in subject comparisons.
+const STEPS_OF_A_DETAIL: usize = 100;
 
 /// All accounts together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -91,6 +99,55 @@ pub struct AccountDetail {
     /// Its streams by name, if they were asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stream_detail: Vec<StreamDetail>,
+    /// Where the next part begins, if this one is cut short.
+    #[serde(skip)]
+    pub rest: Option<DetailCursor>,
+}
+
+impl AccountDetail {
+    /// Adds the next part of the same account.
+    pub fn append(&mut self, part: AccountDetail) {
+        for mut next in part.stream_detail {
+            match self.stream_detail.last_mut().filter(|last| last.name == next.name) {
+                Some(last) => {
+                    last.consumer_detail.append(&mut next.consumer_detail);
+                    last.direct_consumer_detail.append(&mut next.direct_consumer_detail);
+                    last.consumer_raft_groups.append(&mut next.consumer_raft_groups);
+                }
+                None => self.stream_detail.push(next),
+            }
+        }
+        self.rest = part.rest;
+    }
+}
+
+/// A place among the streams and consumers of an account on one shard. The default is the beginning.
+#[derive(Clone, Debug, Default)]
+pub struct DetailCursor {
+    stream: String,
+    /// The first consumer of that stream that is still to be shown.
+    consumer: String,
+}
+
+/// The names of the stream directories in a store, by account. Listing thousands takes long, so the thread that asks
+/// for a health check does it.
+#[derive(Debug, Default)]
+pub struct StoredStreams(BTreeMap<String, Vec<String>>);
+
+impl StoredStreams {
+    /// Lists the streams of one account; an empty name stands for all. It waits for the disk.
+    pub fn list(disk: &dyn Disk, store: &Path, only: &str) -> StoredStreams {
+        let directories = |dir: &Path| {
+            let entries = disk.list(dir).unwrap_or_default().into_iter();
+            entries.filter(|entry| entry.is_dir).map(|entry| entry.name)
+        };
+        let accounts = directories(store).filter(|account| only.is_empty() || account == only);
+        let with_streams = accounts.map(|account| {
+            let streams = directories(&layout::streams(store, &account));
+            (account, streams.filter(|name| !name.starts_with('.')).collect())
+        });
+        StoredStreams(with_streams.collect())
+    }
 }
 
 /// A stream.
@@ -228,14 +285,13 @@ impl JetStream {
         }
     }
 
-    /// The requested details of an account, with at most `count` of its streams on this shard whose names follow
-    /// `after`. The caller pages through the streams, so that the engine can serve them between calls.
+    /// The requested details of an account, with a bounded part of its streams and consumers on this shard, beginning
+    /// at `from`. The caller asks for the [`rest`](AccountDetail::rest), so that the engine can serve others in between.
     pub fn account_detail(
         &mut self,
         name: &str,
         wanted: &Wanted,
-        after: Option<&str>,
-        count: usize,
+        from: &DetailCursor,
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Option<AccountDetail> {
@@ -261,20 +317,55 @@ impl JetStream {
             ha_assets: 0,
             api: ApiDetail { level: 0, total, errors },
             stream_detail: Vec::new(),
+            rest: None,
         };
         if wanted.streams {
-            let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-            let page = account.streams.range::<str, _>((from, Bound::Unbounded)).take(count);
-            let ids: Vec<u64> = page.map(|(_, id)| *id).collect();
-            let details = ids.into_iter().filter_map(|id| self.stream_detail(id, wanted, now, out));
-            detail.stream_detail = details.collect();
+            let (page, rest) = self.page_of_details(&account.streams, wanted, from);
+            let details = page
+                .into_iter()
+                .filter_map(|(id, consumers)| self.stream_detail(id, &consumers, wanted, now, out));
+            (detail.stream_detail, detail.rest) = (details.collect(), rest);
         }
         Some(detail)
+    }
+
+    /// The streams of one part, each with its consumers in that part, and where the next part begins.
+    fn page_of_details(
+        &self,
+        streams: &BTreeMap<String, u64>,
+        wanted: &Wanted,
+        from: &DetailCursor,
+    ) -> (Vec<(u64, Vec<u64>)>, Option<DetailCursor>) {
+        let (mut page, mut room) = (Vec::new(), SHOWN_AT_ONCE);
+        for (name, id) in
+            streams.range::<str, _>((Bound::Included(&*from.stream), Bound::Unbounded))
+        {
+            let rest = |consumer: &str| DetailCursor {
+                stream: name.clone(),
+                consumer: consumer.to_owned(),
+            };
+            if room == 0 {
+                return (page, Some(rest("")));
+            }
+            let first = if *name == from.stream { &*from.consumer } else { "" };
+            let entry = self.streams.get(id).filter(|_| wanted.consumers);
+            let mut consumers = entry.into_iter().flat_map(|entry| {
+                entry.consumer_ids.range::<str, _>((Bound::Included(first), Bound::Unbounded))
+            });
+            let shown: Vec<u64> = consumers.by_ref().take(room).map(|(_, id)| *id).collect();
+            room = room.saturating_sub(1 + shown.len());
+            page.push((*id, shown));
+            if let Some((next, _)) = consumers.next() {
+                return (page, Some(rest(next)));
+            }
+        }
+        (page, None)
     }
 
     fn stream_detail(
         &mut self,
         id: u64,
+        consumers: &[u64],
         wanted: &Wanted,
         now: Timestamp,
         out: &mut dyn Outside,
@@ -283,22 +374,18 @@ impl JetStream {
         let entry = self.streams.get(&id)?;
         let name = entry.name.clone();
         // The info of a clustered stream counts the consumers of all servers.
-        let state =
-            StreamState { consumers: entry.public_consumers().count() as u64, ..info.state };
-        let consumers: Vec<u64> = entry.consumer_ids.values().copied().collect();
+        let public = entry.consumers.len().saturating_sub(entry.direct_consumers);
+        let state = StreamState { consumers: public as u64, ..info.state };
         let (mut shown, mut direct) = (Vec::new(), Vec::new());
-        if wanted.consumers {
-            for consumer in consumers {
-                let is_direct =
-                    self.streams.consumer(consumer).is_some_and(|c| c.consumer.config().direct);
-                let Some(mut info) = self.consumer_info(consumer, false, now, out) else {
-                    continue;
-                };
-                if !wanted.config {
-                    info.config = None;
-                }
-                if is_direct { direct.push(info) } else { shown.push(info) }
+        steps::count((1 + consumers.len()) * STEPS_OF_A_DETAIL);
+        for &consumer in consumers {
+            let is_direct =
+                self.streams.consumer(consumer).is_some_and(|c| c.consumer.config().direct);
+            let Some(mut info) = self.consumer_info(consumer, false, now, out) else { continue };
+            if !wanted.config {
+                info.config = None;
             }
+            if is_direct { direct.push(info) } else { shown.push(info) }
         }
         Some(StreamDetail {
             name,
@@ -319,11 +406,10 @@ impl JetStream {
     ///
     /// # Errors
     /// The problems, in the order in which they were found.
-    pub fn check_health(
+    pub fn check_assets(
         &self,
-        account: &str,
-        stream: &str,
-        consumer: &str,
+        [account, stream, consumer]: [&str; 3],
+        stored: &StoredStreams,
     ) -> Result<(), Vec<Unhealthy>> {
         let mut wrong = Vec::new();
         if !account.is_empty() && !self.is_enabled(account) {
@@ -341,16 +427,14 @@ impl JetStream {
                 wrong.push(Unhealthy::not_found([name, stream, ""]));
                 continue;
             }
-            let dir = super::layout::streams(&self.settings.store_dir, name);
-            for found in self.disk.list(&dir).unwrap_or_default() {
-                let is_wanted = (stream.is_empty() || found.name == stream)
-                    && self.shard.holds(name, &found.name);
-                let is_stream = found.is_dir && !found.name.starts_with('.');
-                let is_known = state.streams.contains_key(&found.name)
-                    || state.offline.contains_key(&found.name)
-                    || self.is_being_placed(name, &found.name);
-                if is_wanted && is_stream && !is_known {
-                    let lost = &found.name;
+            for lost in stored.0.get(name).into_iter().flatten() {
+                let is_wanted =
+                    (stream.is_empty() || lost == stream) && self.shard.holds(name, lost);
+                // The stream may have been deleted since the listing.
+                if is_wanted
+                    && !self.is_taken(name, lost)
+                    && self.disk.exists(&self.stream_dir(name, lost))
+                {
                     let text = format!("JetStream stream '{name} > {lost}' could not be recovered");
                     wrong.push(Unhealthy::new(false, [name, lost, ""], text));
                 }

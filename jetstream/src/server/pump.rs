@@ -22,6 +22,8 @@ const MAX_DUE: usize = 16;
 /// message several.
 const TOLD_AT_ONCE: usize = 4_000;
 const COST_OF_REMOVAL: usize = 4;
+/// The most messages that a stream sends in one turn. One sync can release four times as many acknowledgements.
+const SENT_AT_ONCE: usize = 16_384;
 
 /// A notification for every consumer of a stream.
 pub(super) struct News {
@@ -85,10 +87,10 @@ impl JetStream {
         let mut follow = Follow::default();
         // Consumers that may have effects of their own now.
         let mut touched: Vec<u64> = Vec::new();
-        let mut told = 0;
+        let (mut told, mut sent) = (0, 0);
         entry.is_cut_short = false;
         loop {
-            if told >= TOLD_AT_ONCE {
+            if told >= TOLD_AT_ONCE || sent >= SENT_AT_ONCE {
                 entry.is_cut_short = true;
                 break;
             }
@@ -114,7 +116,10 @@ impl JetStream {
             let Some(effect) = entry.stream.poll_effect() else { break };
             let account = &entry.account;
             match effect {
-                StreamEffect::Send(message) => send(out, account, ClientId(id), &message),
+                StreamEffect::Send(message) => {
+                    sent += 1;
+                    send(out, account, ClientId(id), &message);
+                }
                 StreamEffect::Stored { sequence, subject } => {
                     entry.filters.matching(&subject, |consumer| {
                         told += 1;
@@ -218,7 +223,7 @@ impl JetStream {
             let task = Task::new(move || drop(removal.run()));
             self.tasks.push(account, Owner::LongWork(self.last_id), task);
         }
-        steps::count(told);
+        steps::count(told + sent);
         let failed = follow.failed.map(|error| (entry.name.clone(), error));
         if must_commit {
             self.mark_dirty(id);
@@ -463,8 +468,9 @@ impl JetStream {
         {
             due.push(asset);
         }
-        for asset in due {
+        for (served, asset) in due.into_iter().enumerate() {
             match asset {
+                _ if served > 0 && out.is_turn_over() => self.schedule.arm(asset, Some(now)),
                 Asset::Stream(id) => {
                     if self.tick_stream(id, now) {
                         self.mark_dirty(id);

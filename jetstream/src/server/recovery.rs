@@ -168,13 +168,10 @@ impl JetStream {
             let name = &meta.config.name;
             return Err(format!("  Error recovering {path:?}: it holds the stream '{name}'"));
         }
-        let mut consumers = Vec::new();
-        for found in found {
-            match found {
-                Ok(consumer) => consumers.push(consumer),
-                Err(text) => out.log(Level::Warn, &text),
-            }
-        }
+        // Collected in place: fresh memory for thousands of consumers takes milliseconds.
+        let readable =
+            |found: Result<_, String>| found.map_err(|text| out.log(Level::Warn, &text)).ok();
+        let consumers: Vec<StoredConsumer> = found.into_iter().filter_map(readable).collect();
         let unsupported = consumers.iter().find(|consumer| consumer.offline.is_some());
         let reason = offline.or_else(|| {
             let name = &unsupported?.name;

@@ -136,6 +136,19 @@ fn tiers(limits: AccountLimits) -> Option<Tiers> {
     Some(Tiers::from([(usage::UNTIERED.to_owned(), limits)]))
 }
 
+impl JetStream {
+    /// Lists the store and checks it, as `/healthz` does.
+    fn check_health(
+        &self,
+        account: &str,
+        stream: &str,
+        consumer: &str,
+    ) -> Result<(), Vec<Unhealthy>> {
+        let stored = StoredStreams::list(&*self.disk, &self.settings.store_dir, account);
+        self.check_assets([account, stream, consumer], &stored)
+    }
+}
+
 impl Bench {
     fn with(disk: SharedDisk, settings: Settings, accounts: &[(&str, Option<Tiers>)]) -> Bench {
         Bench::started(disk, settings, accounts, Timestamp::from_seconds(1_700_000_000))

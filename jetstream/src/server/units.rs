@@ -6,31 +6,36 @@ use std::ops::Deref;
 /// The units of one shard, by the ids of their streams.
 #[derive(Default)]
 pub(super) struct Units {
-    units: ById<Unit>,
+    /// Boxed, because a map moves all its values when it grows.
+    units: ById<Box<Unit>>,
     /// The stream of each consumer. Acknowledgements and pull requests name only their consumer.
     homes: ById<u64>,
 }
 
 impl Deref for Units {
-    type Target = ById<Unit>;
+    type Target = ById<Box<Unit>>;
 
-    fn deref(&self) -> &ById<Unit> {
+    fn deref(&self) -> &ById<Box<Unit>> {
         &self.units
     }
 }
 
 impl Units {
+    pub fn get(&self, stream: &u64) -> Option<&Unit> {
+        self.units.get(stream).map(Box::as_ref)
+    }
+
     pub fn get_mut(&mut self, stream: &u64) -> Option<&mut Unit> {
-        self.units.get_mut(stream)
+        self.units.get_mut(stream).map(Box::as_mut)
     }
 
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut Unit> {
-        self.units.values_mut()
+        self.units.values_mut().map(Box::as_mut)
     }
 
     /// Adds a unit that has no consumers yet.
     pub fn insert(&mut self, stream: u64, unit: Unit) {
-        self.units.insert(stream, unit);
+        self.units.insert(stream, Box::new(unit));
     }
 
     /// Takes a unit out, with its consumers.
@@ -39,7 +44,7 @@ impl Units {
         for consumer in unit.consumers.keys() {
             self.homes.remove(consumer);
         }
-        Some(unit)
+        Some(*unit)
     }
 
     /// The number of consumers in all units.
@@ -49,7 +54,7 @@ impl Units {
 
     /// The unit that holds a consumer.
     pub fn of_consumer_mut(&mut self, id: u64) -> Option<&mut Unit> {
-        self.units.get_mut(self.homes.get(&id)?)
+        self.units.get_mut(self.homes.get(&id)?).map(Box::as_mut)
     }
 
     pub fn consumer(&self, id: u64) -> Option<&ConsumerEntry> {

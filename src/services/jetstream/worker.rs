@@ -50,8 +50,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::Scope;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// How long a pass works on each of priority messages, other messages and deliveries. Together they stay below the
-/// 10 ms for which a step may hold a shard.
+/// How long a pass works on each of priority messages, other messages and deliveries; timers get half of that.
+/// Together they stay below the 10 ms for which a step may hold a shard.
 const SLICE: Duration = Duration::from_millis(2);
 /// What handing in a message costs besides its bytes.
 const COST_OF_MESSAGE: usize = 256;
@@ -433,6 +433,7 @@ impl Worker {
             engine.interest_changed(consumer, active, time, &mut out);
         }
         if engine.next_deadline().is_some_and(|deadline| deadline <= time) {
+            out.turn_ends = Some(Instant::now() + SLICE / 2);
             engine.tick(time, &mut out);
         }
         engine.start_commit(time, &mut out);

@@ -4,8 +4,10 @@ use super::jetstream::running;
 use super::response::Status;
 use crate::services::jetstream::{Handle, stored_accounts};
 use crate::services::server::ServerServices;
-use jetstream::server::Unhealthy;
+use jetstream::disk::RealDisk;
+use jetstream::server::{StoredStreams, Unhealthy};
 use serde::Serialize;
+use std::sync::Arc;
 
 /// The error when the engine is too busy for a check.
 const NO_ANSWER: &str = "JetStream does not answer";
@@ -215,8 +217,14 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     } else {
         Vec::new()
     };
-    let health = handle
-        .ask_all(move |member, now, _| member.check_assets([&account, &stream, &consumer], now));
+    let stored = Arc::new(if stream.is_empty() && !is_clustered {
+        StoredStreams::list(&RealDisk, &handle.settings().store_dir, &account)
+    } else {
+        StoredStreams::default()
+    });
+    let health = handle.ask_all(move |member, now, _| {
+        member.check_assets([&account, &stream, &consumer], &stored, now)
+    });
     let Some(health) = health else { return Err(unavailable(whole(NO_ANSWER))) };
     let mut wrong: Vec<_> = health.into_iter().filter_map(Result::err).flatten().collect();
     if handle.shard_count() > 1 {

@@ -5,7 +5,7 @@ use crate::base::format::{Time, is_default};
 use crate::services::jetstream::Handle;
 use crate::services::server::ServerServices;
 use cluster::server::MetaReport;
-use jetstream::server::{AccountDetail, StreamDetail, Totals, Wanted};
+use jetstream::server::{AccountDetail, DetailCursor, StreamDetail, Totals, Wanted};
 use parser::quote::quoted;
 use serde::Serialize;
 use std::time::SystemTime;
@@ -156,9 +156,6 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
     Ok(document)
 }
 
-/// The number of streams reported in one turn of the engine.
-const STREAMS_AT_ONCE: usize = 64;
-
 /// What is wanted of accounts, with at most that many streams in all. Each shard is asked again and
 /// again: what it does is not held up by the whole of it.
 pub fn account_details(
@@ -202,7 +199,7 @@ pub fn account_details(
     details
 }
 
-/// An account with the first `max_streams` of its streams on one shard. `None` if the shard does not answer,
+/// An account with at least the first `max_streams` of its streams on one shard. `None` if the shard does not answer,
 /// `Some(None)` if the account has no JetStream.
 fn detail_of_shard(
     handle: &Handle,
@@ -212,31 +209,26 @@ fn detail_of_shard(
     max_streams: usize,
 ) -> Option<Option<AccountDetail>> {
     let mut whole: Option<AccountDetail> = None;
-    let mut streams_left = max_streams;
-    loop {
-        let count = STREAMS_AT_ONCE.min(streams_left);
-        let after = whole.as_ref().and_then(|detail| detail.stream_detail.last());
-        let after = after.map(|stream| stream.name.clone());
+    let mut next = Some(DetailCursor::default());
+    while let Some(from) = next {
         let (account, wanted) = (account.to_owned(), wanted.clone());
         let part = handle.ask_shard(shard, move |engine, now, out| {
-            let mut part =
-                engine.account_detail(&account, &wanted, after.as_deref(), count, now, out)?;
+            let mut part = engine.account_detail(&account, &wanted, &from, now, out)?;
             engine.add_cluster_details(&mut part, wanted.raft, now);
             Some(part)
         })?;
-        let got = part.as_ref().map_or(0, |part| part.stream_detail.len());
-        streams_left = streams_left.saturating_sub(got);
         add_part(&mut whole, part);
-        if got < STREAMS_AT_ONCE || streams_left == 0 {
-            return Some(whole);
-        }
+        // The last stream of a part may lack consumers, so it does not count yet.
+        let unfinished = whole.as_mut().filter(|whole| whole.stream_detail.len() <= max_streams);
+        next = unfinished.and_then(|whole| whole.rest.take());
     }
+    Some(whole)
 }
 
 /// Adds more streams of the same account.
 fn add_part(whole: &mut Option<AccountDetail>, part: Option<AccountDetail>) {
     match (whole, part) {
-        (Some(whole), Some(mut part)) => whole.stream_detail.append(&mut part.stream_detail),
+        (Some(whole), Some(part)) => whole.append(part),
         (whole @ None, part) => *whole = part,
         (Some(_), None) => {}
     }

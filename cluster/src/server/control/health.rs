@@ -14,7 +14,7 @@ use crate::meta::group::Group;
 use crate::raft::{State, Time};
 use crate::server::{Cluster, Member};
 use jetstream::quote::quote;
-use jetstream::server::{JetStream, Unhealthy};
+use jetstream::server::{JetStream, StoredStreams, Unhealthy};
 use jetstream::time::Timestamp;
 
 /// A consumer that was created within this time need not run yet. Clients create consumers all the time, and each
@@ -31,14 +31,18 @@ impl Member {
     }
 
     /// Checks the streams and consumers that this shard stores or, in a cluster, is assigned. An empty name
-    /// stands for all.
+    /// stands for all. A server of a cluster ignores `stored`.
     ///
     /// # Errors
     /// The problems, ordered by account, stream and consumer.
-    pub fn check_assets(&self, names: [&str; 3], now: Timestamp) -> Result<(), Vec<Unhealthy>> {
+    pub fn check_assets(
+        &self,
+        names: [&str; 3],
+        stored: &StoredStreams,
+        now: Timestamp,
+    ) -> Result<(), Vec<Unhealthy>> {
         let Some(cluster) = self.cluster.as_deref() else {
-            let [account, stream, consumer] = names;
-            return self.engine.check_health(account, stream, consumer);
+            return self.engine.check_assets(names, stored);
         };
         let time = now.saturating_since(cluster.since);
         let problems = Check { cluster, engine: &self.engine, now, time }.assets(names);

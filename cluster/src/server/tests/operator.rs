@@ -275,10 +275,9 @@ impl Net {
 
     /// Why `/healthz` of a server is not ok.
     pub fn health_problem(&self, server: usize) -> Option<String> {
-        let mut problems = self
-            .shards(server)
-            .iter()
-            .filter_map(|shard| shard.check_assets(["", "", ""], self.now).err());
+        let mut problems = self.shards(server).iter().filter_map(|shard| {
+            shard.check_assets(["", "", ""], &Default::default(), self.now).err()
+        });
         self.meta_shard(server)
             .meta_problem(self.now)
             .or_else(|| Some(format!("{:?}", problems.next()?)))

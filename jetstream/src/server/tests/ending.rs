@@ -300,3 +300,96 @@ fn many_consumers_are_backed_up_and_restored_in_parts() {
         assert_eq!((bench.engine.busy, bench.engine.waiting_bytes), (0, 0));
     }
 }
+
+#[test]
+fn monitoring_shows_many_consumers_in_short_turns() {
+    let mut bench = crowded(&Arc::new(SimDisk::new(1)));
+    for number in 0..200 {
+        bench.create(&format!("t{number:03}"), r#","storage":"memory""#);
+    }
+    bench.consumer("t199", "last", "");
+    let wanted = Wanted { streams: true, consumers: true, ..Wanted::default() };
+    let mut part = |from: &DetailCursor| {
+        let Bench { engine, world, now, .. } = &mut bench;
+        let (steps, part) = steps::of(|| engine.account_detail("$G", &wanted, from, *now, world));
+        assert!(steps < 100 * CONSUMERS as u64, "{steps} steps in one turn");
+        part.expect("an account")
+    };
+    let mut whole = part(&DetailCursor::default());
+    while let Some(from) = whole.rest.take() {
+        whole.append(part(&from));
+    }
+    assert_eq!(whole.stream_detail.len(), 201);
+    let shown = whole.stream_detail.iter().flat_map(|stream| &stream.consumer_detail);
+    let all = (0..CONSUMERS).map(|number| format!("c{number:03}")).chain(["last".to_owned()]);
+    assert!(shown.map(|info| info.name.clone()).eq(all));
+}
+
+#[test]
+fn a_stream_that_is_deleted_during_a_health_check_is_not_lost() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    bench.create("s", "");
+    let stored = StoredStreams::list(&*disk, &settings().store_dir, "");
+    bench.api("STREAM.DELETE.s", "");
+    assert_eq!(bench.engine.check_assets(["", "", ""], &stored), Ok(()));
+}
+
+/// They used to share a queue, first come first served.
+#[test]
+fn a_sync_does_not_wait_behind_the_removal_of_many_streams() {
+    let mut bench = Bench::new();
+    for number in 0..=20 {
+        bench.create(&format!("s{number}"), "");
+    }
+    for number in 1..=20 {
+        bench.publish_in("$G", &format!("$JS.API.STREAM.DELETE.s{number}"), "deleted", "", "");
+    }
+    bench.publish_in("$G", "s0", "stored", "", "x");
+    bench.engine.start_commit(bench.now, &mut bench.world);
+    let job = bench.engine.next_job().expect("a job");
+    job.run();
+    bench.engine.finish(&job, bench.now, &mut bench.world);
+    assert_eq!((bench.sent_to("stored").len(), bench.sent_to("deleted").len()), (1, 0));
+    bench.settle();
+    assert_eq!(bench.sent_to("deleted").len(), 20);
+    assert_eq!(
+        bench.engine.disk.list(&layout::streams(&settings().store_dir, "$G")).expect("there").len(),
+        1
+    );
+}
+
+#[test]
+fn the_acknowledgements_of_one_sync_leave_in_short_turns_and_in_order() {
+    const MESSAGES: usize = 20_000;
+    let mut bench = Bench::new();
+    bench.create("s", "");
+    for _ in 0..MESSAGES {
+        bench.publish_in("$G", "s", "stored", "", "x");
+    }
+    bench.engine.start_commit(bench.now, &mut bench.world);
+    let job = bench.engine.next_job().expect("a job");
+    job.run();
+    bench.engine.finish(&job, bench.now, &mut bench.world);
+    assert!((1..MESSAGES).contains(&bench.sent_to("stored").len()));
+    bench.publish_in("$G", "s", "stored", "", "x");
+    bench.settle();
+    let all = (1..=MESSAGES + 1).map(|sequence| format!(r#"{{"stream":"s","seq":{sequence}}}"#));
+    assert!(all.eq(bench.sent_to("stored")));
+}
+
+#[test]
+fn timers_that_do_not_fit_into_a_turn_stay_due() {
+    let mut bench = Bench::new();
+    bench.create("s", "");
+    for name in ["a", "b", "c"] {
+        bench.consumer("s", name, r#","inactive_threshold":1000000000"#);
+    }
+    bench.now = bench.now.saturating_add(std::time::Duration::from_secs(5));
+    bench.world.is_turn_over = true;
+    bench.engine.tick(bench.now, &mut bench.world);
+    assert!(bench.engine.streams.consumer_count() >= 2);
+    bench.world.is_turn_over = false;
+    bench.after(0);
+    assert_eq!(bench.engine.streams.consumer_count(), 0);
+}

@@ -246,8 +246,9 @@ impl Net {
         };
         let mut parts = Vec::new();
         self.drive_all(server, |member, now, out| {
-            let mut part = member.account_detail(ACCOUNT, &wanted, None, 1_000, now, out);
+            let mut part = member.account_detail(ACCOUNT, &wanted, &Default::default(), now, out);
             part.iter_mut().for_each(|part| member.add_cluster_details(part, true, now));
+            assert!(part.as_ref().is_none_or(|part| part.rest.is_none()), "too many for one part");
             parts.extend(part);
         });
         json!(parts.into_iter().reduce(|mut whole, part| {
