@@ -3,13 +3,17 @@
 //! Two probes publish one message a millisecond to memory streams of another account: one on the shard of the
 //! large stream, one on the next shard. A probe that waits misses publishes, and these count with the time that they
 //! would have waited. Each line also has the longest step of any shard. Times are by the wall clock, so they include
-//! waiting for a processor: `spinning`, a thread that only computes, shows what the scheduler alone does.
+//! waiting for a processor: `spinning`, a thread that only computes, shows what the scheduler alone does. A witness that
+//! only sleeps, and shares nothing with the server, shows how long the machine itself stalled.
+//!
+//! The arguments `file`, `memory`, `ids` and `crowd` select groups of scenarios; without any, all run.
 
-use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, start};
+use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, has_argument, start};
 use jetstream::api::responses::AccountLimits;
 use jetstream::server::{AccountFacts, shard_of_stream, usage::UNTIERED};
 use nats_server::core::internal::{Outgoing, Wake};
 use nats_server::server::Server;
+use nats_server::services::monitor::jsz::{Asked, JszOptions, jsz};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -31,17 +35,23 @@ impl Bench<'_> {
         let handle = self.server.jetstream().ok_or("JetStream does not run")?;
         handle.take_longest_step();
         let (began, is_over) = (Instant::now(), AtomicBool::new(false));
-        let (outcome, latencies) = std::thread::scope(|scope| {
+        let (outcome, stalled, latencies) = std::thread::scope(|scope| {
+            let witness = scope.spawn(|| longest_stall(&is_over));
             let probes = self.probes.iter_mut().map(|one| scope.spawn(|| one.probe(&is_over)));
             let probes: Vec<_> = probes.collect();
             let outcome = work();
             is_over.store(true, Ordering::Relaxed);
-            (outcome, probes.into_iter().map(|probe| probe.join()).collect::<Vec<_>>())
+            (
+                outcome,
+                witness.join(),
+                probes.into_iter().map(|probe| probe.join()).collect::<Vec<_>>(),
+            )
         });
         print!(
-            "beside/{name}: {:.0?}, longest step {:.1?}",
+            "beside/{name}: {:.0?}, longest step {:.1?}, witness {:.1?}",
             began.elapsed(),
-            handle.take_longest_step()
+            handle.take_longest_step(),
+            stalled.map_err(|_| "the witness panicked")?,
         );
         for (shard, latencies) in ["same", "next"].into_iter().zip(latencies) {
             let mut latencies = latencies.map_err(|_| "a probe panicked")??;
@@ -52,6 +62,17 @@ impl Bench<'_> {
         println!();
         outcome
     }
+}
+
+/// The longest that a short sleep ends late.
+fn longest_stall(is_over: &AtomicBool) -> Duration {
+    let mut longest = Duration::ZERO;
+    while !is_over.load(Ordering::Relaxed) {
+        let began = Instant::now();
+        std::thread::sleep(INTERVAL);
+        longest = longest.max(began.elapsed().saturating_sub(INTERVAL));
+    }
+    longest
 }
 
 impl Publisher {
@@ -73,11 +94,26 @@ impl Publisher {
 
     fn fill(&mut self, messages: usize) -> Fallible<()> {
         let subjects: Vec<String> = (0..SUBJECTS).map(|n| format!("large.{}.{n}", n % 2)).collect();
+        self.flood(messages, |publisher, n| publisher.send(&subjects[n % SUBJECTS], &PAYLOAD[..16]))
+    }
+
+    /// Publishes messages that each have a subject and a `Nats-Msg-Id` of their own.
+    fn fill_with_ids(&mut self, messages: usize) -> Fallible<()> {
+        self.flood(messages, |publisher, n| {
+            let header = format!("NATS/1.0\r\nNats-Msg-Id: {n}\r\n\r\n");
+            publisher.send_with(&format!("large.{}.{n}", n % 2), header.as_bytes(), &PAYLOAD[..16])
+        })
+    }
+
+    fn flood(
+        &mut self,
+        messages: usize,
+        send: impl Fn(&mut Publisher, usize) -> Fallible<()>,
+    ) -> Fallible<()> {
         let (mut sent, mut acknowledged) = (0, 0);
         while acknowledged < messages {
             while sent < messages && sent - acknowledged + BURST <= 8 * WINDOW {
-                (sent..sent + BURST)
-                    .try_for_each(|n| self.send(&subjects[n % SUBJECTS], &PAYLOAD[..16]))?;
+                (sent..sent + BURST).try_for_each(|n| send(self, n))?;
                 self.context.publisher.hand_over();
                 sent += BURST;
             }
@@ -215,8 +251,34 @@ fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> 
         Ok(())
     })?;
     let mut bulk = Publisher::new(server, &account("BULK")?, LARGE)?;
-    let config =
-        |storage| format!(r#"{{"name":"{LARGE}","subjects":["large.>"],"storage":"{storage}"}}"#);
+    let groups = ["file", "memory", "ids", "crowd"];
+    let is_wanted = |group| has_argument(group) || !groups.into_iter().any(has_argument);
+    if is_wanted("file") {
+        in_files(&mut bench, &mut bulk, store, messages)?;
+    }
+    if is_wanted("memory") {
+        in_memory(&mut bench, &mut bulk, messages)?;
+    }
+    if is_wanted("ids") {
+        with_ids(&mut bench, &mut bulk, messages, idle)?;
+    }
+    if is_wanted("crowd") {
+        crowds(&mut bench, bulk, (messages / 500).max(50))?;
+    }
+    Ok(())
+}
+
+fn config(storage: &str) -> String {
+    format!(r#"{{"name":"{LARGE}","subjects":["large.>"],"storage":"{storage}"}}"#)
+}
+
+fn in_files(
+    bench: &mut Bench<'_>,
+    bulk: &mut Publisher,
+    store: &Path,
+    messages: usize,
+) -> Fallible<()> {
+    let server = bench.server;
     let (in_files, half) = (config("file"), r#"{"filter":"large.0.*"}"#);
     bulk.request("CREATE", &in_files)?;
     bench.measure("file/fill", || bulk.fill(messages))?;
@@ -231,13 +293,34 @@ fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> 
     bulk.expect_messages(messages)?;
     bench.measure("file/purge_half", || bulk.request("PURGE", half))?;
     bulk.expect_messages(messages / 2)?;
-    bench.measure("file/delete", || bulk.request("DELETE", ""))?;
+    bench.measure("file/delete", || bulk.request("DELETE", ""))
+}
+
+fn in_memory(bench: &mut Bench<'_>, bulk: &mut Publisher, messages: usize) -> Fallible<()> {
     bulk.request("CREATE", &config("memory"))?;
     bench.measure("memory/fill", || bulk.fill(messages))?;
     bench.measure("memory/purge", || bulk.request("PURGE", ""))?;
     bulk.fill(messages)?;
-    bench.measure("memory/delete", || bulk.request("DELETE", ""))?;
-    crowds(&mut bench, bulk, (messages / 500).max(50))
+    bench.measure("memory/delete", || bulk.request("DELETE", ""))
+}
+
+/// The duplicate window and the index of subjects grow with every message. Then all ids expire at once.
+fn with_ids(
+    bench: &mut Bench<'_>,
+    bulk: &mut Publisher,
+    messages: usize,
+    idle: Duration,
+) -> Fallible<()> {
+    bulk.request("CREATE", &config("file"))?;
+    bench.measure("ids/fill", || bulk.fill_with_ids(messages))?;
+    let short =
+        format!(r#"{{"name":"{LARGE}","subjects":["large.>"],"duplicate_window":100000000}}"#);
+    bench.measure("ids/expire", || {
+        bulk.request("UPDATE", &short)?;
+        std::thread::sleep(idle);
+        Ok(())
+    })?;
+    bench.measure("ids/delete", || bulk.request("DELETE", ""))
 }
 
 /// One interest stream with `count` consumers, and a fifth as many small streams.
@@ -256,6 +339,8 @@ fn crowds(bench: &mut Bench<'_>, mut bulk: Publisher, count: usize) -> Fallible<
     let stream = |n| (format!("$JS.API.STREAM.CREATE.S{n}"), format!(r#"{{"name":"S{n}"}}"#));
     bench.measure("crowd/create_streams", || bulk.request_all((0..count / 5).map(stream)))?;
     bulk.fill(count.next_multiple_of(BURST) * 10)?;
+    let wanted = Asked { consumers: true, config: true, ..Asked::default() }.into();
+    bench.measure("crowd/jsz", || Ok(jsz(server, &JszOptions { leader_only: false, wanted })?))?;
     bench.measure("crowd/stop_account", || stop_account(server))?;
     bench.measure("crowd/start_account", || start_account(server))?;
     let archive = bench.measure("crowd/snapshot", || bulk.snapshot())?;

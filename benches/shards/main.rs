@@ -49,11 +49,14 @@ impl Publisher {
 
     /// Publishes with a reply subject of its own, as client libraries do.
     fn send(&mut self, subject: &str, body: &[u8]) -> Fallible<()> {
+        self.send_with(subject, b"", body)
+    }
+
+    fn send_with(&mut self, subject: &str, header: &[u8], body: &[u8]) -> Fallible<()> {
         self.sent += 1;
         self.reply.clear();
         write!(self.reply, "_INBOX.{}.{}", self.name, self.sent)?;
-        let message =
-            Outgoing { subject: subject.as_bytes(), reply: &self.reply, header: b"", body };
+        let message = Outgoing { subject: subject.as_bytes(), reply: &self.reply, header, body };
         let is_taken = self.context.publisher.publish(&self.client, &message);
         if is_taken { Ok(()) } else { Err(format!("nobody takes {subject}").into()) }
     }
@@ -146,10 +149,13 @@ fn start(store: &std::path::Path, rest: &str) -> Fallible<Arc<Server>> {
     Ok(server)
 }
 
+fn has_argument(wanted: &str) -> bool {
+    std::env::args().any(|argument| argument == wanted)
+}
+
 fn main() -> Fallible<()> {
-    let has = |wanted: &str| std::env::args().any(|argument| argument == wanted);
-    let is_test = has("--test");
-    if has("beside") {
+    let is_test = has_argument("--test");
+    if has_argument("beside") {
         return beside::run(is_test);
     }
     let store = tempfile::tempdir()?;
