@@ -28,12 +28,6 @@ impl Gate {
         *self.lock()
     }
 
-    /// Makes a call, unless the gate is closed.
-    pub fn pass<T>(&self, call: impl FnOnce() -> T) -> Option<T> {
-        let is_closed = self.lock();
-        (!*is_closed).then(call)
-    }
-
     /// The disk behind this gate.
     pub fn on<'a>(&'a self, disk: &'a SharedDisk) -> GatedDisk<'a> {
         GatedDisk { gate: self, disk: disk.as_ref() }
@@ -49,7 +43,8 @@ pub(super) struct GatedDisk<'a> {
 
 impl GatedDisk<'_> {
     fn pass<T>(&self, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        self.gate.pass(call).unwrap_or_else(|| Err(io::Error::other("the job was abandoned")))
+        let is_closed = self.gate.lock();
+        if *is_closed { Err(io::Error::other("the job was abandoned")) } else { call() }
     }
 }
 
@@ -88,24 +83,5 @@ impl Disk for GatedDisk<'_> {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.disk.sync_dir(dir)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::disk::{Durability, SimDisk};
-    use std::sync::Arc;
-
-    #[test]
-    fn behind_a_closed_gate_the_files_of_a_successor_stay_as_they_are() {
-        let (disk, gate): (SharedDisk, _) = (Arc::new(SimDisk::new(1)), Gate::default());
-        let (gated, file) = (gate.on(&disk), Path::new("/a"));
-        gated.write_atomic(file, b"kept", Durability::Lazy).expect("written");
-        gate.close();
-        assert!(gated.write_atomic(file, b"late", Durability::Lazy).is_err());
-        assert!(gated.rename(file, Path::new("/b")).is_err());
-        assert!(gated.remove_file(file).is_err());
-        assert_eq!(disk.read(file).expect("there"), b"kept");
     }
 }

@@ -15,7 +15,7 @@ use super::{
 };
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 /// One operation of a job.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Step {
             Step::RemoveDir(disk, path) => {
                 (path, remove_dir_if_exists(&gate.on(disk), path).map(|_| ()))
             }
-            Step::After(job) => return gate.pass(|| job.run()).unwrap_or(Ok(())),
+            Step::After(job) => return job.run(),
         };
         done.map_err(|error| JobError {
             path: path.clone(),
@@ -106,12 +106,18 @@ pub struct DiskJob {
     state: Mutex<State>,
     /// Closed when the job is abandoned.
     gate: Gate,
+    /// The jobs of its [`Step::After`] steps, which are abandoned with it.
+    earlier: Vec<Weak<DiskJob>>,
 }
 
 impl Default for DiskJob {
     /// An empty job.
     fn default() -> Self {
-        DiskJob { state: Mutex::new(State::Waiting(Vec::new())), gate: Gate::default() }
+        DiskJob {
+            state: Mutex::new(State::Waiting(Vec::new())),
+            gate: Gate::default(),
+            earlier: Vec::new(),
+        }
     }
 }
 
@@ -182,7 +188,20 @@ impl DiskJob {
 
     /// Adds a step that runs `job`, unless it has already run.
     pub fn after(&mut self, job: Arc<DiskJob>) {
+        self.earlier.push(Arc::downgrade(&job));
         self.add(Step::After(job));
+    }
+
+    /// Takes the removals of directories off the end of a job that has not started, and returns them as a job.
+    pub fn split_off_removals(&self) -> DiskJob {
+        let mut removals = DiskJob::default();
+        if let State::Waiting(steps) =
+            &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        {
+            let last_other = steps.iter().rposition(|step| !matches!(step, Step::RemoveDir(..)));
+            steps.drain(last_other.map_or(0, |at| at + 1)..).for_each(|step| removals.add(step));
+        }
+        removals
     }
 
     /// Whether the job has no steps. Meaningful only before the job runs.
@@ -191,10 +210,11 @@ impl DiskJob {
         matches!(&*state, State::Waiting(steps) if steps.is_empty())
     }
 
-    /// Cancels the job: from now on it changes no file by path, and it counts as done. If a thread is running it, this
-    /// waits for a call that names a file, but not for a sync, unless that belongs to a job added with [`DiskJob::after`].
+    /// Cancels the job and those that it comes [after](DiskJob::after): from now on they change no file by path, and
+    /// count as done. If a thread is running one, this waits for a call that names a file, but not for a sync.
     pub fn abandon(&self) {
         self.gate.close();
+        self.earlier.iter().filter_map(Weak::upgrade).for_each(|job| job.abandon());
         if let Ok(mut state) = self.state.try_lock() {
             *state = State::Done(Ok(()));
         }
@@ -352,6 +372,36 @@ mod tests {
             assert_eq!(running.join().expect("ends"), Ok(()));
         });
         assert_eq!(disk.list(Path::new("/d")).expect("there"), []);
+    }
+
+    #[test]
+    fn no_step_changes_a_file_behind_a_closed_gate() {
+        let sim = SimDisk::new(3);
+        sim.create_dir_all(Path::new("/d")).expect("made");
+        sim.write_atomic(Path::new("/d/a"), b"kept", Durability::Lazy).expect("written");
+        let (disk, mut job): (SharedDisk, _) = (Arc::new(sim.clone()), DiskJob::default());
+        job.replace(disk.clone(), "/d/a".into(), Vec::new(), Durability::Lazy);
+        job.replace_together(disk.clone(), "/d".into(), vec![("/d/a".into(), Vec::new())]);
+        job.rename(disk.clone(), "/d/a".into(), "/d/b".into());
+        job.remove_dir(disk, "/d".into());
+        job.gate.close();
+        let State::Waiting(steps) = &*job.state.lock().expect("a lock") else { panic!("it ran") };
+        for step in steps {
+            assert!(step.run(&job.gate).is_err(), "{step:?}");
+        }
+        assert_eq!(sim.read(Path::new("/d/a")).expect("there"), b"kept");
+    }
+
+    /// It may be queued on its own, as a sync is that a purge takes over.
+    #[test]
+    fn an_earlier_job_is_abandoned_too() {
+        let disk = SimDisk::new(3);
+        disk.create_dir_all(Path::new("/d")).expect("made");
+        let (earlier, mut outer) = (Arc::new(job(&disk)), DiskJob::default());
+        outer.after(earlier.clone());
+        outer.abandon();
+        assert_eq!(earlier.run(), Ok(()));
+        assert!(!disk.exists(Path::new("/d/b")));
     }
 
     #[test]

@@ -751,6 +751,20 @@ impl JetStream {
         }
     }
 
+    /// Carries out the effects that streams have left for later turns, because there will be none. They include the
+    /// acknowledgements of stored messages.
+    pub(super) fn finish_effects(&mut self, now: Timestamp, out: &mut dyn Outside) {
+        let can_go_on = |entry: &Unit| {
+            entry.is_cut_short && !entry.is_lent() && entry.phase() == Phase::Running
+        };
+        while let Some(id) =
+            self.streams.iter().filter(|(_, entry)| can_go_on(entry)).map(|(id, _)| *id).min()
+        {
+            self.catch_up(id, now, out);
+            self.commit(now, out);
+        }
+    }
+
     /// Starts a task that counts the pending messages of a stream's consumers, where that takes long. Returns whether
     /// it started one.
     fn count_beside(&mut self, id: u64) -> bool {

@@ -226,12 +226,20 @@ impl JetStream {
         Ok(self.start_removal(account, Arc::new(removal)))
     }
 
-    /// Queues the disk job that completes a removal; returns what an answer must wait for.
+    /// Queues the disk job that completes a removal; returns what an answer must wait for. That is only the sync: the
+    /// files are unlinked afterwards, which may take seconds.
     pub(super) fn start_removal(&mut self, account: &str, disk: Arc<DiskJob>) -> Awaited {
-        let id = self.next_id();
-        self.removals.insert(id, Removal { account: account.to_owned(), answers: Vec::new() });
-        self.removal_jobs.push_job(account, Job::disk(Owner::Removal(id), disk));
+        let unlinking = Some(Arc::new(disk.split_off_removals())).filter(|job| !job.is_empty());
+        let id = self.add_removal(account, unlinking);
+        self.jobs.push_back(Job::disk(Owner::Shard(id), disk));
         Awaited::Removal(id)
+    }
+
+    fn add_removal(&mut self, account: &str, unlinking: Option<Arc<DiskJob>>) -> u64 {
+        let id = self.next_id();
+        self.removals
+            .insert(id, Removal { account: account.to_owned(), answers: Vec::new(), unlinking });
+        id
     }
 
     /// Records a removal from a directory; returns what an answer must wait for. All removals from one directory until
@@ -240,8 +248,7 @@ impl JetStream {
         if let Some(id) = self.vacated.get(&dir) {
             return Awaited::Removal(*id);
         }
-        let id = self.next_id();
-        self.removals.insert(id, Removal { account: account.to_owned(), answers: Vec::new() });
+        let id = self.add_removal(account, None);
         self.vacated.insert(dir, id);
         Awaited::Removal(id)
     }
@@ -257,7 +264,9 @@ impl JetStream {
 
     /// Handles a finished removal job.
     pub(super) fn end_removal(&mut self, id: u64, job: &Job, out: &mut dyn Outside) {
-        let Some(Removal { account, answers }) = self.removals.remove(&id) else { return };
+        let Some(Removal { account, answers, unlinking }) = self.removals.remove(&id) else {
+            return;
+        };
         let failed = job.failure();
         // The account's whole directory may have been removed.
         let failed = failed.filter(|error| error.kind() != std::io::ErrorKind::NotFound);
@@ -267,6 +276,10 @@ impl JetStream {
                 super::Level::Warn,
                 &format!("Could not remove a stream or consumer of '{account}': {error}"),
             );
+        }
+        if let Some(unlinking) = unlinking.filter(|_| failed.is_none()) {
+            let id = self.add_removal(&account, None);
+            self.removal_jobs.push_job(&account, Job::disk(Owner::Removal(id), unlinking));
         }
         // Until its last removal the account's directory is not empty, and may take long to list.
         if !self.removal_jobs.has_queued(&account) {
@@ -280,4 +293,6 @@ impl JetStream {
 pub(super) struct Removal {
     account: String,
     answers: Vec<HeldAnswer>,
+    /// What removes the files once their directory is durably hidden.
+    unlinking: Option<Arc<DiskJob>>,
 }

@@ -556,6 +556,7 @@ impl JetStream {
 
     /// Stops the shard: notifies waiting clients, and closes the stores.
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Outside) {
+        self.finish_effects(now, out);
         let accounts = self.accounts.values();
         let streams: Vec<u64> = accounts.flat_map(|a| a.streams.values().copied()).collect();
         self.stop_streams(&streams, now, out);

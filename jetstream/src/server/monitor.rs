@@ -137,14 +137,14 @@ pub struct StoredStreams(BTreeMap<String, Vec<String>>);
 impl StoredStreams {
     /// Lists the streams of one account; an empty name stands for all. It waits for the disk.
     pub fn list(disk: &dyn Disk, store: &Path, only: &str) -> StoredStreams {
-        let directories = |dir: &Path| {
-            let entries = disk.list(dir).unwrap_or_default().into_iter();
-            entries.filter(|entry| entry.is_dir).map(|entry| entry.name)
-        };
-        let accounts = directories(store).filter(|account| only.is_empty() || account == only);
+        let entries = |dir: &Path| disk.list(dir).unwrap_or_default().into_iter();
+        // The directory of an account may be a link.
+        let accounts = entries(store).map(|entry| entry.name);
+        let accounts = accounts.filter(|account| only.is_empty() || account == only);
         let with_streams = accounts.map(|account| {
-            let streams = directories(&layout::streams(store, &account));
-            (account, streams.filter(|name| !name.starts_with('.')).collect())
+            let streams = entries(&layout::streams(store, &account));
+            let streams = streams.filter(|entry| entry.is_dir && !entry.name.starts_with('.'));
+            (account, streams.map(|entry| entry.name).collect())
         });
         StoredStreams(with_streams.collect())
     }

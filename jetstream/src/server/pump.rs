@@ -464,13 +464,13 @@ impl JetStream {
         // Collect first, so that deadlines armed during this call wait for the next one and the loop ends.
         let mut due = Vec::new();
         while due.len() < MAX_DUE
-            && let Some(asset) = self.schedule.take_due(now)
+            && let Some(timer) = self.schedule.take_due(now)
         {
-            due.push(asset);
+            due.push(timer);
         }
-        for (served, asset) in due.into_iter().enumerate() {
+        for (served, (deadline, asset)) in due.into_iter().enumerate() {
             match asset {
-                _ if served > 0 && out.is_turn_over() => self.schedule.arm(asset, Some(now)),
+                _ if served > 0 && out.is_turn_over() => self.schedule.arm(asset, Some(deadline)),
                 Asset::Stream(id) => {
                     if self.tick_stream(id, now) {
                         self.mark_dirty(id);

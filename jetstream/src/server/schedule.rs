@@ -45,15 +45,15 @@ impl Schedule {
         self.entries.insert((deadline, asset));
     }
 
-    /// Takes an asset that is due.
-    pub fn take_due(&mut self, now: Timestamp) -> Option<Asset> {
+    /// Takes an asset that is due, with its deadline.
+    pub fn take_due(&mut self, now: Timestamp) -> Option<(Timestamp, Asset)> {
         let (at, asset) = *self.entries.first()?;
         if at > now {
             return None;
         }
         self.entries.remove(&(at, asset));
         self.armed.remove(&asset);
-        Some(asset)
+        Some((at, asset))
     }
 
     /// Follows a step of the wall clock: deadlines that may now be due sooner move earlier.
@@ -85,8 +85,8 @@ mod tests {
         schedule.arm(Asset::Stream(2), None);
         assert_eq!(schedule.next(), Some(at(30)));
         assert_eq!(schedule.take_due(at(29)), None);
-        assert_eq!(schedule.take_due(at(50)), Some(Asset::Stream(1)));
-        assert_eq!(schedule.take_due(at(50)), Some(Asset::Consumer(1)));
+        assert_eq!(schedule.take_due(at(50)), Some((at(30), Asset::Stream(1))));
+        assert_eq!(schedule.take_due(at(50)), Some((at(40), Asset::Consumer(1))));
         assert_eq!(schedule.take_due(at(90)), None);
         schedule.arm(Asset::Stream(3), Some(at(1)));
         schedule.forget(Asset::Stream(3));

@@ -65,6 +65,8 @@ fn requests_wait_for_the_disk_beside_the_engine() {
             );
             bench.finish(&jobs);
             jobs = bench.start_commit();
+            // The power fails before the files of a deleted stream are unlinked.
+            jobs.retain(|job| !matches!(job.owner, commit::Owner::Removal(_)));
         }
         let answer = bench.got("answer").concat();
         assert!(

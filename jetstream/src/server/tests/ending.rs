@@ -4,6 +4,8 @@ use super::*;
 use crate::steps;
 
 const CONSUMERS: usize = 300;
+/// More acknowledgements than leave in one turn.
+const MESSAGES: usize = 17_000;
 /// A turn that handled all consumers, or all streams, would take more than 500,000.
 const MOST_STEPS: u64 = 200_000;
 
@@ -29,6 +31,13 @@ fn global() -> AccountFacts {
 }
 
 impl Bench {
+    fn finish_one_job(&mut self) {
+        self.engine.start_commit(self.now, &mut self.world);
+        let job = self.engine.next_job().expect("a job");
+        job.run();
+        self.engine.finish(&job, self.now, &mut self.world);
+    }
+
     fn json_to(&self, subject: &str) -> Vec<Value> {
         let sent = self.sent_to(subject);
         sent.iter().map(|json| serde_json::from_str(json).expect("JSON")).collect()
@@ -262,11 +271,19 @@ fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
         engine.remove_account("$G", *now, world);
         let opened = engine.account_opener(&global()).expect("it is gone").open(*now);
         engine.apply_opened_account(global(), true, Some(opened), *now, world);
-        let (taken, ()) = steps::of(|| while engine.recover_account_part("$G", *now, world) {});
+        while engine.recover_account_part("$G", *now, world) {}
         engine.end_recovery("$G");
-        let longest = taken.max(bench.longest_turn("$JS.API.STREAM.INFO.s", "", ""));
-        assert!(longest <= MOST_STEPS, "{longest} steps in one turn");
-        assert_eq!(bench.json_to("_INBOX.costs")[0]["state"]["messages"], left, "{retention:?}");
+        let (id, mut before) = (engine.stream_id("$G", "s").expect("it runs"), messages as u64);
+        while before > left {
+            let stored = engine.stream(id).expect("it runs").state().messages;
+            assert!(before - stored <= 500, "{} messages removed in one turn", before - stored);
+            assert!(stored == left || engine.has_work() || engine.has_jobs(), "{stored} stay");
+            before = stored;
+            engine.commit(*now, world);
+            engine.work(*now, world);
+        }
+        bench.settle();
+        assert_eq!(bench.api("STREAM.INFO.s", "")["state"]["messages"], left, "{retention:?}");
     }
 }
 
@@ -335,43 +352,50 @@ fn a_stream_that_is_deleted_during_a_health_check_is_not_lost() {
     assert_eq!(bench.engine.check_assets(["", "", ""], &stored), Ok(()));
 }
 
-/// They used to share a queue, first come first served.
+/// Unlinking used to share the queue of syncs, and answers waited for it.
 #[test]
-fn a_sync_does_not_wait_behind_the_removal_of_many_streams() {
+fn nothing_waits_for_the_files_of_deleted_streams_to_be_unlinked() {
     let mut bench = Bench::new();
-    for number in 0..=20 {
+    for number in 0..=5 {
         bench.create(&format!("s{number}"), "");
     }
-    for number in 1..=20 {
+    for number in 1..=5 {
         bench.publish_in("$G", &format!("$JS.API.STREAM.DELETE.s{number}"), "deleted", "", "");
     }
+    for _ in 1..=5 {
+        bench.finish_one_job();
+    }
     bench.publish_in("$G", "s0", "stored", "", "x");
-    bench.engine.start_commit(bench.now, &mut bench.world);
-    let job = bench.engine.next_job().expect("a job");
-    job.run();
-    bench.engine.finish(&job, bench.now, &mut bench.world);
-    assert_eq!((bench.sent_to("stored").len(), bench.sent_to("deleted").len()), (1, 0));
+    bench.finish_one_job();
+    assert_eq!((bench.sent_to("stored").len(), bench.sent_to("deleted").len()), (1, 5));
+    let (disk, streams) = (bench.engine.disk.clone(), layout::streams(&settings().store_dir, "$G"));
+    assert_eq!(disk.list(&streams).expect("there").len(), 6);
     bench.settle();
-    assert_eq!(bench.sent_to("deleted").len(), 20);
-    assert_eq!(
-        bench.engine.disk.list(&layout::streams(&settings().store_dir, "$G")).expect("there").len(),
-        1
-    );
+    assert_eq!(disk.list(&streams).expect("there").len(), 1);
 }
 
-#[test]
-fn the_acknowledgements_of_one_sync_leave_in_short_turns_and_in_order() {
-    const MESSAGES: usize = 20_000;
+/// A stream `s` that has sent only some of the acknowledgements of a sync.
+fn with_unsent_acknowledgements() -> Bench {
     let mut bench = Bench::new();
     bench.create("s", "");
     for _ in 0..MESSAGES {
         bench.publish_in("$G", "s", "stored", "", "x");
     }
-    bench.engine.start_commit(bench.now, &mut bench.world);
-    let job = bench.engine.next_job().expect("a job");
-    job.run();
-    bench.engine.finish(&job, bench.now, &mut bench.world);
+    bench.finish_one_job();
     assert!((1..MESSAGES).contains(&bench.sent_to("stored").len()));
+    bench
+}
+
+#[test]
+fn a_shard_that_stops_sends_the_remaining_acknowledgements() {
+    let mut bench = with_unsent_acknowledgements();
+    bench.engine.stop(bench.now, &mut bench.world);
+    assert_eq!(bench.sent_to("stored").len(), MESSAGES);
+}
+
+#[test]
+fn the_acknowledgements_of_one_sync_leave_in_short_turns_and_in_order() {
+    let mut bench = with_unsent_acknowledgements();
     bench.publish_in("$G", "s", "stored", "", "x");
     bench.settle();
     let all = (1..=MESSAGES + 1).map(|sequence| format!(r#"{{"stream":"s","seq":{sequence}}}"#));
