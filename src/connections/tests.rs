@@ -6,10 +6,13 @@ use super::worker::{Origin, Worker};
 use crate::base::config::environment::ProcessEnvironment;
 use crate::base::config::options::Options;
 use crate::base::logging::Logger;
+use crate::core::delivery::Kind;
+use crate::core::internal::{self, Inbox, Outgoing, Publisher};
 use crate::core::server::ServerCore;
 use eventloop::{ListenerId, Reactor, Token};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 struct Rig {
@@ -65,6 +68,21 @@ impl Rig {
             CLIENT_LISTENER,
             &format!("CONNECT {{\"verbose\":false,\"headers\":true}}\r\n{commands}"),
         )
+    }
+
+    /// A route from the server `id` of the cluster `C`, which has sent these commands.
+    fn route(&mut self, id: &str, commands: &str) -> Token {
+        let connect =
+            format!("CONNECT {{\"name\":\"{id}\",\"cluster\":\"C\",\"headers\":true}}\r\n");
+        let info = format!("INFO {{\"server_id\":\"{id}\",\"headers\":true}}\r\n");
+        let route = self.connect(ROUTE_LISTENER, &(connect + &info));
+        self.ask(route, commands);
+        route
+    }
+
+    /// An internal client in the global account.
+    fn internal_client(&self, inbox: &Arc<Inbox>) -> Arc<internal::Client> {
+        internal::Client::new(&self.server, Kind::JetStream, self.server.global_account(), inbox)
     }
 
     fn wait(&mut self, time: Duration) {
@@ -171,15 +189,8 @@ fn an_http_request_is_published() {
 #[test]
 fn a_route_exchanges_interest_and_messages_and_forwards_nothing_that_it_got() {
     let mut rig = Rig::new("cluster { name: C, port: 1 }");
-    let hello = |id| {
-        format!(
-            "CONNECT {{\"name\":\"{id}\",\"cluster\":\"C\"}}\r\nINFO {{\"server_id\":\"{id}\"}}\r\n"
-        )
-    };
-    let (route, other) =
-        (rig.connect(ROUTE_LISTENER, &hello("R")), rig.connect(ROUTE_LISTENER, &hello("O")));
+    let (route, other) = (rig.route("R", ""), rig.route("O", "RS+ $G in\r\n"));
     rig.ask(route, "RS+ $G out\r\n");
-    rig.ask(other, "RS+ $G in\r\n");
     let client = rig.client("SUB in 1\r\nPUB out r 2\r\nok\r\n");
     assert_eq!(rig.ask(route, "RMSG $G in 2\r\nhi\r\n"), "RS+ $G in\r\nRMSG $G out r 2\r\nok\r\n");
     assert_eq!(rig.ask(client, "UNSUB 1\r\n"), "MSG in 1 2\r\nhi\r\n");
@@ -258,5 +269,31 @@ mod delivery {
             &(login("a") + "PUB own 0\r\n\r\nPUB s.secret 0\r\n\r\nPUB s.open 0\r\n\r\n"),
         );
         assert_eq!(rig.ask(importer, ""), "MSG from.s.open 1 0\r\n\r\n");
+    }
+}
+
+/// What a shard avoids for each message, because other shards would do the same to the same cache line.
+mod shards {
+    use super::*;
+
+    #[test]
+    fn messages_to_a_route_are_counted_in_their_account_once_a_hand_over() {
+        let mut rig = Rig::new("cluster { name: C, port: 1 }");
+        rig.route("R", "RS+ $G out\r\n");
+        let shard = rig.internal_client(&Inbox::new());
+        let counted = || {
+            let routes = &shard.account().link_traffic.routes;
+            [&routes.out_messages, &routes.out_bytes].map(|count| count.load(Ordering::Relaxed))
+        };
+        let mut publisher = Publisher::new(rig.server.core().clone());
+        let message = Outgoing { subject: b"out", body: b"ok", ..Outgoing::default() };
+        for _ in 0..3 {
+            assert!(publisher.publish(&shard, &message));
+        }
+        assert_eq!(counted(), [0, 0]);
+        publisher.hand_over();
+        assert_eq!(counted(), [3, 6]);
+        rig.client("PUB out 1\r\nx\r\n");
+        assert_eq!(counted(), [4, 7]);
     }
 }

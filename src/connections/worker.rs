@@ -412,7 +412,7 @@ impl Service for Worker {
     }
 
     fn input(&mut self, conn: &mut Connection, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
-        match conn {
+        let taken = match conn {
             Connection::Client(c) => {
                 // Small input is never slow, and reading the clock costs more than a small command.
                 let long = input.bytes().len() >= TIMED_INPUT_BYTES;
@@ -440,7 +440,10 @@ impl Service for Worker {
                 }
                 taken
             }
-        }
+        };
+        // Not at the end of the pass: a publisher that has its PONG must find its messages in its account's counters.
+        self.fanout.count_forwarded();
+        taken
     }
 
     fn handshake(&mut self, token: Token, handshake: Handshake) {

@@ -23,7 +23,7 @@ use ::sublist::{Matches, SubjectHash, Subscription as _};
 use bytes::Bytes;
 use cluster::links::forwarding::{Served, Side, Source, serve_group, takes};
 use eventloop::Stager;
-use links::{LinkTargets, add_link, member, target};
+use links::{ForwardedTraffic, LinkTargets, add_link, member, target};
 use parser::encode::Decimal;
 use std::sync::Arc;
 
@@ -237,8 +237,7 @@ pub struct Fanout {
     traffic: TrafficBatch,
     /// Deliveries in other accounts through service imports, which those accounts have already counted.
     elsewhere: TrafficBatch,
-    /// Sent to other servers by this thread since it was last taken.
-    forwarded: TrafficBatch,
+    forwarded: ForwardedTraffic,
 }
 
 impl Fanout {
@@ -259,7 +258,7 @@ impl Fanout {
             tracer: None,
             traffic: TrafficBatch::default(),
             elsewhere: TrafficBatch::default(),
-            forwarded: TrafficBatch::default(),
+            forwarded: ForwardedTraffic::default(),
         }
     }
 
@@ -751,11 +750,6 @@ impl Fanout {
             client.forget(sub);
             account.unsubscribe(sub);
         }
-    }
-
-    /// What was sent to other servers since the last call.
-    pub fn take_forwarded(&mut self) -> TrafficBatch {
-        std::mem::take(&mut self.forwarded)
     }
 
     /// Takes the deliveries since the last call: those in the publisher's account, and those in other accounts,

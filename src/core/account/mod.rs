@@ -170,8 +170,8 @@ pub struct Account {
     pub rate_limits: RateLimits,
     /// Counters.
     pub traffic: Traffic,
-    /// Counters of what it exchanges with other servers.
-    pub link_traffic: LinkTraffic,
+    /// Counters of what it exchanges with other servers. A delivering thread holds them until it has added its sum.
+    pub link_traffic: Arc<LinkTraffic>,
     /// Its slow consumers since the start.
     pub slow_consumers: AtomicI64,
     /// Ids of the client connections in it.
@@ -230,7 +230,7 @@ impl Account {
             updated: Mutex::new(SystemTime::now()),
             rate_limits: RateLimits::default(),
             traffic: Traffic::default(),
-            link_traffic: LinkTraffic::default(),
+            link_traffic: Arc::default(),
             slow_consumers: AtomicI64::new(0),
             clients: Mutex::new(HashSet::new()),
             trace_destination: Mutex::default(),

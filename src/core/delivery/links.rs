@@ -2,7 +2,7 @@
 //! with the queue groups that were chosen for it.
 
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
-use crate::core::account::{Account, TrafficBatch};
+use crate::core::account::{Account, LinkTraffic, TrafficBatch};
 use crate::core::latency::Requests;
 use crate::core::message_trace::HOP;
 use crate::core::peers::Link;
@@ -24,6 +24,44 @@ pub(super) struct LinkTarget<'m> {
 }
 
 pub(super) type LinkTargets<'m> = SmallVec<[LinkTarget<'m>; 2]>;
+
+/// The most sums in [`ForwardedTraffic`]. They are searched for each message, and a thread may serve thousands of
+/// accounts between two hand-overs.
+const MAX_SUMS: usize = 8;
+
+/// What one thread has sent to other servers and not yet added to the counters that all threads share.
+#[derive(Default)]
+pub(super) struct ForwardedTraffic {
+    /// For the server's counters.
+    total: TrafficBatch,
+    /// For the accounts' counters: one sum for each account and kind of link.
+    sums: SmallVec<[(Arc<LinkTraffic>, Kind, TrafficBatch); MAX_SUMS]>,
+}
+
+impl ForwardedTraffic {
+    #[inline]
+    fn count(&mut self, account: &Account, kind: Kind, bytes: usize) {
+        let batch =
+            TrafficBatch { out_messages: 1, out_bytes: bytes as i64, ..TrafficBatch::default() };
+        self.total.add(&batch);
+        for (counters, known, sum) in &mut self.sums {
+            if *known == kind && Arc::ptr_eq(counters, &account.link_traffic) {
+                return sum.add(&batch);
+            }
+        }
+        if self.sums.len() == MAX_SUMS {
+            self.add_to_accounts();
+        }
+        self.sums.push((account.link_traffic.clone(), kind, batch));
+    }
+
+    #[inline]
+    fn add_to_accounts(&mut self) {
+        while let Some((counters, kind, sum)) = self.sums.pop() {
+            counters.of(kind).add(&sum);
+        }
+    }
+}
 
 fn shadow_of(subscription: &Subscription) -> Option<&Shadow> {
     match &subscription.to {
@@ -94,6 +132,18 @@ fn mistakes_for_publish(subscription: &Subscription, subject: &[u8]) -> bool {
 }
 
 impl Fanout {
+    /// Adds what was sent to other servers since the last call to the counters of the accounts.
+    #[inline]
+    pub fn count_forwarded(&mut self) {
+        self.forwarded.add_to_accounts();
+    }
+
+    /// Like [`Fanout::count_forwarded`]; also takes the total for the server's counters.
+    pub fn take_forwarded(&mut self) -> TrafficBatch {
+        self.count_forwarded();
+        std::mem::take(&mut self.forwarded.total)
+    }
+
     /// Delivers a JetStream delivery whose sender may publish on the deliver subject, but not on the subject shown.
     ///
     /// That is normal for a stream on a restricted leafnode, so the consumer's subscriber gets the message. But the
@@ -159,10 +209,7 @@ impl Fanout {
             link.send(stager, account, origin, message, queues, share)
         };
         let Some(bytes) = sent else { return false };
-        let batch =
-            TrafficBatch { out_messages: 1, out_bytes: bytes as i64, ..TrafficBatch::default() };
-        self.forwarded.add(&batch);
-        account.link_traffic.of(link.kind).add(&batch);
+        self.forwarded.count(account, link.kind, bytes);
         true
     }
 
