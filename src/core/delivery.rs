@@ -27,9 +27,6 @@ use links::{ForwardedTraffic, LinkTargets, add_link, member, target};
 use parser::encode::Decimal;
 use std::sync::Arc;
 
-/// A result of matching.
-pub type Matched = Arc<Matches<Arc<Subscription>>>;
-
 /// Payloads above this are staged as slices of the read block instead of being copied.
 /// Up to here one contiguous chunk makes fewer and larger writes than slices would.
 pub const SHARE_ABOVE_BYTES: usize = 8 * 1024;
@@ -205,19 +202,43 @@ struct Place {
     knocked: u32,
 }
 
-struct CacheEntry {
+/// An entry of one thread's match cache: a subject and its matches.
+///
+/// Users of the cache clone the entry's `Arc`, which only this thread touches. The `Arc` inside comes from the
+/// sublist's cache, so all threads that publish to the subject would write its reference count.
+pub struct CachedMatch {
     account: u32,
     generation: u64,
-    subject: Box<[u8]>,
-    matched: Matched,
+    subject: Vec<u8>,
+    matches: Arc<Matches<Arc<Subscription>>>,
+}
+
+impl CachedMatch {
+    /// Whether it is the result for that subject, and the account's subscriptions have not changed since.
+    #[inline]
+    pub fn is_for(&self, account: &Account, subject: &[u8]) -> bool {
+        self.generation == account.sublist().generation()
+            && self.account == account.id
+            && self.subject == subject
+    }
+
+    /// The subscriptions that match.
+    #[inline]
+    pub fn matches(&self) -> &Matches<Arc<Subscription>> {
+        &self.matches
+    }
+}
+
+/// The slot of a hash in a thread's caches.
+#[inline]
+fn slot_of(hash: SubjectHash) -> usize {
+    hash.bits() as usize & (CACHE_ENTRIES - 1)
 }
 
 /// A thread's delivery context.
 pub struct Fanout {
     places: Vec<Place>,
-    cache: Vec<Option<CacheEntry>>,
-    /// The result without subscriptions. The sublist has one too, but all threads would write its reference count.
-    nobody: Matched,
+    cache: Vec<Option<Arc<CachedMatch>>>,
     inboxes: replies::InboxCache,
     random: u64,
     scratch: Matches<Arc<Subscription>>,
@@ -245,8 +266,7 @@ impl Fanout {
     pub fn new(seed: u64, drop_when_gated: bool) -> Fanout {
         Fanout {
             places: vec![Place::default(); CACHE_ENTRIES],
-            cache: std::iter::repeat_with(|| None).take(CACHE_ENTRIES).collect(),
-            nobody: Matched::default(),
+            cache: vec![None; CACHE_ENTRIES],
             inboxes: replies::InboxCache::default(),
             random: seed | 1,
             scratch: Matches::new(),
@@ -284,10 +304,14 @@ impl Fanout {
 
     /// The cached matches of a subject, or its hash if it is not worth caching yet.
     #[inline]
-    pub fn matches(&mut self, account: &Account, subject: &[u8]) -> Result<Matched, SubjectHash> {
+    pub fn matches(
+        &mut self,
+        account: &Account,
+        subject: &[u8],
+    ) -> Result<Arc<CachedMatch>, SubjectHash> {
         // Each sublist has its own hash keys, so a subject has a different slot in every account.
         let hash = account.sublist().subject_hash(subject);
-        let at = hash.bits() as usize & (CACHE_ENTRIES - 1);
+        let at = slot_of(hash);
         let tag = (hash.bits() >> 32) as u32 | 1;
         let place = &mut self.places[at];
         if place.cached != tag && place.cached != 0 && place.knocked != tag {
@@ -304,26 +328,28 @@ impl Fanout {
         account: &Account,
         hash: SubjectHash,
         subject: &[u8],
-    ) -> Matched {
+    ) -> Arc<CachedMatch> {
+        let slot = &mut self.cache[at];
+        if let Some(cached) = slot
+            && cached.is_for(account, subject)
+        {
+            return cached.clone();
+        }
         // Read before matching: a change that comes after makes the entry stale, never wrong.
         let generation = account.sublist().generation();
-        if let Some(e) = &self.cache[at]
-            && e.generation == generation
-            && e.account == account.id
-            && *e.subject == *subject
-        {
-            return e.matched.clone();
-        }
-        let matched = account.sublist().match_hashed(hash, subject);
-        let matched = if matched.is_empty() { self.nobody.clone() } else { matched };
+        let matches = account.sublist().match_hashed(hash, subject);
         self.places[at] = Place { cached: tag, knocked: tag };
-        self.cache[at] = Some(CacheEntry {
-            account: account.id,
-            generation,
-            subject: subject.into(),
-            matched: matched.clone(),
-        });
-        matched
+        // Reuse the memory of the old entry, unless a connection still holds it.
+        if let Some(cached) = slot
+            && let Some(old) = Arc::get_mut(cached)
+        {
+            (old.account, old.generation, old.matches) = (account.id, generation, matches);
+            subject.clone_into(&mut old.subject);
+            return cached.clone();
+        }
+        let subject = subject.to_vec();
+        slot.insert(Arc::new(CachedMatch { account: account.id, generation, subject, matches }))
+            .clone()
     }
 
     /// Delivers to everyone who matches in the account.
@@ -336,7 +362,9 @@ impl Fanout {
         share: Share<'_>,
     ) -> Delivered {
         match self.matches(account, message.routed_by()) {
-            Ok(matched) => self.deliver_to(stager, account, &matched, origin, message, share),
+            Ok(cached) => {
+                self.deliver_to(stager, account, cached.matches(), origin, message, share)
+            }
             Err(hash) => self.deliver_uncached(stager, account, hash, origin, message, share),
         }
     }

@@ -27,7 +27,7 @@ use crate::core::auth::login::Login;
 use crate::core::auth::permissions::Permissions;
 use crate::core::auth::read_permissions::Published;
 use crate::core::auth::verdicts::Verdicts;
-use crate::core::delivery::{Fanout, Kind, Matched, Message, Origin};
+use crate::core::delivery::{CachedMatch, Fanout, Kind, Message, Origin};
 use crate::core::message_trace::trigger::may_ask;
 use crate::core::peers::ClientShared;
 use crate::core::server::Settings;
@@ -62,13 +62,6 @@ const RTT_REFRESH: Duration = Duration::from_secs(3600);
 
 /// A connection that was stalled this long in total during one read is logged.
 const STALL_REPORTED: Duration = Duration::from_millis(5);
-
-/// The last subject published to, with its matches: most publishers stay on one subject.
-struct Memo {
-    generation: u64,
-    subject: Vec<u8>,
-    matched: Matched,
-}
 
 /// Why a publish was refused; the client has been sent the error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,7 +99,8 @@ pub struct Client {
     /// This read batch had a CONNECT, SUB or UNSUB.
     active: bool,
     accepted: Instant,
-    memo: Option<Box<Memo>>,
+    /// The last subject published to, with its matches: most publishers stay on one subject.
+    memo: Option<Arc<CachedMatch>>,
     /// `None` if the user may do everything.
     permissions: Option<Box<PublishCheck>>,
     /// `None` if no rate limit applies.
@@ -831,11 +825,9 @@ impl Client {
         if self.admit(own, io, p, trace).is_err() {
             return;
         }
-        let generation = self.account.sublist().generation();
-        let memo =
-            self.memo.take().filter(|m| m.generation == generation && m.subject == p.subject);
+        let memo = self.memo.take().filter(|memo| memo.is_for(&self.account, p.subject));
         // With no match, only a reply subject or a reply that is routed back over a link needs more work.
-        if memo.as_ref().is_some_and(|memo| memo.matched.is_empty())
+        if memo.as_ref().is_some_and(|memo| memo.matches().is_empty())
             && p.reply.is_empty()
             && !self.account.far.any()
         {
@@ -861,15 +853,13 @@ impl Client {
         let mut share = || -> Bytes { input.slice(start, len) };
         let memo = match memo {
             Some(memo) => Ok(memo),
-            None => fanout
-                .matches(&self.account, p.subject)
-                .map(|matched| Box::new(Memo { generation, subject: p.subject.to_vec(), matched })),
+            None => fanout.matches(&self.account, p.subject),
         };
         let delivered = match &memo {
             Ok(memo) => fanout.deliver_to(
                 io.stager,
                 &self.account,
-                &memo.matched,
+                memo.matches(),
                 &origin,
                 &message,
                 &mut share,

@@ -7,7 +7,7 @@
 //! One client often gets acknowledgements from several shards through one subscription. So its deliveries are
 //! counted here, and added to the subscription before they are handed over ([`Fanout::count_replies`]).
 
-use super::{CACHE_ENTRIES, Delivered, Fanout, Message, Origin, Share};
+use super::{CACHE_ENTRIES, Delivered, Fanout, Message, Origin, Share, slot_of};
 use crate::core::account::Account;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, inbox_of};
@@ -59,10 +59,6 @@ impl Entry {
     }
 }
 
-fn slot_of(account: &Account, inbox: &[u8]) -> usize {
-    account.sublist().subject_hash(inbox).bits() as usize & (CACHE_ENTRIES - 1)
-}
-
 impl Fanout {
     /// Like [`Fanout::deliver`], for a thread that sends mostly replies. It must call [`Fanout::count_replies`]
     /// before each hand-over.
@@ -80,7 +76,7 @@ impl Fanout {
         if self.inboxes.slots.is_empty() {
             self.inboxes.slots.resize_with(CACHE_ENTRIES, || None);
         }
-        let slot = slot_of(account, inbox);
+        let slot = slot_of(account.sublist().subject_hash(inbox));
         let mut entry = self.inboxes.slots[slot].take().unwrap_or_default();
         if !entry.is_for(account, inbox) {
             entry.renew(account, inbox, message.routed_by());
@@ -121,7 +117,11 @@ impl Fanout {
     /// false means unknown.
     pub fn knows_listener(&self, account: &Account, subject: &[u8]) -> bool {
         let Some(inbox) = inbox_of(subject) else { return false };
-        let entry = self.inboxes.slots.get(slot_of(account, inbox)).and_then(Option::as_deref);
+        let entry = self
+            .inboxes
+            .slots
+            .get(slot_of(account.sublist().subject_hash(inbox)))
+            .and_then(Option::as_deref);
         entry.is_some_and(|entry| {
             entry.is_for(account, inbox)
                 && matches!(entry.matches.plain(), [only] if matches!(only.to, Destination::Client(_)))

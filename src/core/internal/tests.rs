@@ -452,3 +452,18 @@ fn priority_messages_are_read_while_the_others_are_deferred() {
     inbox.close();
     assert!(inbox.priority().is_closed());
 }
+
+/// A hit in a thread's cache used to clone the sublist's result, so all threads wrote one reference count.
+#[test]
+fn a_cached_match_is_used_without_writing_the_shared_reference_count() {
+    let server = server();
+    let account = server.global_account();
+    client(&server, Kind::System).subscribe(b"orders.new", None, 1).expect("subscribes");
+    let shared = account.sublist().match_subject(b"orders.new");
+    let mut fanout = Fanout::new(1, false);
+    let first = fanout.matches(account, b"orders.new").expect("the cache is empty");
+    let references = Arc::strong_count(&shared);
+    let second = fanout.matches(account, b"orders.new").expect("it is cached");
+    assert_eq!(Arc::strong_count(&shared), references);
+    assert!(Arc::ptr_eq(&first, &second), "a hit allocates nothing");
+}
