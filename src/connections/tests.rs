@@ -296,4 +296,28 @@ mod shards {
         rig.client("PUB out 1\r\nx\r\n");
         assert_eq!(counted(), [4, 7]);
     }
+
+    /// A pull consumer asks before each delivery. Only a local client's wildcard inbox was known without a lock.
+    #[test]
+    fn a_requester_is_known_to_listen_from_its_first_reply_until_it_unsubscribes() {
+        let mut rig = Rig::new("cluster { name: C, port: 1 }");
+        let (route, client) = (rig.route("R", ""), rig.client(""));
+        let shard = rig.internal_client(&Inbox::new());
+        for (requester, subscribe, unsubscribe, reply) in [
+            (client, "SUB _INBOX.a.* 1", "UNSUB 1", "_INBOX.a.1"),
+            (route, "RS+ $G _INBOX.b.*", "RS- $G _INBOX.b.*", "_INBOX.b.1"),
+            (client, "SUB _INBOX.literal 2", "UNSUB 2", "_INBOX.literal"),
+            (client, "SUB custom.* 3", "UNSUB 3", "custom.1"),
+        ] {
+            let mut publisher = Publisher::new(rig.server.core().clone());
+            let reply = Outgoing { subject: reply.as_bytes(), ..Outgoing::default() };
+            rig.ask(requester, &format!("{subscribe}\r\n"));
+            assert!(publisher.publish(&shard, &reply));
+            assert!(publisher.knows_listener(shard.account(), reply.subject), "{subscribe}");
+            rig.ask(requester, &format!("{unsubscribe}\r\n"));
+            assert!(!publisher.knows_listener(shard.account(), reply.subject), "{unsubscribe}");
+            assert!(!publisher.publish(&shard, &reply));
+            assert!(!publisher.knows_listener(shard.account(), reply.subject), "{unsubscribe}");
+        }
+    }
 }

@@ -113,18 +113,31 @@ impl Fanout {
         }
     }
 
-    /// Whether an earlier reply to the same inbox has shown that a client listens to `subject`. It takes no lock;
-    /// false means unknown.
+    /// Whether an earlier delivery to `subject`, or to its inbox, has shown that it has a subscriber here or on
+    /// another server. It takes no lock; false means unknown.
     pub fn knows_listener(&self, account: &Account, subject: &[u8]) -> bool {
-        let Some(inbox) = inbox_of(subject) else { return false };
-        let entry = self
-            .inboxes
-            .slots
-            .get(slot_of(account.sublist().subject_hash(inbox)))
-            .and_then(Option::as_deref);
-        entry.is_some_and(|entry| {
-            entry.is_for(account, inbox)
-                && matches!(entry.matches.plain(), [only] if matches!(only.to, Destination::Client(_)))
+        self.cached_matches(account, subject).is_some_and(|matches| {
+            // For the response of a service, the requester's subscriptions in another account decide.
+            let is_response = |sub: &Arc<Subscription>| matches!(sub.to, Destination::Responses(_));
+            !matches.is_empty() && !matches.plain().iter().any(is_response)
         })
+    }
+
+    /// The matches of `subject`, if one of the two caches has them.
+    fn cached_matches(
+        &self,
+        account: &Account,
+        subject: &[u8],
+    ) -> Option<&Matches<Arc<Subscription>>> {
+        let sublist = account.sublist();
+        if let Some(inbox) = inbox_of(subject)
+            && let Some(Some(entry)) = self.inboxes.slots.get(slot_of(sublist.subject_hash(inbox)))
+            && entry.is_uniform
+            && entry.is_for(account, inbox)
+        {
+            return Some(&entry.matches);
+        }
+        let cached = self.cache.get(slot_of(sublist.subject_hash(subject)))?.as_ref()?;
+        cached.is_for(account, subject).then(|| cached.matches())
     }
 }

@@ -255,7 +255,9 @@ impl Outside for Driver<'_> {
         match self.subscriptions.accounts.get(account) {
             // A pull consumer asks this for every message that it delivers.
             Some(found) => {
-                self.publisher.knows_listener(found, subject) || has_interest(found, subject)
+                // The API's own subscription matches a direct get, but does not answer it.
+                (!is_direct(subject) && self.publisher.knows_listener(found, subject))
+                    || has_interest(found, subject)
             }
             None => {
                 let found = self.publisher.server().account(account);
