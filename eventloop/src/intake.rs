@@ -4,7 +4,8 @@
 //! A [`Stager`](crate::Stager) collects one batch for each [`Intake`] during a read batch, and hands it over with
 //! everything else: one lock and at most one wake-up per batch. When an intake is full, the connections whose input
 //! filled it are not read until it has room again. Unlike for an egress queue, this wait has no time limit: the
-//! owner is a thread of this process, not a peer that may stay slow forever.
+//! owner is a thread of this process, not a peer that may stay slow forever. Connections that many producers share
+//! are exempt, unless the intake asks for them.
 
 use crate::Token;
 use crate::mailbox::{Mailbox, Note};
@@ -25,6 +26,10 @@ pub trait Intake: Send + Sync + 'static {
     /// Stores `waiter`, to call [`Waiter::resume`] once there is room. Returns `false` if there is room already or
     /// the queue is closed.
     fn wait_for_room(&self, waiter: Waiter) -> bool;
+
+    /// Whether a [shared](crate::Service::is_shared) connection waits for room too. If not, the application must
+    /// bound what it stages for the queue from such connections.
+    fn pauses_shared_connections(&self) -> bool;
 }
 
 /// Tells intakes apart without keeping them alive.

@@ -321,3 +321,121 @@ mod shards {
         }
     }
 }
+
+/// Who is paused, and who is refused, when an internal client falls behind.
+mod full_inboxes {
+    use super::*;
+    use crate::core::delivery::{self, Fanout, Message};
+    use crate::core::internal::{
+        Batch, INBOX_HOLD_BYTES, INBOX_REFUSE_LINKS_BYTES, SubscribeOptions,
+    };
+    use bytes::Bytes;
+    use eventloop::Stager;
+    use std::collections::VecDeque;
+
+    /// A server with a shard that reads nothing: a stream stores `orders`, and `raft` has priority.
+    fn rig_with_shard(config: &str) -> (Rig, Arc<Inbox>) {
+        let (rig, inbox) = (Rig::new(config), Inbox::with_priority());
+        let shard = rig.internal_client(&inbox);
+        let stream = SubscribeOptions { stores: true, ..SubscribeOptions::default() };
+        let raft = SubscribeOptions { has_priority: true, ..SubscribeOptions::default() };
+        shard.subscribe_as(b"orders", None, 1, stream).expect("subscribes");
+        shard.subscribe_as(b"raft", None, 2, raft).expect("subscribes");
+        (rig, inbox)
+    }
+
+    /// Queues a little more than `bytes` in one batch, and returns the number of messages. They share one payload.
+    fn fill(rig: &Rig, subject: &str, bytes: usize) -> usize {
+        const PAYLOAD_BYTES: usize = 64 * 1024;
+        let payload = Bytes::from(vec![0; PAYLOAD_BYTES + 2]);
+        let message = Message::plain(subject.as_bytes(), &payload);
+        let (account, origin) = (rig.server.global_account(), delivery::Origin::client(0, true));
+        let (mut fanout, mut stager) = (Fanout::new(1, false), Stager::new(None));
+        let messages = bytes / PAYLOAD_BYTES;
+        for _ in 0..messages {
+            fanout.deliver(&mut stager, account, &origin, &message, &mut || payload.clone());
+        }
+        stager.hand_over(0, None, |_, _| {});
+        messages
+    }
+
+    fn take(inbox: &Inbox) -> VecDeque<Box<Batch>> {
+        let mut batches = VecDeque::new();
+        inbox.take(&mut batches);
+        batches
+    }
+
+    fn is_read(rig: &mut Rig, connection: Token) -> bool {
+        rig.ask(connection, "PING\r\n").contains("PONG\r\n")
+    }
+
+    /// A route that fed a congested shard was not read, so the RAFT answers that the shard waited for never came.
+    #[test]
+    fn a_congested_shard_pauses_clients_and_leafnodes_but_no_route_or_gateway() {
+        let (mut rig, inbox) = rig_with_shard(
+            "cluster { name: C, port: 1 }\ngateway { name: C, port: 2 }\nleafnodes { port: 3 }",
+        );
+        let hello =
+            "CONNECT {\"gateway\":\"B\"}\r\nINFO {\"gateway\":\"B\",\"server_id\":\"G\"}\r\n";
+        let (route, gateway) = (rig.route("R", ""), rig.connect(GATEWAY_LISTENER, hello));
+        let leaf = rig.connect(LEAF_LISTENER, "CONNECT {\"name\":\"edge\"}\r\n");
+        let senders =
+            [(rig.client(""), "PUB"), (leaf, "LMSG"), (route, "RMSG $G"), (gateway, "RMSG $G")];
+        let queued = fill(&rig, "orders", INBOX_HOLD_BYTES);
+        for (sender, verb) in senders {
+            rig.ask(sender, &format!("{verb} orders 0\r\n\r\n"));
+        }
+        assert_eq!(
+            senders.map(|(sender, _)| is_read(&mut rig, sender)),
+            [false, false, true, true]
+        );
+        rig.ask(route, "RMSG $G raft 0\r\n\r\n");
+        assert_eq!((inbox.waiting(), inbox.priority().waiting()), (queued + 4, 1));
+    }
+
+    #[test]
+    fn a_publish_from_a_route_gets_status_429_when_the_inbox_is_at_its_limit() {
+        let (mut rig, inbox) = rig_with_shard("cluster { name: C, port: 1 }");
+        let route = rig.route("R", "RS+ $G ack\r\n");
+        let queued = fill(&rig, "orders", INBOX_REFUSE_LINKS_BYTES);
+        let answer = rig.ask(route, "RMSG $G orders 0\r\n\r\nRMSG $G orders ack 0\r\n\r\n");
+        let (line, rest) = answer.split_once("\r\n").expect("an answer");
+        let (header, body) = rest.split_once("\r\n\r\n").expect("a header");
+        assert_eq!(line, format!("HMSG $G ack {} {}", header.len() + 4, rest.len() - 2));
+        assert_eq!(header, "NATS/1.0 429 Too Many Requests");
+        let body: serde_json::Value = serde_json::from_str(body).expect("JSON");
+        assert_eq!(body["error"]["err_code"], 10167);
+        assert_eq!((inbox.waiting(), inbox.refused()), (queued, 2));
+        let own = Outgoing { subject: b"orders", ..Outgoing::default() };
+        let thread = rig.internal_client(&Inbox::new());
+        assert!(
+            Publisher::new(rig.server.core().clone()).publish(&thread, &own),
+            "there is room left"
+        );
+    }
+
+    #[test]
+    fn a_full_priority_inbox_pauses_a_route_and_drops_nothing() {
+        let (mut rig, inbox) = rig_with_shard("cluster { name: C, port: 1 }");
+        let (route, priority) = (rig.route("R", ""), inbox.priority());
+        let queued = fill(&rig, "raft", INBOX_REFUSE_LINKS_BYTES);
+        rig.ask(route, "RMSG $G raft 0\r\n\r\n");
+        assert_eq!((is_read(&mut rig, route), priority.waiting()), (false, queued + 1));
+        take(priority).into_iter().for_each(|batch| priority.settle(batch));
+        assert!(is_read(&mut rig, route));
+    }
+
+    #[test]
+    fn a_paused_client_resumes_after_its_own_messages_although_others_keep_the_inbox_full() {
+        let (mut rig, inbox) = rig_with_shard("");
+        fill(&rig, "orders", INBOX_HOLD_BYTES);
+        let client = rig.client("PUB orders 0\r\n\r\n");
+        let batches = take(&inbox);
+        fill(&rig, "orders", INBOX_HOLD_BYTES);
+        for batch in batches {
+            assert!(!is_read(&mut rig, client));
+            inbox.settle(batch);
+        }
+        assert!(is_read(&mut rig, client));
+    }
+}

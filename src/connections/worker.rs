@@ -2,7 +2,7 @@
 
 use crate::base::closed::ClosedState;
 use crate::base::config::options::auth::ConnectionType;
-use crate::base::logging::{ConnectionKind, ConnectionLabel};
+use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
 use crate::base::tls::verifier::{self, Refusal};
 use crate::connections::client::Client;
 use crate::connections::http;
@@ -552,6 +552,11 @@ impl Service for Worker {
             && !matches!(conn, Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_))
     }
 
+    fn is_shared(&self, conn: &Connection) -> bool {
+        // `Inbox::takes` bounds what these bring. A leafnode has one account, and is paused like a client.
+        matches!(conn, Connection::Route(_) | Connection::Gateway(_))
+    }
+
     fn closed(&mut self, conn: Connection, io: &mut Io<'_>, cause: Cause) {
         match conn {
             Connection::Client(c) => c.closed(io, &cause),
@@ -728,5 +733,9 @@ impl Service for Worker {
         self.server.stats.link_traffic.add(&self.fanout.take_forwarded());
         let t = std::mem::take(&mut self.traffic);
         self.server.stats.client_traffic.add(&t);
+        if self.fanout.take_dropped_from_links() {
+            let text = "Dropping messages from routes or gateways: an internal queue is full";
+            self.server.log.limited(Level::Warn, Instant::now(), format_args!("{text}"));
+        }
     }
 }

@@ -7,13 +7,14 @@
 
 mod imports;
 mod links;
+mod overflow;
 mod owned;
 mod replies;
 
 pub use owned::OwnedMessage;
 
 use crate::core::account::{Account, TrafficBatch};
-use crate::core::internal::Endpoint;
+use crate::core::internal::{Endpoint, NotTaken};
 use crate::core::latency::Requests;
 use crate::core::message_trace::{Tracer, Undelivered};
 use crate::core::peers::ClientShared;
@@ -259,6 +260,8 @@ pub struct Fanout {
     /// Deliveries in other accounts through service imports, which those accounts have already counted.
     elsewhere: TrafficBatch,
     forwarded: ForwardedTraffic,
+    /// A full inbox has refused a message of a route or gateway since this was last taken.
+    dropped_from_links: bool,
 }
 
 impl Fanout {
@@ -279,6 +282,7 @@ impl Fanout {
             traffic: TrafficBatch::default(),
             elsewhere: TrafficBatch::default(),
             forwarded: ForwardedTraffic::default(),
+            dropped_from_links: false,
         }
     }
 
@@ -603,10 +607,14 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        match &mut self.tracer {
+        let result = match &mut self.tracer {
             None => endpoint.serve(stager, sub, origin, message, share),
             Some(tracer) => endpoint.serve_traced(stager, sub, origin, message, share, tracer),
+        };
+        if result == Err(NotTaken::InboxFull) && origin.kind.is_connection() {
+            self.report_full_inbox(stager, endpoint, message.reply);
         }
+        result.is_ok()
     }
 
     /// Stages the message for a client, unless the subscription does not take it.

@@ -64,7 +64,7 @@ impl<S: Service> Core<S> {
 
     /// Stops reading the connections that filled queues of this process, until those have room.
     #[cold]
-    pub(super) fn hold_fillers(&mut self) {
+    pub(super) fn hold_fillers(&mut self, service: &S) {
         let full = self.stager.take_full_intakes();
         for (token, filled) in std::mem::take(&mut self.fillers) {
             let mailbox = &self.mailbox;
@@ -73,11 +73,11 @@ impl<S: Service> Core<S> {
             else {
                 continue;
             };
-            if entry.conn.is_none() {
-                continue;
-            }
+            let Some(conn) = &entry.conn else { continue };
+            let is_shared = service.is_shared(conn);
             let waits = |intake: &&Arc<dyn crate::Intake>| {
                 IntakeId::of(*intake) == filled
+                    && (!is_shared || intake.pauses_shared_connections())
                     && intake.wait_for_room(Waiter::new(mailbox.clone(), token))
             };
             let rooms = full.iter().filter(waits).count();

@@ -385,7 +385,7 @@ impl<S: Service> Core<S> {
             self.hold(service, token, log);
         }
         if self.stager.has_full_intakes() {
-            self.hold_fillers();
+            self.hold_fillers(service);
         }
         Some(result)
     }
@@ -572,7 +572,7 @@ impl<S: Service> Reactor<S> {
         }
         core.stager.hand_over(core.now, None, |_, _| {});
         if core.stager.has_full_intakes() {
-            core.hold_fillers();
+            core.hold_fillers(service);
         }
         core.fillers.clear();
         // What the service staged outside a connection's turn is no connection's doing.

@@ -125,6 +125,12 @@ pub trait Service: Sized {
     }
     /// Whether that connection is held back for destinations that it fills.
     fn holds_producer(&self, conn: &Self::Conn) -> bool;
+    /// Whether that connection carries the traffic of many unrelated producers. A full intake pauses it only if
+    /// [`Intake::pauses_shared_connections`](crate::Intake::pauses_shared_connections) says so.
+    fn is_shared(&self, conn: &Self::Conn) -> bool {
+        let _ = conn;
+        false
+    }
     /// The connection is going down: it gets no more input, and its output is flushed where the
     /// cause allows. Its subscriptions end here.
     fn closed(&mut self, conn: Self::Conn, io: &mut Io<'_>, cause: Cause);

@@ -1,6 +1,6 @@
 //! An internal client: the identity of a server component in one account.
 
-use super::inbox::Inbox;
+use super::inbox::{Inbox, NotTaken};
 use crate::core::account::Account;
 use crate::core::delivery::{Kind, Message, Origin, Share};
 use crate::core::message_trace::Tracer;
@@ -178,7 +178,7 @@ impl Endpoint {
         self.options.stores
     }
 
-    /// Stages a message for the inbox. Returns whether it was accepted.
+    /// Stages a message for the inbox.
     #[inline]
     pub(crate) fn serve(
         &self,
@@ -187,16 +187,16 @@ impl Endpoint {
         origin: &Origin<'_>,
         message: &Message<'_>,
         share: Share<'_>,
-    ) -> bool {
+    ) -> Result<(), NotTaken> {
         let client = &self.client;
         let own = !origin.echo && origin.id == client.id;
         // The system account and the JetStream API read the request, and the account it is about, from the subject.
         // The subject that a JetStream delivery shows has passed neither permissions nor imports.
         if message.route.is_some() && client.kind == Kind::System {
-            return false;
+            return Err(NotTaken::Unwanted);
         }
         if self.options.refuses.is_some_and(|refuses| refuses(message.subject)) {
-            return false;
+            return Err(NotTaken::Unwanted);
         }
         let inbox = match &client.router {
             Some(router) if self.options.is_routed => {
@@ -205,14 +205,17 @@ impl Endpoint {
             _ if self.options.has_priority => client.inbox.priority(),
             _ => &client.inbox,
         };
-        if own || subscription.is_closed() || !inbox.takes(origin.kind.is_connection()) {
-            return false;
+        if own || subscription.is_closed() {
+            return Err(NotTaken::Unwanted);
         }
+        inbox.takes(origin.kind)?;
         let batch = stager.parcel(inbox);
-        let Some(batch) = batch.downcast_mut::<super::Batch>() else { return false };
+        let Some(batch) = batch.downcast_mut::<super::Batch>() else {
+            return Err(NotTaken::Unwanted);
+        };
         batch.push(subscription, origin, message, share);
         stager.account(message.subject.len() + message.payload_crlf.len());
-        true
+        Ok(())
     }
 
     /// Like `serve`, for a traced message.
@@ -225,21 +228,21 @@ impl Endpoint {
         message: &Message<'_>,
         share: Share<'_>,
         tracer: &mut Tracer,
-    ) -> bool {
+    ) -> Result<(), NotTaken> {
         if self.options.is_service && tracer.requested_of_system(message.subject) {
-            return false;
+            return Err(NotTaken::Unwanted);
         }
         if !self.options.stores {
             return self.serve(stager, subscription, origin, message, share);
         }
         let storage = tracer.stored();
-        if !self.serve(stager, subscription, origin, message, share) {
+        if let Err(reason) = self.serve(stager, subscription, origin, message, share) {
             tracer.not_stored(&storage);
-            return false;
+            return Err(reason);
         }
         if let Some(batch) = stager.parcel(&self.client.inbox).downcast_mut::<super::Batch>() {
             batch.trace_last(storage);
         }
-        true
+        Ok(())
     }
 }

@@ -2,6 +2,7 @@
 
 use super::batch::Batch;
 use crate::core::account::Account;
+use crate::core::delivery::Kind;
 use ::sublist::{InterestListener, SublistError};
 use eventloop::{Intake, Parcel, Waiter};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -12,8 +13,11 @@ use std::time::Instant;
 
 /// Connections that fill an inbox beyond this size are paused.
 pub const INBOX_HOLD_BYTES: usize = 8 * 1024 * 1024;
-/// Paused connections resume when the inbox has drained to this size.
+/// All paused connections resume when the inbox has drained to this size.
 const INBOX_RESUME_BYTES: usize = 4 * 1024 * 1024;
+/// Above this size, an inbox refuses messages from routes and gateways, which it does not pause. It is the
+/// reference's limit for the queue of a stream, and leaves room for the server's own threads during such a flood.
+pub const INBOX_REFUSE_LINKS_BYTES: usize = 128 * 1024 * 1024;
 /// Above this size, an inbox refuses messages from the server's own threads, which cannot be paused.
 pub const INBOX_REFUSE_BYTES: usize = 256 * 1024 * 1024;
 /// The number of empty batches that an inbox keeps for reuse.
@@ -24,7 +28,11 @@ struct State {
     batches: VecDeque<Box<Batch>>,
     /// The bytes that are queued, or taken but not yet settled.
     pending_bytes: usize,
-    waiters: Vec<Waiter>,
+    /// The bytes of all batches that were ever settled.
+    settled_bytes: u64,
+    /// The paused connections, each with the value of `settled_bytes` at which its own messages are done. It resumes
+    /// then at the latest: senders that are not paused may keep the inbox full for ever.
+    waiters: VecDeque<(u64, Waiter)>,
     /// Watches whose interest changed; each is here at most once.
     changed: Vec<Arc<Watch>>,
     woken: bool,
@@ -47,6 +55,15 @@ impl State {
     fn has_work(&self) -> bool {
         self.woken || (!self.deferred && !self.batches.is_empty())
     }
+}
+
+/// Why an internal client does not get a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NotTaken {
+    /// The subscription or the inbox has ended, or the message is not meant for it.
+    Unwanted,
+    /// The inbox is full, and the sender is not paused instead.
+    InboxFull,
 }
 
 /// Why a wait for messages ended.
@@ -78,6 +95,9 @@ pub struct Inbox {
     priority: Option<Arc<Inbox>>,
     /// For a priority inbox: the inbox that its owners wait on.
     main: Weak<Inbox>,
+    /// A priority inbox pauses routes and gateways instead of refusing their messages: votes and confirmations must
+    /// not be dropped, and its owners read it however congested they are.
+    is_priority: bool,
 }
 
 impl Inbox {
@@ -91,7 +111,8 @@ impl Inbox {
     /// owners of the first, and closes with it.
     pub fn with_priority() -> Arc<Inbox> {
         Arc::new_cyclic(|main| {
-            let priority = Arc::new(Inbox { main: main.clone(), ..Inbox::default() });
+            let priority =
+                Arc::new(Inbox { main: main.clone(), is_priority: true, ..Inbox::default() });
             Inbox { priority: Some(priority), ..Inbox::default() }
         })
     }
@@ -101,18 +122,24 @@ impl Inbox {
         self.priority.as_ref().unwrap_or(self)
     }
 
-    /// Whether it accepts a message. A connection can be paused instead, so its messages are refused only after the
-    /// inbox is closed.
+    /// Checks whether it accepts a message from that kind of sender. It refuses a sender that it pauses only after
+    /// it is closed.
     #[inline]
-    pub(crate) fn takes(&self, from_connection: bool) -> bool {
+    pub(crate) fn takes(&self, sender: Kind) -> Result<(), NotTaken> {
         if self.closed.load(Ordering::Relaxed) {
-            return false;
+            return Err(NotTaken::Unwanted);
         }
-        if !from_connection && self.pending_bytes.load(Ordering::Relaxed) > INBOX_REFUSE_BYTES {
+        let limit = match sender {
+            Kind::Client | Kind::Leaf => return Ok(()),
+            Kind::Router | Kind::Gateway if self.is_priority => return Ok(()),
+            Kind::Router | Kind::Gateway => INBOX_REFUSE_LINKS_BYTES,
+            Kind::System | Kind::JetStream | Kind::Account => INBOX_REFUSE_BYTES,
+        };
+        if self.pending_bytes.load(Ordering::Relaxed) > limit {
             self.refused.fetch_add(1, Ordering::Relaxed);
-            return false;
+            return Err(NotTaken::InboxFull);
         }
-        true
+        Ok(())
     }
 
     /// Bytes queued or being worked on.
@@ -125,7 +152,7 @@ impl Inbox {
         self.state.lock().batches.iter().map(|batch| batch.len()).sum()
     }
 
-    /// Messages of this server's own threads that were refused because it was full.
+    /// Messages that were refused because it was full.
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
@@ -269,13 +296,15 @@ impl Inbox {
             let mut state = self.state.lock();
             state.pending_bytes = state.pending_bytes.saturating_sub(bytes);
             self.pending_bytes.store(state.pending_bytes, Ordering::Relaxed);
-            if state.pending_bytes <= INBOX_RESUME_BYTES {
-                std::mem::take(&mut state.waiters)
+            state.settled_bytes += bytes as u64;
+            let resumed = if state.pending_bytes <= INBOX_RESUME_BYTES {
+                state.waiters.len()
             } else {
-                Vec::new()
-            }
+                state.waiters.partition_point(|(done_at, _)| *done_at <= state.settled_bytes)
+            };
+            state.waiters.drain(..resumed).collect::<Vec<_>>()
         };
-        waiters.into_iter().for_each(Waiter::resume);
+        waiters.into_iter().for_each(|(_, waiter)| waiter.resume());
         if batch.clear() {
             let mut free = self.free.lock();
             if free.len() < FREE_KEPT {
@@ -330,7 +359,7 @@ impl Inbox {
         };
         self.arrived.notify_all();
         self.clock.notify_all();
-        waiters.into_iter().for_each(Waiter::resume);
+        waiters.into_iter().for_each(|(_, waiter)| waiter.resume());
     }
 
     /// Whether it was closed.
@@ -422,8 +451,13 @@ impl Intake for Inbox {
         if state.closed || state.pending_bytes <= INBOX_RESUME_BYTES {
             return false;
         }
-        state.waiters.push(waiter);
+        let done_at = state.settled_bytes + state.pending_bytes as u64;
+        state.waiters.push_back((done_at, waiter));
         true
+    }
+
+    fn pauses_shared_connections(&self) -> bool {
+        self.is_priority
     }
 }
 

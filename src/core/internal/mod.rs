@@ -7,10 +7,11 @@
 //! component publishes through its [`Publisher`], a delivery context like a reactor's: messages are staged, and
 //! handed over before the thread waits again.
 //!
-//! All queues are bounded. A full inbox pauses the connections that filled it until its owner has caught up
+//! All queues are bounded. A full inbox pauses the clients and leafnodes that filled it until its owner has caught up
 //! ([`INBOX_HOLD_BYTES`]). The server's own threads cannot wait, since they might deadlock: their messages are
 //! accepted up to [`INBOX_REFUSE_BYTES`] and dropped beyond that, as if there were no subscription. The protocols
-//! between them retry unanswered requests.
+//! between them retry unanswered requests. Routes and gateways carry all accounts and RAFT, so only a priority
+//! inbox pauses them; other inboxes drop their messages beyond [`INBOX_REFUSE_LINKS_BYTES`].
 //!
 //! Invariants: messages of one publisher arrive in the order in which it sent them; what was taken
 //! before [`Inbox::close`] can still be received; an inbox's lock is never held while another is
@@ -24,7 +25,10 @@ mod service;
 
 pub use batch::{Batch, Received};
 pub use client::{Client, Endpoint, Interest, Router, SubscribeOptions};
-pub use inbox::{INBOX_HOLD_BYTES, INBOX_REFUSE_BYTES, Inbox, Wake, Watch};
+pub(crate) use inbox::NotTaken;
+pub use inbox::{
+    INBOX_HOLD_BYTES, INBOX_REFUSE_BYTES, INBOX_REFUSE_LINKS_BYTES, Inbox, Wake, Watch,
+};
 pub use publisher::{Outgoing, Publisher};
 pub use service::{Context, Mail, spawn, spawn_owner};
 
