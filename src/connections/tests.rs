@@ -197,6 +197,21 @@ fn a_route_exchanges_interest_and_messages_and_forwards_nothing_that_it_got() {
     assert_eq!(rig.ask(other, ""), "RS+ $G in\r\nRS- $G in\r\n");
 }
 
+/// Each unauthenticated peer used to get a thread of its own, which waited for its turn to hash.
+#[test]
+fn the_password_of_a_route_waits_in_the_hash_pool_until_the_route_closes() {
+    let hash = "$2a$04$cgtUiPBTHBAgzQgQ.mq6GuW0K0WDjvCtmzNd8bCqkO/wdQ7QmnSwK";
+    let mut rig = Rig::new(&format!(
+        "cluster {{ name: C, port: 1, authorization {{ user: u, password: \"{hash}\" }} }}"
+    ));
+    for _ in 0..3 {
+        rig.connect(ROUTE_LISTENER, "CONNECT {\"user\":\"u\",\"pass\":\"guess\"}\r\n");
+    }
+    assert_eq!(rig.server.hash_pool.waiting(), 3);
+    rig.wait(links::common::HANDSHAKE * 2);
+    assert_eq!(rig.server.hash_pool.waiting(), 0);
+}
+
 #[test]
 fn a_gateway_hears_of_interest_and_reaches_only_the_queue_groups_that_it_names() {
     let mut rig = Rig::new("gateway { name: A, port: 1 }");

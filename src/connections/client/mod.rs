@@ -1030,7 +1030,7 @@ impl Client {
             self.tell_closed(reason);
         }
         if self.login.is_hashing() {
-            server.hash_pool.forget(&self.shared);
+            server.hash_pool.forget(self.shared.peer().ip(), self.shared.cid);
         }
         let subscriptions = self.shared.subscriptions();
         self.drop_subscriptions();

@@ -9,19 +9,16 @@ use crate::base::process::errno::error_text;
 use crate::base::tls::TlsState;
 use crate::base::tls::failure::Failure;
 use crate::connections::server::ServerConnections;
-use crate::connections::worker::Message;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::auth::password::Check;
 use crate::core::delivery::Kind;
 use crate::core::peers::compression;
 use crate::core::peers::link::Link;
-use crate::core::server::Notice;
 use cluster::links::Reason;
 use cluster::links::compression::{AutoLevel, Mode};
 use cluster::links::heartbeat::{Beat, Heartbeat};
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, DeadlineAction, Io, Recovery};
-use parking_lot::Mutex;
 use parser::encode;
 use parser::link::ParseError;
 use std::fmt;
@@ -383,29 +380,21 @@ impl Common {
     // ---- passwords ----
 
     /// Returns whether a peer's credentials match, or `None` if its password has to be hashed first. The connection then
-    /// pauses until [`Notice::PasswordChecked`] arrives.
+    /// pauses until `Notice::PasswordChecked` arrives.
     pub fn finish_check(&self, io: &mut Io<'_>, check: Check) -> Option<bool> {
-        /// Any unauthenticated peer can trigger a hash, which takes about 100 ms, so only one runs at a time.
-        static HASHING: Mutex<()> = Mutex::new(());
         let hashed = match check {
             Check::Done(matches) => return Some(matches),
             Check::Slow(hashed) => hashed,
         };
         let (server, reactor, token) = (self.server.clone(), self.reactor, io.egress().token());
-        let egress = io.egress().clone();
-        let thread = std::thread::Builder::new().name("peer-password".to_owned());
-        let started = thread.spawn(move || {
-            let _one = HASHING.lock();
-            // Skip the hash if the peer has disconnected meanwhile.
-            if !egress.is_closed()
-                && let Some(reactor) = server.reactors.get(reactor)
-            {
-                reactor.send(Message::Notice(token, Notice::PasswordChecked(hashed.verify())));
-            }
-        });
-        if started.is_err() {
-            return Some(false);
-        }
+        let notify = move |notice| server.notify(reactor, token, notice);
+        self.server.hash_pool.check_peer(
+            self.peer.ip(),
+            self.id,
+            io.egress().clone(),
+            hashed,
+            notify,
+        );
         io.pause();
         None
     }
@@ -518,6 +507,7 @@ impl Common {
             Cause::SlowConsumerPending => ClosedState::SlowConsumerPendingBytes,
             Cause::SlowConsumerDeadline { .. } => ClosedState::SlowConsumerWriteDeadline,
         });
+        self.server.hash_pool.forget(self.peer.ip(), self.id);
         let link = self.link.take();
         let name = link.as_ref().map_or("", |link| &link.shown.server_name);
         let remote = if name.is_empty() { String::new() } else { format!(" - Remote: {name}") };

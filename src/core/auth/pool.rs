@@ -3,13 +3,14 @@
 //! A connection whose password is being checked is not read meanwhile, so the queue holds at most
 //! one job per connection. The answer goes back to the connection's reactor as a message.
 //!
-//! Any client can trigger a hash, which takes 100 ms or more. So client addresses are served round robin, a closed
+//! Any client or peer can trigger a hash, which takes 100 ms or more. So client addresses are served round robin, a closed
 //! connection's job is dropped, and the job of a client that has hung up runs only when no other waits (see
 //! [`Turns`]).
 
 use super::password::Hashed;
 use crate::core::peers::ClientShared;
 use crate::core::server::Notice;
+use eventloop::Egress;
 use parking_lot::{Condvar, Mutex};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
@@ -20,8 +21,11 @@ use std::sync::Arc;
 const THREADS: usize = 2;
 
 struct Job {
-    client: Arc<ClientShared>,
+    /// The connection's output, which shows whether it has closed.
+    egress: Arc<Egress>,
     hashed: Hashed,
+    /// Sends the result to the connection.
+    notify: Box<dyn FnOnce(Notice) + Send>,
 }
 
 /// The queued jobs, served round robin by client address.
@@ -125,8 +129,28 @@ impl HashPool {
     /// Checks the password of a connection; its reactor gets [`Notice::PasswordChecked`].
     pub fn check(&self, client: Arc<ClientShared>, hashed: Hashed) {
         let (address, id) = (client.peer().ip(), client.cid);
-        self.queue.lock().jobs.push(address, id, Job { client, hashed });
+        self.check_peer(address, id, client.egress.clone(), hashed, move |notice| {
+            client.notify(notice)
+        });
+    }
+
+    /// Like [`HashPool::check`] for a route or gateway, which has no [`ClientShared`]. `id` is the connection's id.
+    pub fn check_peer(
+        &self,
+        address: IpAddr,
+        id: u64,
+        egress: Arc<Egress>,
+        hashed: Hashed,
+        notify: impl FnOnce(Notice) + Send + 'static,
+    ) {
+        self.queue.lock().jobs.push(address, id, Job { egress, hashed, notify: Box::new(notify) });
         self.changed.notify_one();
+    }
+
+    /// The number of queued jobs that are not deferred.
+    #[cfg(test)]
+    pub(crate) fn waiting(&self) -> usize {
+        self.queue.lock().jobs.waiting.values().map(BTreeMap::len).sum()
     }
 
     /// Defers the job of a client that has hung up until no other connection waits. Commands that it sent may still
@@ -136,8 +160,8 @@ impl HashPool {
     }
 
     /// The connection has ended: its password is not checked, unless that is under way.
-    pub fn forget(&self, client: &ClientShared) {
-        self.queue.lock().jobs.remove(client.peer().ip(), client.cid);
+    pub fn forget(&self, address: IpAddr, id: u64) {
+        self.queue.lock().jobs.remove(address, id);
     }
 
     /// Ends the threads after their current jobs, without waiting for them: a hash may take minutes, and its result
@@ -163,12 +187,10 @@ impl HashPool {
     }
 
     fn run(&self) {
-        while let Some(Job { client, hashed }) = self.next() {
-            if client.egress.is_closed() {
-                continue;
+        while let Some(Job { egress, hashed, notify }) = self.next() {
+            if !egress.is_closed() {
+                notify(Notice::PasswordChecked(hashed.verify()));
             }
-            let matches = hashed.verify();
-            client.notify(Notice::PasswordChecked(matches));
         }
     }
 }
