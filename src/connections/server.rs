@@ -17,26 +17,47 @@ use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 
-/// The listener for clients.
-pub const CLIENT_LISTENER: ListenerId = ListenerId(0);
+/// A port on which the reactors accept connections. It decides the kind of connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Listener {
+    /// For clients.
+    Client,
+    /// For clients and leafnodes over WebSocket.
+    WebSocket,
+    /// For servers of the same cluster.
+    Route,
+    /// For leafnodes.
+    Leaf,
+    /// For gateways.
+    Gateway,
+    /// For clients of MQTT.
+    Mqtt,
+    /// For clients of the HTTP gateway.
+    Http,
+}
 
-/// The listener for clients over WebSocket.
-pub const WEBSOCKET_LISTENER: ListenerId = ListenerId(1);
+impl Listener {
+    /// All listeners.
+    pub const ALL: [Listener; 7] = [
+        Listener::Client,
+        Listener::WebSocket,
+        Listener::Route,
+        Listener::Leaf,
+        Listener::Gateway,
+        Listener::Mqtt,
+        Listener::Http,
+    ];
 
-/// The listener for servers of the same cluster.
-pub const ROUTE_LISTENER: ListenerId = ListenerId(2);
+    /// The id by which a reactor knows it.
+    pub fn id(self) -> ListenerId {
+        ListenerId(self as u16)
+    }
 
-/// The listener for leafnodes.
-pub const LEAF_LISTENER: ListenerId = ListenerId(3);
-
-/// The listener for gateways.
-pub const GATEWAY_LISTENER: ListenerId = ListenerId(4);
-
-/// The listener for clients of MQTT.
-pub const MQTT_LISTENER: ListenerId = ListenerId(5);
-
-/// The listener of the HTTP gateway.
-pub const HTTP_LISTENER: ListenerId = ListenerId(6);
+    /// The listener with that id.
+    pub fn of(id: ListenerId) -> Option<Listener> {
+        Listener::ALL.into_iter().find(|listener| listener.id() == id)
+    }
+}
 
 /// The details of a reload that connections need.
 pub struct Reloaded {

@@ -9,7 +9,7 @@ use crate::base::logging::Logger;
 use crate::core::delivery::Kind;
 use crate::core::internal::{self, Inbox, Outgoing, Publisher};
 use crate::core::server::ServerCore;
-use eventloop::{ListenerId, Reactor, Token};
+use eventloop::{Reactor, Token};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -51,7 +51,7 @@ impl Rig {
     }
 
     /// Opens a connection, sends `hello` on it, and discards the server's greeting.
-    fn connect(&mut self, listener: ListenerId, hello: &str) -> Token {
+    fn connect(&mut self, listener: Listener, hello: &str) -> Token {
         let peer = SocketAddr::from(([127, 0, 0, 1], 2));
         let (limits, make) =
             self.worker.prepare(Origin::of(listener), peer).expect("the port is open");
@@ -65,7 +65,7 @@ impl Rig {
     /// A client that has sent these commands.
     fn client(&mut self, commands: &str) -> Token {
         self.connect(
-            CLIENT_LISTENER,
+            Listener::Client,
             &format!("CONNECT {{\"verbose\":false,\"headers\":true}}\r\n{commands}"),
         )
     }
@@ -75,7 +75,7 @@ impl Rig {
         let connect =
             format!("CONNECT {{\"name\":\"{id}\",\"cluster\":\"C\",\"headers\":true}}\r\n");
         let info = format!("INFO {{\"server_id\":\"{id}\",\"headers\":true}}\r\n");
-        let route = self.connect(ROUTE_LISTENER, &(connect + &info));
+        let route = self.connect(Listener::Route, &(connect + &info));
         self.ask(route, commands);
         route
     }
@@ -109,7 +109,7 @@ impl Rig {
 #[test]
 fn a_client_is_understood_byte_by_byte() {
     let mut rig = Rig::new("");
-    let client = rig.connect(CLIENT_LISTENER, "");
+    let client = rig.connect(Listener::Client, "");
     assert!(rig.ask(client, "").starts_with("INFO {"));
     let script = "CONNECT {}\r\nSUB a.* 1\r\nPUB a.b r 2\r\nok\r\nPING\r\n";
     let output: String = script.chars().map(|byte| rig.ask(client, &byte.to_string())).collect();
@@ -124,7 +124,7 @@ fn a_client_logs_in_with_the_right_password_and_in_time() {
     let login = |password| {
         format!("CONNECT {{\"user\":\"u\",\"pass\":\"{password}\",\"verbose\":false}}\r\nPING\r\n")
     };
-    let [right, wrong, silent] = [(); 3].map(|()| rig.connect(CLIENT_LISTENER, ""));
+    let [right, wrong, silent] = [(); 3].map(|()| rig.connect(Listener::Client, ""));
     assert!(rig.ask(right, &login("p")).contains("PONG\r\n"));
     assert!(rig.ask(wrong, &login("q")).ends_with("-ERR 'Authorization Violation'\r\n"));
     rig.wait(Duration::from_millis(2_999));
@@ -137,7 +137,7 @@ fn a_client_logs_in_with_the_right_password_and_in_time() {
 #[test]
 fn a_websocket_client_gets_frames_after_its_upgrade() {
     let mut rig = Rig::new("websocket { port: 1, no_tls: true }");
-    let browser = rig.connect(WEBSOCKET_LISTENER, "");
+    let browser = rig.connect(Listener::WebSocket, "");
     let request = "GET / HTTP/1.1\r\nHost: h\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
     let response = rig.ask(browser, request);
@@ -153,7 +153,7 @@ fn a_websocket_client_gets_frames_after_its_upgrade() {
     );
     rig.client("PUB a 2\r\nok\r\n");
     assert_eq!(rig.ask_bytes(browser, b""), b"\x82\x0fMSG a 1 2\r\nok\r\n");
-    let plain = rig.connect(WEBSOCKET_LISTENER, "");
+    let plain = rig.connect(Listener::WebSocket, "");
     assert!(rig.ask(plain, "GET / HTTP/1.1\r\nHost: h\r\n\r\n").starts_with("HTTP/1.1 400 "));
     assert!(!rig.is_open(plain));
 }
@@ -171,7 +171,7 @@ fn an_mqtt_client_is_refused_with_the_reason_that_its_connect_deserves() {
         (connect(4), b"\x20\x02\0\x05"),
         (b"\xc0\0".to_vec(), b""),
     ] {
-        let device = rig.connect(MQTT_LISTENER, "");
+        let device = rig.connect(Listener::Mqtt, "");
         assert_eq!(rig.ask_bytes(device, &packet), answer, "{packet:?}");
         assert!(!rig.is_open(device));
     }
@@ -180,7 +180,7 @@ fn an_mqtt_client_is_refused_with_the_reason_that_its_connect_deserves() {
 #[test]
 fn an_http_request_is_published() {
     let mut rig = Rig::new("http_gateway { listen: 1, no_tls: true }");
-    let (subscriber, curl) = (rig.client("SUB a 1\r\n"), rig.connect(HTTP_LISTENER, ""));
+    let (subscriber, curl) = (rig.client("SUB a 1\r\n"), rig.connect(Listener::Http, ""));
     let response = rig.ask(curl, "POST /pub/a HTTP/1.1\r\nHost: h\r\nContent-Length: 2\r\n\r\nok");
     assert!(response.starts_with("HTTP/1.1 2"), "{response}");
     assert_eq!(rig.ask(subscriber, ""), "MSG a 1 2\r\nok\r\n");
@@ -205,7 +205,7 @@ fn the_password_of_a_route_waits_in_the_hash_pool_until_the_route_closes() {
         "cluster {{ name: C, port: 1, authorization {{ user: u, password: \"{hash}\" }} }}"
     ));
     for _ in 0..3 {
-        rig.connect(ROUTE_LISTENER, "CONNECT {\"user\":\"u\",\"pass\":\"guess\"}\r\n");
+        rig.connect(Listener::Route, "CONNECT {\"user\":\"u\",\"pass\":\"guess\"}\r\n");
     }
     assert_eq!(rig.server.hash_pool.waiting(), 3);
     rig.wait(links::common::HANDSHAKE * 2);
@@ -216,7 +216,7 @@ fn the_password_of_a_route_waits_in_the_hash_pool_until_the_route_closes() {
 fn a_gateway_hears_of_interest_and_reaches_only_the_queue_groups_that_it_names() {
     let mut rig = Rig::new("gateway { name: A, port: 1 }");
     let hello = "CONNECT {\"gateway\":\"B\"}\r\nINFO {\"gateway\":\"B\",\"server_id\":\"G\"}\r\n";
-    let gateway = rig.connect(GATEWAY_LISTENER, hello);
+    let gateway = rig.connect(Listener::Gateway, hello);
     let client = rig.client("SUB a q 1\r\n");
     assert!(
         rig.ask(gateway, "RMSG $G a 2\r\nno\r\nRMSG $G a | q 2\r\nok\r\n")
@@ -228,7 +228,7 @@ fn a_gateway_hears_of_interest_and_reaches_only_the_queue_groups_that_it_names()
 #[test]
 fn a_leafnode_exchanges_interest_and_messages_and_gets_none_of_its_own_back() {
     let mut rig = Rig::new("leafnodes { port: 1 }");
-    let leaf = rig.connect(LEAF_LISTENER, "CONNECT {\"name\":\"edge\"}\r\nLS+ a\r\n");
+    let leaf = rig.connect(Listener::Leaf, "CONNECT {\"name\":\"edge\"}\r\nLS+ a\r\n");
     let client = rig.client("SUB a 1\r\n");
     assert_eq!(rig.ask(leaf, "LMSG a 2\r\nup\r\n"), "LS+ a\r\n");
     assert_eq!(rig.ask(client, "PUB a 4\r\ndown\r\n"), "MSG a 1 2\r\nup\r\nMSG a 1 4\r\ndown\r\n");
@@ -258,9 +258,9 @@ mod delivery {
     fn each_receiver_gets_the_form_that_it_has_asked_for() {
         let mut rig = Rig::new("");
         let with_headers = rig.client("SUB a 1\r\nUNSUB 1 1\r\n");
-        let without = rig.connect(CLIENT_LISTENER, "CONNECT {\"verbose\":false}\r\nSUB a 2\r\n");
+        let without = rig.connect(Listener::Client, "CONNECT {\"verbose\":false}\r\nSUB a 2\r\n");
         let publisher = rig.connect(
-            CLIENT_LISTENER,
+            Listener::Client,
             "CONNECT {\"verbose\":false,\"headers\":true,\"echo\":false}\r\nSUB a 3\r\n",
         );
         assert_eq!(rig.ask(publisher, &"HPUB a 12 14\r\nNATS/1.0\r\n\r\nok\r\n".repeat(2)), "");
@@ -278,9 +278,9 @@ mod delivery {
         );
         let login =
             |user| format!("CONNECT {{\"user\":\"{user}\",\"pass\":\"p\",\"verbose\":false}}\r\n");
-        let importer = rig.connect(CLIENT_LISTENER, &(login("b") + "SUB > 1\r\n"));
+        let importer = rig.connect(Listener::Client, &(login("b") + "SUB > 1\r\n"));
         rig.connect(
-            CLIENT_LISTENER,
+            Listener::Client,
             &(login("a") + "PUB own 0\r\n\r\nPUB s.secret 0\r\n\r\nPUB s.open 0\r\n\r\n"),
         );
         assert_eq!(rig.ask(importer, ""), "MSG from.s.open 1 0\r\n\r\n");
@@ -392,8 +392,8 @@ mod full_inboxes {
         );
         let hello =
             "CONNECT {\"gateway\":\"B\"}\r\nINFO {\"gateway\":\"B\",\"server_id\":\"G\"}\r\n";
-        let (route, gateway) = (rig.route("R", ""), rig.connect(GATEWAY_LISTENER, hello));
-        let leaf = rig.connect(LEAF_LISTENER, "CONNECT {\"name\":\"edge\"}\r\n");
+        let (route, gateway) = (rig.route("R", ""), rig.connect(Listener::Gateway, hello));
+        let leaf = rig.connect(Listener::Leaf, "CONNECT {\"name\":\"edge\"}\r\n");
         let senders =
             [(rig.client(""), "PUB"), (leaf, "LMSG"), (route, "RMSG $G"), (gateway, "RMSG $G")];
         let queued = fill(&rig, "orders", INBOX_HOLD_BYTES);

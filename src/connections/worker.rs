@@ -13,11 +13,7 @@ use crate::connections::links::leaf::{Leaf, Upgraded};
 use crate::connections::links::leafnodes::DialedLeaf;
 use crate::connections::links::route::Route;
 use crate::connections::mqtt::{self, Tools};
-use crate::connections::server::ServerConnections;
-use crate::connections::server::{
-    CLIENT_LISTENER, GATEWAY_LISTENER, HTTP_LISTENER, LEAF_LISTENER, MQTT_LISTENER, ROUTE_LISTENER,
-    Reloaded, WEBSOCKET_LISTENER,
-};
+use crate::connections::server::{Listener, Reloaded, ServerConnections};
 use crate::connections::websocket::frames::Frames;
 use crate::connections::websocket::opening::Opening;
 use crate::connections::websocket::upgrade::{Protocol, Upgrade};
@@ -43,7 +39,7 @@ const SLOW_INPUT: Duration = Duration::from_secs(2);
 /// What other threads send to a reactor.
 pub enum Message {
     /// Take over a socket that this listener accepted.
-    Adopt(ListenerId, TcpStream, SocketAddr),
+    Adopt(Listener, TcpStream, SocketAddr),
     /// Take over a route that was dialed.
     AdoptRoute(Box<Dialed>, TcpStream, SocketAddr),
     /// Take over a connection to a server that this one is a leafnode of.
@@ -125,7 +121,7 @@ impl Connection {
 /// Where a new connection comes from. A link was either dialed by this server or (`None`) accepted.
 pub(super) enum Origin {
     /// One of the listeners for clients has accepted it.
-    Client(ListenerId),
+    Client(Listener),
     Route(Option<Box<Dialed>>),
     Leaf(Option<Box<DialedLeaf>>),
     Gateway(Option<Box<DialedGateway>>),
@@ -133,12 +129,14 @@ pub(super) enum Origin {
 
 impl Origin {
     /// The listener tells the kind.
-    pub fn of(listener: ListenerId) -> Origin {
+    pub fn of(listener: Listener) -> Origin {
         match listener {
-            ROUTE_LISTENER => Origin::Route(None),
-            LEAF_LISTENER => Origin::Leaf(None),
-            GATEWAY_LISTENER => Origin::Gateway(None),
-            _ => Origin::Client(listener),
+            Listener::Route => Origin::Route(None),
+            Listener::Leaf => Origin::Leaf(None),
+            Listener::Gateway => Origin::Gateway(None),
+            Listener::Client | Listener::WebSocket | Listener::Mqtt | Listener::Http => {
+                Origin::Client(listener)
+            }
         }
     }
 }
@@ -148,15 +146,15 @@ type Make = Box<dyn FnOnce(&mut Io<'_>) -> Connection>;
 
 fn accept_client(
     server: Arc<ServerConnections>,
-    listener: ListenerId,
+    listener: Listener,
     index: usize,
     peer: SocketAddr,
     io: &mut Io<'_>,
 ) -> Connection {
-    if let Some(port) = server.websocket().filter(|_| listener == WEBSOCKET_LISTENER).cloned() {
+    if let Some(port) = server.websocket().filter(|_| listener == Listener::WebSocket).cloned() {
         return Connection::Opening(Box::new(Opening::accepted(server, port, index, peer, io)));
     }
-    let hub = server.mqtt().filter(|_| listener == MQTT_LISTENER).cloned();
+    let hub = server.mqtt().filter(|_| listener == Listener::Mqtt).cloned();
     let kind = if hub.is_some() { ConnectionKind::Mqtt } else { ConnectionKind::Client };
     let (cid, settings) = (server.next_cid(), server.settings());
     let label = ConnectionLabel::new(kind, peer, None, cid);
@@ -164,7 +162,7 @@ fn accept_client(
         ClientShared::new(server.core().clone(), cid, peer, io.egress().clone(), index, label);
     let shared = Arc::new(match listener {
         _ if hub.is_some() => shared.connected_by(ConnectionType::Mqtt),
-        HTTP_LISTENER => shared.connected_by(ConnectionType::Http),
+        Listener::Http => shared.connected_by(ConnectionType::Http),
         _ => shared,
     });
     let room = server.client_opened(&shared);
@@ -172,7 +170,7 @@ fn accept_client(
         Connection::Mqtt(Box::new(mqtt::Connection::accepted(
             server, hub, shared, &settings, room, io,
         )))
-    } else if listener == HTTP_LISTENER {
+    } else if listener == Listener::Http {
         Connection::Http(Box::new(http::Connection::accepted(server, shared, &settings, room, io)))
     } else {
         Connection::Client(Box::new(Client::accepted(server, shared, &settings, room, None, io)))
@@ -310,10 +308,11 @@ impl Worker {
 
     /// Stops accepting clients.
     fn stop_listening(&self, core: &mut Core<Worker>) {
-        core.unlisten(CLIENT_LISTENER);
-        core.unlisten(WEBSOCKET_LISTENER);
-        core.unlisten(MQTT_LISTENER);
-        core.unlisten(HTTP_LISTENER);
+        for listener in Listener::ALL {
+            if matches!(Origin::of(listener), Origin::Client(_)) {
+                core.unlisten(listener.id());
+            }
+        }
     }
 
     /// Runs `act` on that client, if it is still there.
@@ -384,6 +383,7 @@ impl Service for Worker {
         stream: TcpStream,
         peer: SocketAddr,
     ) {
+        let Some(listener) = Listener::of(listener) else { return };
         let index = self.server.reactors.choose();
         if index == self.index {
             return self.message(core, Message::Adopt(listener, stream, peer));
@@ -395,7 +395,7 @@ impl Service for Worker {
     }
 
     fn accept_failed(&mut self, listener: ListenerId, error: &io::Error, pause: Duration) {
-        let websocket = self.server.websocket().filter(|_| listener == WEBSOCKET_LISTENER);
+        let websocket = self.server.websocket().filter(|_| listener == Listener::WebSocket.id());
         let address = websocket.map_or(self.server.address(), |port| port.address());
         let address = address.map(|a| a.to_string()).unwrap_or_default();
         let text = crate::base::process::errno::error_text(error);
@@ -708,10 +708,9 @@ impl Service for Worker {
                 });
             }
             Message::Shutdown => {
-                self.stop_listening(core);
-                core.unlisten(ROUTE_LISTENER);
-                core.unlisten(LEAF_LISTENER);
-                core.unlisten(GATEWAY_LISTENER);
+                for listener in Listener::ALL {
+                    core.unlisten(listener.id());
+                }
                 core.for_each(self, |_, conn, io| match conn {
                     Connection::Opening(_) => io.close(false),
                     Connection::Route(route) => route.close(io, ClosedState::ServerShutdown),

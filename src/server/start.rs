@@ -7,10 +7,7 @@ use crate::base::config::options::Options;
 use crate::base::listen::{self, listen};
 use crate::base::process::{banner, limits};
 use crate::base::tls::ServerTls;
-use crate::connections::server::{
-    CLIENT_LISTENER, GATEWAY_LISTENER, HTTP_LISTENER, LEAF_LISTENER, MQTT_LISTENER, ROUTE_LISTENER,
-    WEBSOCKET_LISTENER,
-};
+use crate::connections::server::Listener;
 use crate::connections::worker::Worker;
 use crate::services::monitor::varz::totals;
 use crate::services::monitor::{history, service as monitoring};
@@ -103,20 +100,20 @@ impl Server {
         let reactors = reactors.collect::<io::Result<Vec<_>>>()?;
         self.reactors.set_senders(reactors.iter().map(Reactor::sender).collect());
         let mut listeners = vec![
-            (CLIENT_LISTENER, Some(clients)),
-            (WEBSOCKET_LISTENER, websocket),
-            (MQTT_LISTENER, mqtt),
-            (HTTP_LISTENER, http),
-            (LEAF_LISTENER, self.open_leafnodes(&options)?),
-            (GATEWAY_LISTENER, self.open_gateways(&options)?),
-            (ROUTE_LISTENER, self.open_cluster(&options)?),
+            (Listener::Client, Some(clients)),
+            (Listener::WebSocket, websocket),
+            (Listener::Mqtt, mqtt),
+            (Listener::Http, http),
+            (Listener::Leaf, self.open_leafnodes(&options)?),
+            (Listener::Gateway, self.open_gateways(&options)?),
+            (Listener::Route, self.open_cluster(&options)?),
         ];
         for (index, mut reactor) in reactors.into_iter().enumerate() {
             reactor.core().keep_descriptors(limits::kept_descriptors().0);
             // The first reactor accepts for all.
-            for (id, listener) in listeners.drain(..) {
-                if let Some(listener) = listener {
-                    reactor.core().listen(id, listener)?;
+            for (listener, socket) in listeners.drain(..) {
+                if let Some(socket) = socket {
+                    reactor.core().listen(listener.id(), socket)?;
                 }
             }
             let server = self.connections().clone();
