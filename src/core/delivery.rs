@@ -5,6 +5,7 @@
 //! is taken per message. Implements spec 01 §5.5–5.9 for messages of any origin, and the rules of
 //! spec 05 §4 for which of them go to which kind of connection.
 
+mod encoding;
 mod imports;
 mod links;
 mod overflow;
@@ -23,17 +24,14 @@ use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, SubjectHash, Subscription as _};
 use bytes::Bytes;
 use cluster::links::forwarding::{Served, Side, Source, serve_group, takes};
+use encoding::stage_message;
 use eventloop::Stager;
 use links::{ForwardedTraffic, LinkTargets, add_link, member, target};
-use parser::encode::Decimal;
 use std::sync::Arc;
 
 /// Payloads above this are staged as slices of the read block instead of being copied.
 /// Up to here one contiguous chunk makes fewer and larger writes than slices would.
 pub const SHARE_ABOVE_BYTES: usize = 8 * 1024;
-/// A request with a longer reply subject asks for the round-trip time of a client that has none:
-/// services are measured with it (spec 01 §9.3).
-const MEASURED_REPLY_BYTES: usize = 15;
 /// Entries of a reactor's match cache; a power of two.
 const CACHE_ENTRIES: usize = 4096;
 
@@ -670,60 +668,7 @@ impl Fanout {
                 return false;
             }
         }
-        let headers = traits.takes_headers();
-        let size = if message.header_len > 0 && !headers {
-            message.len() - message.header_len
-        } else {
-            message.len()
-        };
-        let (stage, pool) = stager.stage(&client.egress);
-        stage.count(size);
-        let out = stage.buffer();
-        if !traits.knows_rtt() && message.reply.len() > MEASURED_REPLY_BYTES {
-            client.ping_for_rtt(out);
-        }
-        let before = out.len();
-        let framed_sid = sub.framed_sid();
-        out.reserve(
-            message.subject.len() + framed_sid.len() + message.reply.len() + size.min(4096) + 64,
-        );
-        let with_headers = message.header_len > 0 && headers;
-        out.extend_from_slice(if with_headers { b"HMSG " } else { b"MSG " });
-        out.extend_from_slice(message.subject);
-        out.extend_from_slice(framed_sid);
-        let large = message.payload_crlf.len() > SHARE_ABOVE_BYTES;
-        if let Some(tail) = message.tail
-            && !large
-            && (headers || message.header_len == 0)
-        {
-            out.extend_from_slice(tail);
-            let staged = out.len() - before;
-            stager.account(staged);
-        } else {
-            if !message.reply.is_empty() {
-                out.extend_from_slice(message.reply);
-                out.push(b' ');
-            }
-            let skip = if with_headers {
-                out.extend_from_slice(message.header_digits);
-                out.push(b' ');
-                out.extend_from_slice(message.size_digits);
-                0
-            } else if message.header_len > 0 {
-                out.extend_from_slice(Decimal::new(size as u64).as_bytes());
-                message.header_len
-            } else {
-                out.extend_from_slice(message.size_digits);
-                0
-            };
-            out.extend_from_slice(b"\r\n");
-            if large {
-                stage.append_shared(share().slice(skip..), pool);
-            } else {
-                out.extend_from_slice(&message.payload_crlf[skip..]);
-            }
-            stager.account(framed_sid.len() + message.payload_crlf.len());
-        }
+        let size = stage_message(stager, sub, client, traits, message, share);
         self.traffic.out_messages += 1;
         self.traffic.out_bytes += size as i64;
         if origin.client.is_none() && Requests::is_measured(message.reply) {

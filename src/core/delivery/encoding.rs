@@ -1,0 +1,79 @@
+//! Writes a message for a client as `MSG` or `HMSG`. [`Fanout`](super::Fanout) has decided that the client gets it.
+
+use super::{Message, SHARE_ABOVE_BYTES, Share};
+use crate::core::peers::{ClientShared, Traits};
+use crate::core::subscription::Subscription;
+use eventloop::Stager;
+use parser::encode::Decimal;
+
+/// A request with a longer reply subject asks for the round-trip time of a client that has none:
+/// services are measured with it (spec 01 §9.3).
+const MEASURED_REPLY_BYTES: usize = 15;
+
+/// Appends the message to the client's stage. Returns its size as the client gets it, which is without headers if
+/// the client takes none.
+#[inline(always)]
+pub(super) fn stage_message(
+    stager: &mut Stager,
+    sub: &Subscription,
+    client: &ClientShared,
+    traits: Traits,
+    message: &Message<'_>,
+    share: Share<'_>,
+) -> usize {
+    let headers = traits.takes_headers();
+    let size = if message.header_len > 0 && !headers {
+        message.len() - message.header_len
+    } else {
+        message.len()
+    };
+    let (stage, pool) = stager.stage(&client.egress);
+    stage.count(size);
+    let out = stage.buffer();
+    if !traits.knows_rtt() && message.reply.len() > MEASURED_REPLY_BYTES {
+        client.ping_for_rtt(out);
+    }
+    let before = out.len();
+    let framed_sid = sub.framed_sid();
+    out.reserve(
+        message.subject.len() + framed_sid.len() + message.reply.len() + size.min(4096) + 64,
+    );
+    let with_headers = message.header_len > 0 && headers;
+    out.extend_from_slice(if with_headers { b"HMSG " } else { b"MSG " });
+    out.extend_from_slice(message.subject);
+    out.extend_from_slice(framed_sid);
+    let large = message.payload_crlf.len() > SHARE_ABOVE_BYTES;
+    if let Some(tail) = message.tail
+        && !large
+        && (headers || message.header_len == 0)
+    {
+        out.extend_from_slice(tail);
+        let staged = out.len() - before;
+        stager.account(staged);
+    } else {
+        if !message.reply.is_empty() {
+            out.extend_from_slice(message.reply);
+            out.push(b' ');
+        }
+        let skip = if with_headers {
+            out.extend_from_slice(message.header_digits);
+            out.push(b' ');
+            out.extend_from_slice(message.size_digits);
+            0
+        } else if message.header_len > 0 {
+            out.extend_from_slice(Decimal::new(size as u64).as_bytes());
+            message.header_len
+        } else {
+            out.extend_from_slice(message.size_digits);
+            0
+        };
+        out.extend_from_slice(b"\r\n");
+        if large {
+            stage.append_shared(share().slice(skip..), pool);
+        } else {
+            out.extend_from_slice(&message.payload_crlf[skip..]);
+        }
+        stager.account(framed_sid.len() + message.payload_crlf.len());
+    }
+    size
+}
