@@ -17,7 +17,7 @@ use crate::base::config::options::Options;
 use crate::base::logging::Logger;
 use crate::connections::server::ServerConnections;
 use crate::core::server::ServerCore;
-use crate::services::operator::desk::{self, Applier};
+use crate::services::operator::loader::{self, Applier};
 use crate::services::operator::resolver::Resolver;
 use crate::services::server::ServerServices;
 use parking_lot::Mutex;
@@ -68,7 +68,7 @@ impl Server {
                     now,
                 };
                 let single = options.operators.len() == 1;
-                bootstraps = desk::prepare_system_account(&applier, resolver, single)
+                bootstraps = loader::prepare_system_account(&applier, resolver, single)
                     .map_err(StartError::Accounts)?;
             }
         }

@@ -11,7 +11,7 @@ use crate::connections::server::Listener;
 use crate::connections::worker::Worker;
 use crate::services::monitor::varz::totals;
 use crate::services::monitor::{history, service as monitoring};
-use crate::services::operator::desk;
+use crate::services::operator::loader;
 use crate::services::profile;
 use crate::services::system::System;
 use eventloop::{Reactor, Slots, TcpListener};
@@ -93,7 +93,7 @@ impl Server {
         self.lifetime.spawn("responses", move || {
             server.account_registry().expiry().run(|| server.accounts());
         })?;
-        self.start_desk()?;
+        self.start_account_loader()?;
         let slots = Arc::new(Slots::default());
         self.start_ticks();
         let reactors = (0..self.reactors.count()).map(|_| Reactor::<Worker>::new(slots.clone()));
@@ -162,13 +162,13 @@ impl Server {
     }
 
     /// Starts the thread that deals with the claims of accounts, in operator mode.
-    fn start_desk(self: &Arc<Server>) -> io::Result<()> {
+    fn start_account_loader(self: &Arc<Server>) -> io::Result<()> {
         let Some(resolver) = self.resolver.lock().take() else { return Ok(()) };
         let operators = self.authenticator().operators().cloned();
         let operators = operators.unwrap_or_default();
-        let orders = desk::start(self, operators, resolver, self.bootstraps)?;
+        let orders = loader::start(self, operators, resolver, self.bootstraps)?;
         let _ = self.hooks.accounts.set(orders.clone());
-        let _ = self.desk.set(orders);
+        let _ = self.account_loader.set(orders);
         crate::services::jetstream::fetch_stored_accounts(self);
         Ok(())
     }

@@ -3,7 +3,7 @@
 use super::callout::thread::CalloutThread;
 use super::jetstream::{self, Handle};
 use super::monitor::Monitor;
-use super::operator::desk::Order;
+use super::operator::loader::Order;
 use super::profile;
 use super::system::System;
 use crate::connections::server::ServerConnections;
@@ -27,8 +27,8 @@ pub struct ServerServices {
     pub(crate) profiling: OnceLock<profile::service::Port>,
     /// Events and services of the system account, once they have started.
     pub(crate) system: OnceLock<Arc<System>>,
-    /// Orders for the desk, in operator mode.
-    pub(crate) desk: OnceLock<Arc<Mail<Order>>>,
+    /// Orders for the account loader, in operator mode.
+    pub(crate) account_loader: OnceLock<Arc<Mail<Order>>>,
     /// Set by the server layer, for reload requests in the system account.
     pub(crate) reload: OnceLock<Reload>,
 }
@@ -50,7 +50,7 @@ impl ServerServices {
             jetstream: RwLock::new(None),
             profiling: OnceLock::new(),
             system: OnceLock::new(),
-            desk: OnceLock::new(),
+            account_loader: OnceLock::new(),
             reload: OnceLock::new(),
         });
         let _ = server.hooks.callouts.set(Box::new(CalloutThread::default()));
@@ -78,9 +78,9 @@ impl ServerServices {
         self.system.get()
     }
 
-    /// Orders for the desk, in operator mode.
-    pub fn desk(&self) -> Option<&Arc<Mail<Order>>> {
-        self.desk.get()
+    /// Orders for the account loader, in operator mode.
+    pub fn account_loader(&self) -> Option<&Arc<Mail<Order>>> {
+        self.account_loader.get()
     }
 
     /// Where monitoring is served, if it is.

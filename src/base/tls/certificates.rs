@@ -135,7 +135,7 @@ mod tests {
     fn a_certificate_of_version_1_will_do() {
         let key = KeyPair::generate().unwrap();
         let usual = rcgen::CertificateParams::default().self_signed(&key).unwrap();
-        let old = crate::base::tls::unusual::tests::first_version(usual.der(), &key);
+        let old = crate::base::tls::legacy::tests::first_version(usual.der(), &key);
         let text = data_encoding::BASE64.encode(&old);
         let pem = format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n");
         let loaded = load(pem.as_bytes(), key.serialize_pem().as_bytes()).unwrap();

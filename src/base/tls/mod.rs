@@ -8,7 +8,7 @@
 //! * [`verifier`]: checking clients' certificates, and remembering why one was refused;
 //! * [`tangle`]: clients' certificates that take too long to verify;
 //! * [`resumption`]: clients that come back with a ticket instead of a certificate;
-//! * [`unusual`]: clients' certificates that only old tools make;
+//! * [`legacy`]: clients' certificates that only old tools make;
 //! * [`peer`]: what the other side presented: names, fingerprints, pins;
 //! * [`dn`]: distinguished names as certificates have them and as users are configured;
 //! * [`p521`]: a curve for the exchange of keys;
@@ -24,6 +24,7 @@ pub mod choice;
 pub mod client;
 pub mod dn;
 pub mod failure;
+pub mod legacy;
 pub mod p521;
 pub mod peer;
 pub mod plain_http;
@@ -33,7 +34,6 @@ pub mod secp384_mlkem;
 pub mod server;
 pub mod server_verifier;
 pub mod tangle;
-pub mod unusual;
 pub mod unverified;
 pub mod verifier;
 

@@ -9,10 +9,10 @@
 
 use super::certificates;
 use super::choice::Certificates;
+use super::legacy::LegacyVerifier;
 use super::p521::Secp521r1;
 use super::resumption::VerifiedTickets;
 use super::secp384_mlkem::Secp384r1MlKem1024;
-use super::unusual::Unusual;
 use super::verifier::{Remembering, StatusCheck};
 use crate::base::config::options::Options;
 use crate::base::config::options::tls::{Curve, OcspPeerOptions, TlsOptions, TlsVersion};
@@ -158,8 +158,8 @@ impl ServerTls {
                     options: options_of_peer.clone(),
                     trusted: trusted.clone(),
                 });
-                let unusual = Unusual::new(trusted);
-                let verifier = Arc::new(Remembering { inner: verifier, unusual, status });
+                let legacy = LegacyVerifier::new(trusted);
+                let verifier = Arc::new(Remembering { inner: verifier, legacy, status });
                 tickets = Arc::new(VerifiedTickets { inner: tickets, verifier: verifier.clone() });
                 builder.with_client_cert_verifier(verifier)
             } else {

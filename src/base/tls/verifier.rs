@@ -5,8 +5,8 @@
 //! in between, so what was refused last on a thread belongs to the failure that is reported next. A
 //! step that was made on another thread brings its [`Refusal`] along.
 
+use super::legacy::{LegacyVerifier, has_signed};
 use super::tangle::is_tangled;
-use super::unusual::{Unusual, has_signed};
 use super::{certificates, peer};
 use crate::base::config::options::tls::OcspPeerOptions;
 use crate::base::ocsp::Ocsp;
@@ -91,7 +91,7 @@ pub struct Remembering {
     /// Checks signatures and times.
     pub inner: Arc<dyn ClientCertVerifier>,
     /// Is asked about certificates that the former refuses.
-    pub unusual: Unusual,
+    pub legacy: LegacyVerifier,
     /// Then this is asked for, if at all.
     pub status: Option<StatusCheck>,
 }
@@ -138,12 +138,12 @@ impl ClientCertVerifier for Remembering {
         let verified =
             self.inner.verify_client_cert(end_entity, intermediates, now).or_else(|error| {
                 let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-                let good = self.unusual.is_good(end_entity, now);
+                let good = self.legacy.is_good(end_entity, now);
                 if good { Ok(ClientCertVerified::assertion()) } else { Err(error) }
             });
         if verified.is_err() {
             let all = || std::iter::once(end_entity).chain(intermediates);
-            let issuers = all().filter_map(|der| self.unusual.issuer_of(der));
+            let issuers = all().filter_map(|der| self.legacy.issuer_of(der));
             let presented = all().find_map(|der| short_key(der));
             if let Some(text) = presented.or_else(|| issuers.into_iter().find_map(short_key)) {
                 return Err(too_short(&text));
@@ -162,7 +162,7 @@ impl ClientCertVerifier for Remembering {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        or_unusual(self.inner.verify_tls12_signature(message, cert, dss), message, cert, dss)
+        or_legacy(self.inner.verify_tls12_signature(message, cert, dss), message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -181,7 +181,7 @@ impl ClientCertVerifier for Remembering {
         ) {
             return verified;
         }
-        or_unusual(verified, message, cert, dss)
+        or_legacy(verified, message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -203,7 +203,7 @@ fn with_known_alert(error: Error) -> Error {
 }
 
 /// The verdict about a signature, unless that is about the certificate's version.
-fn or_unusual(
+fn or_legacy(
     verified: Result<HandshakeSignatureValid, Error>,
     message: &[u8],
     cert: &CertificateDer<'_>,

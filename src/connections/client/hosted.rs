@@ -5,7 +5,7 @@ use super::Client;
 use crate::base::closed::ClosedState;
 use crate::core::account::{Account, Mappings, TrafficBatch};
 use crate::core::auth::ConnectOptions;
-use crate::core::auth::login::Occasion;
+use crate::core::auth::login::LoginTrigger;
 use crate::core::delivery::Fanout;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
@@ -54,7 +54,7 @@ impl Client {
         self.shared.set_rtt(self.accepted.elapsed());
         *self.login.options = credentials;
         self.update_details();
-        let step = self.login.begin(&self.shared, Occasion::FirstConnect);
+        let step = self.login.begin(&self.shared, LoginTrigger::FirstConnect);
         self.go_on(io, step);
     }
 

@@ -7,7 +7,7 @@ use crate::base::logging::ConnectIdentity;
 use crate::base::logging::label::user_label;
 use crate::core::account::Account;
 use crate::core::auth::callout::Outcome;
-use crate::core::auth::login::{Occasion, Step};
+use crate::core::auth::login::{LoginTrigger, Step};
 use crate::core::auth::token_user::Fetched;
 use crate::core::auth::{Denial, User};
 use crate::core::server::TOO_MANY_CONNECTIONS;
@@ -48,8 +48,8 @@ impl Client {
             let _ = self.enter_account(server.global_account().clone());
         }
         self.update_details();
-        let occasion = if first { Occasion::FirstConnect } else { Occasion::LaterConnect };
-        let step = self.login.begin(&self.shared, occasion);
+        let trigger = if first { LoginTrigger::FirstConnect } else { LoginTrigger::LaterConnect };
+        let step = self.login.begin(&self.shared, trigger);
         self.go_on(io, step);
     }
 
@@ -60,7 +60,7 @@ impl Client {
         if self.login.has_begun() || !authenticator.may_skip_connect(self.shared.kind) {
             return self.auth_violation(io, &Denial::plain());
         }
-        let step = self.login.begin(&self.shared, Occasion::OtherCommand);
+        let step = self.login.begin(&self.shared, LoginTrigger::OtherCommand);
         self.go_on(io, step);
     }
 
@@ -68,7 +68,7 @@ impl Client {
     pub(super) fn go_on(&mut self, io: &mut Io<'_>, step: Step) {
         match step {
             Step::Waits => io.pause(),
-            Step::Granted(occasion, user) => self.logged_in(io, user.as_ref(), occasion),
+            Step::Granted(trigger, user) => self.logged_in(io, user.as_ref(), trigger),
             Step::Refused(denial, hears) => {
                 self.update_details();
                 if let Some(events) = self.shared.server.events() {
@@ -128,10 +128,10 @@ impl Client {
         }
     }
 
-    fn logged_in(&mut self, io: &mut Io<'_>, user: Option<&Arc<User>>, occasion: Occasion) {
+    fn logged_in(&mut self, io: &mut Io<'_>, user: Option<&Arc<User>>, trigger: LoginTrigger) {
         self.arm_expiry(io);
         let user = user.map(|user| &**user);
-        if occasion == Occasion::Reload {
+        if trigger == LoginTrigger::Reload {
             return self.stays(io, user);
         }
         if let Some(user) = user
@@ -151,8 +151,8 @@ impl Client {
         self.tell_connected();
         if !self.shared.speaks_nats() {
             self.describe(false);
-        } else if occasion != Occasion::OtherCommand {
-            self.finish_connect(io, occasion == Occasion::FirstConnect);
+        } else if trigger != LoginTrigger::OtherCommand {
+            self.finish_connect(io, trigger == LoginTrigger::FirstConnect);
         }
         // Checked last, so that the log line has the connection's full label.
         if user.is_some() && self.max_subscriptions == 0 {

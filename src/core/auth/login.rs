@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 /// What made a connection authenticate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Occasion {
+pub enum LoginTrigger {
     /// Its first CONNECT.
     FirstConnect,
     /// A repeated CONNECT.
@@ -42,9 +42,9 @@ enum Phase {
     /// Its password is being compared with a hash.
     Hashing(Box<Hashing>),
     /// The account of its user, or the keys of its token's issuer, are being fetched.
-    Fetching(Occasion),
+    Fetching(LoginTrigger),
     /// An authorization service is being asked. The server itself would have let it into that account.
-    CallingOut(Occasion, Option<Arc<Account>>),
+    CallingOut(LoginTrigger, Option<Arc<Account>>),
     /// It was let in or refused.
     Decided,
     /// A route or gateway was compared with these credentials, or its password is being hashed for that.
@@ -53,7 +53,7 @@ enum Phase {
 
 struct Hashing {
     user: Option<Arc<User>>,
-    occasion: Occasion,
+    trigger: LoginTrigger,
     hash: Secret,
     /// The auth callout that applies afterwards.
     subjected: Option<Subjected>,
@@ -72,7 +72,7 @@ pub enum Step {
     /// Stop reading the connection until the pending result arrives.
     Waits,
     /// The connection is let in, as that user.
-    Granted(Occasion, Option<Arc<User>>),
+    Granted(LoginTrigger, Option<Arc<User>>),
     /// The server refuses it. The event is published in that account, or else in the connection's own.
     Refused(Denial, Option<Arc<Account>>),
     /// An authorization service refuses it. It tried to get into that account, if that is known.
@@ -171,12 +171,12 @@ impl Login {
             self.options.pass.clear();
             self.options.nkey.clear();
         }
-        self.begin(client, Occasion::Reload)
+        self.begin(client, LoginTrigger::Reload)
     }
 
     /// Logs in with what the connection presents.
-    pub fn begin(&mut self, client: &Arc<ClientShared>, occasion: Occasion) -> Step {
-        self.decide(client, occasion, None)
+    pub fn begin(&mut self, client: &Arc<ClientShared>, trigger: LoginTrigger) -> Step {
+        self.decide(client, trigger, None)
     }
 
     /// Logs a route or gateway in (spec 03 §5.3). `by_certificate` is the verdict of its certificate, where that counts
@@ -219,7 +219,7 @@ impl Login {
     fn decide(
         &mut self,
         client: &Arc<ClientShared>,
-        occasion: Occasion,
+        trigger: LoginTrigger,
         fetched: Option<Fetched>,
     ) -> Step {
         self.phase = Phase::Decided;
@@ -253,34 +253,34 @@ impl Login {
         }
         self.identity_filled_in |= came_as_nobody && !nobody(&self.options);
         match decision {
-            Decision::Granted(user) => self.decided(client, occasion, Ok(user), subjected),
-            Decision::Denied(denial) => self.decided(client, occasion, Err(denial), subjected),
+            Decision::Granted(user) => self.decided(client, trigger, Ok(user), subjected),
+            Decision::Denied(denial) => self.decided(client, trigger, Err(denial), subjected),
             Decision::Fetch(account) => {
                 if server.fetch_account(account, client.clone()) {
-                    self.phase = Phase::Fetching(occasion);
+                    self.phase = Phase::Fetching(trigger);
                     return Step::Waits;
                 }
-                self.decide(client, occasion, Some(Err("account missing".to_owned())))
+                self.decide(client, trigger, Some(Err("account missing".to_owned())))
             }
             Decision::FetchKeys(keys) => {
                 // Capture only the token: a client that hangs up must not be kept alive until the fetch ends.
                 let (owner, reactor, token) = (server.clone(), client.reactor, client.token());
                 let done = move || owner.notify(reactor, token, Notice::AccountFetched(Ok(())));
                 if keys.refresh(&server.log, Box::new(done)) {
-                    self.phase = Phase::Fetching(occasion);
+                    self.phase = Phase::Fetching(trigger);
                     return Step::Waits;
                 }
-                self.decide(client, occasion, Some(Ok(())))
+                self.decide(client, trigger, Some(Ok(())))
             }
             Decision::Pending(user, hashed) => {
                 if let Some(compared) = &self.compared
                     && compared.hash == *hashed.hash()
                 {
                     let result = if compared.matches { Ok(user) } else { Err(Denial::plain()) };
-                    return self.decided(client, occasion, result, subjected);
+                    return self.decided(client, trigger, result, subjected);
                 }
                 let hash = hashed.hash().clone();
-                let hashing = Hashing { user, occasion, hash, outdated: false, subjected };
+                let hashing = Hashing { user, trigger, hash, outdated: false, subjected };
                 self.phase = Phase::Hashing(Box::new(hashing));
                 server.hash_pool.check(client.clone(), hashed);
                 Step::Waits
@@ -294,8 +294,8 @@ impl Login {
         client: &Arc<ClientShared>,
         fetched: Fetched,
     ) -> Option<Step> {
-        let Phase::Fetching(occasion) = self.phase else { return None };
-        Some(self.decide(client, occasion, Some(fetched)))
+        let Phase::Fetching(trigger) = self.phase else { return None };
+        Some(self.decide(client, trigger, Some(fetched)))
     }
 
     /// Continues with the result of a password check. Returns `None` if the login is not waiting for one.
@@ -310,17 +310,17 @@ impl Login {
         self.compared = Some(Box::new(Compared { hash: hashing.hash, matches }));
         if hashing.outdated {
             // The password is hashed again only if the configured hash has changed.
-            return Some(self.begin(client, hashing.occasion));
+            return Some(self.begin(client, hashing.trigger));
         }
         let result = if matches { Ok(hashing.user) } else { Err(Denial::plain()) };
-        Some(self.decided(client, hashing.occasion, result, hashing.subjected))
+        Some(self.decided(client, hashing.trigger, result, hashing.subjected))
     }
 
     /// Takes the server's own decision, which an auth callout may have to confirm or override (spec 03 §26).
     fn decided(
         &mut self,
         client: &Arc<ClientShared>,
-        occasion: Occasion,
+        trigger: LoginTrigger,
         result: Result<Option<Arc<User>>, Denial>,
         subjected: Option<Subjected>,
     ) -> Step {
@@ -352,14 +352,14 @@ impl Login {
             let account = user.map(|user| user.account.clone());
             let ask = Ask { client: client.clone(), presented, subjected };
             if server.call_out(ask) {
-                self.phase = Phase::CallingOut(occasion, account);
+                self.phase = Phase::CallingOut(trigger, account);
                 return Step::Waits;
             }
             let denial = Denial::of(ClosedState::AuthenticationViolation);
             return Step::RefusedByService(denial, account);
         }
         match result {
-            Ok(user) => self.granted(client, occasion, user),
+            Ok(user) => self.granted(client, trigger, user),
             Err(denial) => Step::Refused(denial, hears),
         }
     }
@@ -387,8 +387,8 @@ impl Login {
         client: &Arc<ClientShared>,
         outcome: Outcome,
     ) -> Option<Step> {
-        let Phase::CallingOut(occasion, account) = &mut self.phase else { return None };
-        let (occasion, account) = (*occasion, account.take());
+        let Phase::CallingOut(trigger, account) = &mut self.phase else { return None };
+        let (trigger, account) = (*trigger, account.take());
         self.phase = Phase::Decided;
         Some(match outcome {
             Outcome::Refused(reason) => Step::RefusedByService(Denial::of(reason), account),
@@ -399,7 +399,7 @@ impl Login {
                     self.options.nkey.clear();
                     self.options.auth_token.clear();
                 }
-                self.granted(client, occasion, Some(user))
+                self.granted(client, trigger, Some(user))
             }
         })
     }
@@ -407,7 +407,7 @@ impl Login {
     fn granted(
         &mut self,
         client: &ClientShared,
-        occasion: Occasion,
+        trigger: LoginTrigger,
         user: Option<Arc<User>>,
     ) -> Step {
         if let Some(user) = &user
@@ -428,7 +428,7 @@ impl Login {
         };
         client.update_details(|d| d.update_token(|token| token.shown.issuer_key = issuer));
         self.say_authenticated(client);
-        Step::Granted(occasion, user)
+        Step::Granted(trigger, user)
     }
 
     /// Logs the details of a JWT user at debug level.

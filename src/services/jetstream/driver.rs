@@ -369,7 +369,7 @@ impl Outside for Driver<'_> {
 
     fn load_account(&mut self, account: &str) -> bool {
         let server = self.publisher.server();
-        // The desk tells the engine what the claims allow; the log says if there are none.
+        // The account loader tells the engine what the claims allow; the log says if there are none.
         nkey::is_public(KeyType::Account, account)
             && server.account(account).is_none_or(|found| found.trust().is_none())
             && server.fetch_account_then(account.to_owned(), Box::new(|_| {}))

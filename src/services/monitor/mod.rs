@@ -2,7 +2,7 @@
 //!
 //! Serving:
 //! * [`service`]: the reactor of the monitoring port, with a thread of its own;
-//! * [`clerks`]: the threads that make documents, so that a large one keeps nobody else waiting;
+//! * [`render_threads`]: the threads that make documents, so that a large one keeps nobody else waiting;
 //! * [`http`]: the HTTP/1.1 connection engine: bytes in, requests out;
 //! * [`response`]: what is sent back, byte for byte;
 //! * [`request`]: a parsed request, its path and its query;
@@ -20,7 +20,6 @@
 
 pub mod accountz;
 pub mod accstatz;
-pub mod clerks;
 pub mod connz;
 pub mod debug;
 pub mod endpoints;
@@ -34,6 +33,7 @@ pub mod metrics;
 pub mod parameters;
 pub mod queues;
 pub mod raftz;
+pub mod render_threads;
 pub mod request;
 pub mod response;
 pub mod root;

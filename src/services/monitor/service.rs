@@ -1,12 +1,12 @@
 //! The reactor of the monitoring port (spec 04 §2): sockets on one side, [`HttpConnection`]s on the
-//! other. It has a thread of its own; the documents are made on those of [`Clerks`].
+//! other. It has a thread of its own; the documents are made on those of [`RenderThreads`].
 //!
 //! Bounds: [`MAX_CONNECTIONS`] connections, beyond which the longest idle one is closed to make room; per
 //! connection, one response and [`WAITING_BYTES`] of pipelined requests. Unlike the reference, the server closes a
 //! connection whose peer reads nothing for [`WRITE_DEADLINE_MS`].
 
-use super::clerks::{Answer, Clerks};
 use super::http::{Event, HttpConnection};
+use super::render_threads::{Answer, RenderThreads};
 use crate::base::listen::{ListenError, host_port, listen};
 use crate::base::process::banner;
 use crate::base::process::errno::error_text;
@@ -132,9 +132,10 @@ pub fn start(server: &Arc<ServerServices>) -> Result<Option<(Port, JoinHandle<()
     reactor.core().listen(LISTENER, TcpListener::from_std(listener))?;
     let port = Port { address, sender: reactor.sender() };
     let sender = reactor.sender();
-    let clerks = Clerks::start(server)?;
+    let render_threads = RenderThreads::start(server)?;
     let turns = Turns::default();
-    let mut service = MonitorService { server: server.clone(), secure, sender, clerks, turns };
+    let mut service =
+        MonitorService { server: server.clone(), secure, sender, render_threads, turns };
     let thread = std::thread::Builder::new().name("monitor".into()).spawn(move || {
         if let Err(e) = reactor.run(&mut service) {
             service.server.log.errorf(format_args!("monitoring: {}", error_text(&e)));
@@ -259,7 +260,7 @@ impl Peer {
                     let (sender, token) = (service.sender.clone(), io.egress().token());
                     service.turns.note(&mut self.place, token, true);
                     let done = move |answer| sender.send(Message::Answered(token, answer));
-                    return service.clerks.answer(request, Box::new(done));
+                    return service.render_threads.answer(request, Box::new(done));
                 }
                 Some(Event::Reject(bytes)) => {
                     io.reply().extend_from_slice(&bytes);
@@ -315,7 +316,7 @@ pub struct MonitorService {
     secure: bool,
     /// Carries finished handshake steps and responses back to this reactor.
     sender: Sender<Message>,
-    clerks: Clerks,
+    render_threads: RenderThreads,
     turns: Turns,
 }
 

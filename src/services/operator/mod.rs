@@ -2,14 +2,14 @@
 //!
 //! * [`claims`]: converts an account's claims to its settings;
 //! * [`resolver`]: where the claims of accounts come from;
-//! * [`desk`]: the thread that fetches and applies them, handles their expiry, and answers requests about them. No
+//! * [`loader`]: the thread that fetches and applies them, handles their expiry, and answers requests about them. No
 //!   other thread changes accounts in this mode;
 //! * [`updates`]: checks of pushed claims, and the responses.
 //!
-//! A reactor uses only loaded accounts; for others, the connection is paused until the desk has fetched them
+//! A reactor uses only loaded accounts; for others, the connection is paused until the loader has fetched them
 //! (`Decision::Fetch`).
 
 pub mod claims;
-pub mod desk;
+pub mod loader;
 pub mod resolver;
 pub mod updates;

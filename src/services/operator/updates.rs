@@ -1,5 +1,5 @@
 //! Claims updates for the account that the subject names (spec 03 §22.4): the checks common to all resolvers, and
-//! the response. [`super::desk`] applies them; a server without operators refuses them all.
+//! the response. [`super::loader`] applies them; a server without operators refuses them all.
 
 use crate::base::jwt::decode_account;
 use crate::base::logging::Logger;

@@ -4,14 +4,14 @@
 //! The CPU profile comes from samples ([`sampler`]), which are taken only while it is being made. [`named`] makes
 //! the profiles that are instant snapshots.
 
-mod made;
+mod builder;
 pub mod named;
 mod sampler;
 pub mod service;
 
+use builder::ProfileBuilder;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use made::Made;
 use pprof::protos::Message as _;
 use sampler::{FREQUENCY, Sampler};
 use std::io::Write as _;
@@ -40,17 +40,17 @@ impl CpuProfile {
         const NANOS: i64 = 1_000_000_000 / FREQUENCY;
         let samples = self.sampler.finish();
         let taken = self.begun.elapsed().unwrap_or_default();
-        let mut made = Made::default();
-        made.types(&[("samples", "count"), ("cpu", "nanoseconds")]);
-        made.period("cpu", "nanoseconds", NANOS);
+        let mut builder = ProfileBuilder::default();
+        builder.types(&[("samples", "count"), ("cpu", "nanoseconds")]);
+        builder.period("cpu", "nanoseconds", NANOS);
         for (stack, count) in samples {
             let name = std::fs::read_to_string(format!("/proc/self/task/{}/comm", stack.thread));
             // A thread that has ended is named by its id.
             let name = name.unwrap_or_else(|_| stack.thread.to_string());
             let value = vec![count, count.saturating_mul(NANOS)];
-            made.sample_of_thread(name.trim_end(), &stack.frames, value);
+            builder.sample_of_thread(name.trim_end(), &stack.frames, value);
         }
-        let profile = made.finish(self.begun, taken);
+        let profile = builder.finish(self.begun, taken);
         // Free the program's symbol table, which takes some hundred megabytes.
         backtrace::clear_symbol_cache();
         compressed(&profile)

@@ -9,8 +9,8 @@
 //! Each is a profile that `go tool pprof` opens, with a comment that says so; with `debug` it is
 //! text.
 
+use super::builder::ProfileBuilder;
 use super::compressed;
-use super::made::Made;
 use crate::base::process::allocator::Heap;
 use crate::services::monitor::debug::{self, Thread};
 use pprof::protos::Profile;
@@ -112,34 +112,34 @@ impl Named {
     }
 
     fn profile(self) -> Profile {
-        let mut made = Made::default();
-        made.comment(self.description());
+        let mut builder = ProfileBuilder::default();
+        builder.comment(self.description());
         match self {
             Named::Heap | Named::Allocs => {
-                made.types(&[("inuse_objects", "count"), ("inuse_space", "bytes")]);
+                builder.types(&[("inuse_objects", "count"), ("inuse_space", "bytes")]);
                 let heap = Heap::read().unwrap_or_default();
                 // The allocator does not count objects.
-                made.sample(&["in use", "allocator"], &[0, heap.in_use]);
+                builder.sample(&["in use", "allocator"], &[0, heap.in_use]);
             }
             Named::Goroutine => {
-                made.types(&[("threads", "count")]);
+                builder.types(&[("threads", "count")]);
                 for Thread { name, state, wait, .. } in debug::threads() {
                     let stack = [wait.as_str(), state, name.as_str()];
                     let known: Vec<&str> = stack.into_iter().filter(|f| !f.is_empty()).collect();
-                    made.sample(&known, &[1]);
+                    builder.sample(&known, &[1]);
                 }
             }
             Named::ThreadCreate => {
-                made.types(&[("threadcreate", "count")]);
+                builder.types(&[("threadcreate", "count")]);
                 for thread in debug::threads() {
-                    made.sample(&[thread.name.as_str()], &[1]);
+                    builder.sample(&[thread.name.as_str()], &[1]);
                 }
             }
             Named::Block | Named::Mutex => {
-                made.types(&[("contentions", "count"), ("delay", "nanoseconds")]);
+                builder.types(&[("contentions", "count"), ("delay", "nanoseconds")]);
             }
         }
-        made.finish(SystemTime::now(), Duration::ZERO)
+        builder.finish(SystemTime::now(), Duration::ZERO)
     }
 }
 

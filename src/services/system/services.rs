@@ -128,7 +128,7 @@ fn subscriptions(server: &ServerServices) -> Vec<(String, Service)> {
         (server_subject("*", "SHUTDOWN"), Service::Goodbye),
         (server_subject("*", "LAMEDUCK"), Service::Goodbye),
     ];
-    // Where there are operators, their desk subscribes to these.
+    // In operator mode, the account loader subscribes to these.
     if server.options().trusted_keys.is_empty() {
         all.extend(updates::SUBJECTS.map(|s| (s.to_owned(), Service::ClaimsUpdate)));
     }

@@ -116,7 +116,7 @@ impl Leaf {
                 found => self.check(io, found),
             };
         }
-        let step = self.login.begin(&self.shared, Occasion::FirstConnect);
+        let step = self.login.begin(&self.shared, LoginTrigger::FirstConnect);
         self.go_on(io, step);
     }
 

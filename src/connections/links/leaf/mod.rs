@@ -40,7 +40,7 @@ use crate::connections::websocket::frames::Framing;
 use crate::connections::worker;
 use crate::core::account::{Account, Mapped, Mappings, TrafficBatch};
 use crate::core::auth::callout::Outcome;
-use crate::core::auth::login::{Login, Occasion, Step};
+use crate::core::auth::login::{Login, LoginTrigger, Step};
 use crate::core::auth::password::{self, Check};
 use crate::core::auth::permissions::Permissions;
 use crate::core::auth::token_user::Fetched;

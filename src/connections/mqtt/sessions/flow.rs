@@ -3,7 +3,7 @@
 //! A [`Flow`] takes its next step whenever all its requests are answered. A job that changes the session loads the
 //! record first and stores it last, on the condition that the stored record is still the one it loaded.
 
-use super::desk::{Desk, Purpose};
+use super::context::{Purpose, SessionContext};
 use super::retaining::Retaining;
 use super::{
     Answer, Connect, Consumer, ConsumerConfig, Effect, Failure, Granted, IdHash, Job, Outcome,
@@ -113,13 +113,24 @@ impl Flow {
         self.is_ready |= self.stage == Stage::Retaining;
     }
 
-    fn ask(&mut self, hash: IdHash, desk: &mut Desk, purpose: Purpose, request: api::Request) {
+    fn ask(
+        &mut self,
+        hash: IdHash,
+        context: &mut SessionContext,
+        purpose: Purpose,
+        request: api::Request,
+    ) {
         self.open += usize::from(purpose != Purpose::Nothing);
-        desk.ask(Some(hash), purpose, request);
+        context.ask(Some(hash), purpose, request);
     }
 
     /// Handles the response to a request, or its failure.
-    pub fn answered(&mut self, purpose: Purpose, answer: Result<Answer, Failure>, desk: &mut Desk) {
+    pub fn answered(
+        &mut self,
+        purpose: Purpose,
+        answer: Result<Answer, Failure>,
+        context: &mut SessionContext,
+    ) {
         match purpose {
             Purpose::Nothing
             | Purpose::Stream(..)
@@ -156,8 +167,8 @@ impl Flow {
             }
             Purpose::List(filter) => self.retaining.listed(filter, answer),
             Purpose::Retained(filter) => {
-                if let Some(text) = self.retaining.loaded(filter, answer, desk) {
-                    desk.effect(Effect::Log(super::Level::Warn, text));
+                if let Some(text) = self.retaining.loaded(filter, answer, context) {
+                    context.effect(Effect::Log(super::Level::Warn, text));
                 }
             }
         }
@@ -184,39 +195,44 @@ impl Flow {
     }
 
     /// Goes on with the job, all of whose requests are answered.
-    pub fn step(&mut self, hash: IdHash, session: &mut Session, desk: &mut Desk) -> Step {
+    pub fn step(
+        &mut self,
+        hash: IdHash,
+        session: &mut Session,
+        context: &mut SessionContext,
+    ) -> Step {
         let connection = self.job.connection;
         if let Task::Left(leave) = &mut self.job.work {
             return Step::Left(connection, std::mem::take(leave));
         }
         if self.stage == Stage::Begin
-            && let Some(step) = self.begin(hash, session, desk)
+            && let Some(step) = self.begin(hash, session, context)
         {
             return step;
         }
         let step = if self.stage == Stage::Load {
-            let domain = desk.settings.session_domain.clone();
+            let domain = context.settings.session_domain.clone();
             self.stage = Stage::Loaded;
-            self.ask(hash, desk, Purpose::Load, api::load_session(hash, &domain));
+            self.ask(hash, context, Purpose::Load, api::load_session(hash, &domain));
             Step::Goes
         } else {
             match &self.job.work {
                 Task::Connect(connect) => {
                     let connect = connect.clone();
-                    self.connect(&connect, hash, session, desk)
+                    self.connect(&connect, hash, session, context)
                 }
                 Task::Subscribe(subscribe) => {
                     let subscribe = subscribe.clone();
-                    self.subscribe(&subscribe, hash, session, desk)
+                    self.subscribe(&subscribe, hash, session, context)
                 }
                 Task::Unsubscribe(filters) => {
                     let filters = filters.clone();
-                    self.unsubscribe(&filters, hash, session, desk)
+                    self.unsubscribe(&filters, hash, session, context)
                 }
-                Task::End { .. } | Task::Expire => self.end(hash, session, desk),
+                Task::End { .. } | Task::Expire => self.end(hash, session, context),
                 Task::Rest { expiry } => {
                     let expiry = *expiry;
-                    self.rest(expiry, hash, session, desk)
+                    self.rest(expiry, hash, session, context)
                 }
                 Task::Left(_) => Step::Done,
             }
@@ -226,7 +242,12 @@ impl Flow {
     }
 
     /// Takes the first step. Returns `None` if the job continues at once, with or without loading the record.
-    fn begin(&mut self, hash: IdHash, session: &mut Session, desk: &mut Desk) -> Option<Step> {
+    fn begin(
+        &mut self,
+        hash: IdHash,
+        session: &mut Session,
+        context: &mut SessionContext,
+    ) -> Option<Step> {
         let connection = self.job.connection;
         self.stage = Stage::Load;
         match &self.job.work {
@@ -249,7 +270,7 @@ impl Flow {
             }
             Task::End { has_consumers: false, has_staged: false } if session.sequence > 0 => {
                 let request = api::delete_message(SESSIONS, session.sequence);
-                self.ask(hash, desk, Purpose::Nothing, request);
+                self.ask(hash, context, Purpose::Nothing, request);
                 return Some(Step::Done);
             }
             _ => {}
@@ -264,38 +285,38 @@ impl Flow {
         connect: &Connect,
         hash: IdHash,
         session: &mut Session,
-        desk: &mut Desk,
+        context: &mut SessionContext,
     ) -> Step {
         let connection = self.job.connection;
         if let Some(failure) = self.failure.take() {
-            let (id, account) = (&connect.client_id, &desk.settings.account);
+            let (id, account) = (&connect.client_id, &context.settings.account);
             let text = match self.stage {
                 Stage::Saved => {
                     format!("unable to persist session {id:?} (seq={}): {failure}", self.sequence)
                 }
                 _ => format!("{failure} for account {account:?}, session {id:?}"),
             };
-            desk.tell(connection, Outcome::Failed(text));
+            context.tell(connection, Outcome::Failed(text));
             return Step::Done;
         }
         match self.stage {
             Stage::Loaded => {
                 let known = self.record.as_ref().filter(|record| !record.id.is_empty());
                 if known.is_some_and(|record| *record.id != *connect.client_id) {
-                    let (id, account) = (&connect.client_id, &desk.settings.account);
+                    let (id, account) = (&connect.client_id, &context.settings.account);
                     let text = format!(
                         "stored session does not match client ID for account {account:?}, session \
                          {id:?}"
                     );
-                    desk.tell(connection, Outcome::Collision(text));
+                    context.tell(connection, Outcome::Collision(text));
                     return Step::Done;
                 }
-                self.prepare(connect, hash, desk);
+                self.prepare(connect, hash, context);
                 self.stage = Stage::Prepared;
                 Step::Goes
             }
             Stage::Prepared => {
-                self.save(hash, desk);
+                self.save(hash, context);
                 Step::Goes
             }
             _ => {
@@ -305,18 +326,18 @@ impl Flow {
                     && !self.present
                 {
                     // The will's session has ended, so the will is due now.
-                    desk.effect(Effect::Publish(will.messages));
+                    context.effect(Effect::Publish(will.messages));
                 }
-                let restored = self.restored(desk.settings.consumers);
-                desk.tell(connection, Outcome::Connected { present: self.present, restored });
+                let restored = self.restored(context.settings.consumers);
+                context.tell(connection, Outcome::Connected { present: self.present, restored });
                 Step::Done
             }
         }
     }
 
     /// Resumes the existing session, or starts a new one.
-    fn prepare(&mut self, connect: &Connect, hash: IdHash, desk: &mut Desk) {
-        let seconds = i64::try_from(desk.now / 1000).unwrap_or(i64::MAX);
+    fn prepare(&mut self, connect: &Connect, hash: IdHash, context: &mut SessionContext) {
+        let seconds = i64::try_from(context.now / 1000).unwrap_or(i64::MAX);
         let goes_on = |record: &Record| {
             let expired = record.mqtt5.expires_at.is_some_and(|at| at <= seconds);
             !connect.start_clean && !record.clean && !expired
@@ -324,22 +345,22 @@ impl Flow {
         let mut record = match self.record.take() {
             Some(record) if goes_on(&record) => {
                 self.present = true;
-                let shared = shared_consumers(&record, desk.settings.consumers);
+                let shared = shared_consumers(&record, context.settings.consumers);
                 for consumer in
                     record.cons.values().chain(&shared).filter(|c| c.inactive_threshold > 0)
                 {
                     // The consumer may have expired while the client was offline.
-                    self.need(hash, desk, None, String::new(), consumer.clone(), MESSAGES);
+                    self.need(hash, context, None, String::new(), consumer.clone(), MESSAGES);
                 }
                 record
             }
             Some(old) => {
-                self.clear(&old, hash, desk);
+                self.clear(&old, hash, context);
                 Record::default()
             }
             None => Record::default(),
         };
-        record.origin.clone_from(&desk.settings.server);
+        record.origin.clone_from(&context.settings.server);
         record.id = connect.client_id.to_string();
         record.clean = connect.ends;
         record.mqtt5.expiry = connect.expiry;
@@ -348,26 +369,26 @@ impl Flow {
     }
 
     /// Removes everything of a session but its record.
-    fn clear(&mut self, record: &Record, hash: IdHash, desk: &mut Desk) {
+    fn clear(&mut self, record: &Record, hash: IdHash, context: &mut SessionContext) {
         for consumer in record.cons.values() {
             let request = api::delete_consumer(MESSAGES, &consumer.durable_name);
-            self.ask(hash, desk, Purpose::Remove, request);
+            self.ask(hash, context, Purpose::Remove, request);
         }
         if let Some(consumer) = &record.pubrel {
             let request = api::delete_consumer(RELEASES, &consumer.durable_name);
-            self.ask(hash, desk, Purpose::Remove, request);
+            self.ask(hash, context, Purpose::Remove, request);
         }
         // A packet id of the new session must not find the message of an old one.
         let staged = format!("{}*", staging_prefix(&record.id));
-        self.ask(hash, desk, Purpose::Remove, api::purge(STAGED, &staged));
+        self.ask(hash, context, Purpose::Remove, api::purge(STAGED, &staged));
     }
 
-    fn save(&mut self, hash: IdHash, desk: &mut Desk) {
+    fn save(&mut self, hash: IdHash, context: &mut SessionContext) {
         let record = self.record.as_ref().map(Record::encode).unwrap_or_default();
-        let domain = desk.settings.session_domain.clone();
+        let domain = context.settings.session_domain.clone();
         self.stage = Stage::Saved;
         let request = api::save_session(hash, &domain, self.sequence, record);
-        self.ask(hash, desk, Purpose::Save, request);
+        self.ask(hash, context, Purpose::Save, request);
     }
 
     fn restored(&self, settings: ConsumerSettings) -> Vec<Restored> {
@@ -403,7 +424,7 @@ impl Flow {
     fn need(
         &mut self,
         hash: IdHash,
-        desk: &mut Desk,
+        context: &mut SessionContext,
         filter: Option<usize>,
         sid: String,
         config: ConsumerConfig,
@@ -412,7 +433,7 @@ impl Flow {
         let request = api::create_consumer(stream, &config);
         let at = self.needed.len();
         self.needed.push(Needed { filter, sid, config, is_new: true, refused: None });
-        self.ask(hash, desk, Purpose::Create(at), request);
+        self.ask(hash, context, Purpose::Create(at), request);
     }
 
     fn subscribe(
@@ -420,7 +441,7 @@ impl Flow {
         subscribe: &Subscribe,
         hash: IdHash,
         session: &mut Session,
-        desk: &mut Desk,
+        context: &mut SessionContext,
     ) -> Step {
         let connection = self.job.connection;
         if self.stage == Stage::Loaded && self.record.is_none() {
@@ -428,18 +449,18 @@ impl Flow {
         }
         if let Some(failure) = self.failure.take() {
             let text = format!("unable to persist session (seq={}): {failure}", self.sequence);
-            desk.tell(connection, Outcome::Failed(text));
+            context.tell(connection, Outcome::Failed(text));
             return Step::Done;
         }
         match self.stage {
             Stage::Loaded => {
-                self.create_consumers(subscribe, hash, desk);
+                self.create_consumers(subscribe, hash, context);
                 self.stage = Stage::Prepared;
                 Step::Goes
             }
             Stage::Prepared => {
-                if self.note_subscriptions(&subscribe.filters, hash, desk) {
-                    self.save(hash, desk);
+                if self.note_subscriptions(&subscribe.filters, hash, context) {
+                    self.save(hash, context);
                 } else {
                     self.stage = Stage::Saved;
                 }
@@ -457,22 +478,27 @@ impl Flow {
                 });
                 self.retaining.begin(wants.map(|(at, wanted)| (at, wanted.filter.as_str())));
                 let more = !self.retaining.is_done();
-                desk.tell(connection, Outcome::Subscribed { granted, more });
+                context.tell(connection, Outcome::Subscribed { granted, more });
                 if !more {
                     return Step::Done;
                 }
                 self.stage = Stage::Retaining;
-                self.retain(hash, session, desk)
+                self.retain(hash, session, context)
             }
-            _ => self.retain(hash, session, desk),
+            _ => self.retain(hash, session, context),
         }
     }
 
-    fn create_consumers(&mut self, subscribe: &Subscribe, hash: IdHash, desk: &mut Desk) {
+    fn create_consumers(
+        &mut self,
+        subscribe: &Subscribe,
+        hash: IdHash,
+        context: &mut SessionContext,
+    ) {
         let Some(mut record) = self.record.take() else { return };
         let filters = &subscribe.filters;
         self.granted = vec![Granted::default(); filters.len()];
-        let settings = desk.settings.consumers;
+        let settings = context.settings.consumers;
         let max_ack_pending = settings.max_ack_pending.min(subscribe.receive_maximum);
         let own = ConsumerSettings { max_ack_pending, ..settings };
         // Every consumer counts with the configured limit, so that a low Receive Maximum buys no more of them.
@@ -510,7 +536,7 @@ impl Flow {
                         continue;
                     }
                     for config in configs {
-                        self.need(hash, desk, Some(at), String::new(), config, MESSAGES);
+                        self.need(hash, context, Some(at), String::new(), config, MESSAGES);
                     }
                 }
                 continue;
@@ -519,7 +545,7 @@ impl Flow {
                 for (sid, _) in parts(&wanted.filter) {
                     if let Some(old) = record.cons.remove(&sid) {
                         let request = api::delete_consumer(MESSAGES, &old.durable_name);
-                        self.ask(hash, desk, Purpose::Nothing, request);
+                        self.ask(hash, context, Purpose::Nothing, request);
                     }
                 }
                 continue;
@@ -529,7 +555,7 @@ impl Flow {
                 match admit() {
                     Ok(()) => {
                         let config = settings.releases(hash);
-                        self.need(hash, desk, None, String::new(), config, RELEASES);
+                        self.need(hash, context, None, String::new(), config, RELEASES);
                     }
                     Err(text) => {
                         refuse(self, text);
@@ -549,9 +575,9 @@ impl Flow {
                         refuse(self, text);
                         break;
                     }
-                    let names = [desk.name(), desk.name()];
+                    let names = [context.name(), context.name()];
                     let config = own.messages(hash, names, &subject);
-                    self.need(hash, desk, Some(at), sid, config, MESSAGES);
+                    self.need(hash, context, Some(at), sid, config, MESSAGES);
                 }
             }
         }
@@ -559,7 +585,12 @@ impl Flow {
     }
 
     /// Writes the results of the subscriptions to the record. Returns whether the record changed.
-    fn note_subscriptions(&mut self, filters: &[Wanted], hash: IdHash, desk: &mut Desk) -> bool {
+    fn note_subscriptions(
+        &mut self,
+        filters: &[Wanted],
+        hash: IdHash,
+        context: &mut SessionContext,
+    ) -> bool {
         let Some(mut record) = self.record.take() else { return false };
         let before = record.clone();
         let needed = std::mem::take(&mut self.needed);
@@ -593,7 +624,7 @@ impl Flow {
             } else if is_new && refused.is_none() && !sid.is_empty() {
                 // The filter's other consumer was refused.
                 let request = api::delete_consumer(MESSAGES, &config.durable_name);
-                self.ask(hash, desk, Purpose::Nothing, request);
+                self.ask(hash, context, Purpose::Nothing, request);
             }
         }
         for (wanted, granted) in filters.iter().zip(&self.granted) {
@@ -617,7 +648,12 @@ impl Flow {
         changed
     }
 
-    fn retain(&mut self, hash: IdHash, session: &mut Session, desk: &mut Desk) -> Step {
+    fn retain(
+        &mut self,
+        hash: IdHash,
+        session: &mut Session,
+        context: &mut SessionContext,
+    ) -> Step {
         let connection = self.job.connection;
         let is_taken_over = session.jobs.iter().any(|job| matches!(job.work, Task::Connect(_)));
         if session.connection != Some(connection) || is_taken_over {
@@ -627,14 +663,14 @@ impl Flow {
         }
         while let Some(marker) = self.retaining.next_marker() {
             let request = api::delete_message(RETAINED, marker);
-            self.ask(hash, desk, Purpose::Nothing, request);
+            self.ask(hash, context, Purpose::Nothing, request);
         }
         while let Some((purpose, request)) = self.retaining.next_request(self.open) {
-            self.ask(hash, desk, purpose, request);
+            self.ask(hash, context, purpose, request);
         }
         match self.retaining.take_batch(self.open) {
             Some((messages, done)) => {
-                desk.tell(connection, Outcome::Retained { messages, done });
+                context.tell(connection, Outcome::Retained { messages, done });
                 if done { Step::Done } else { Step::Goes }
             }
             None => Step::Goes,
@@ -648,12 +684,12 @@ impl Flow {
         filters: &[String],
         hash: IdHash,
         session: &mut Session,
-        desk: &mut Desk,
+        context: &mut SessionContext,
     ) -> Step {
         let connection = self.job.connection;
         if let Some(failure) = self.failure.take() {
             let text = format!("unable to persist session (seq={}): {failure}", self.sequence);
-            desk.tell(connection, Outcome::Failed(text));
+            context.tell(connection, Outcome::Failed(text));
             return Step::Done;
         }
         if self.stage == Stage::Loaded
@@ -666,47 +702,53 @@ impl Flow {
                 for (sid, _) in parts(filter) {
                     if let Some(consumer) = record.cons.remove(&sid) {
                         let request = api::delete_consumer(MESSAGES, &consumer.durable_name);
-                        self.ask(hash, desk, Purpose::Nothing, request);
+                        self.ask(hash, context, Purpose::Nothing, request);
                     }
                 }
             }
             self.record = Some(record);
             if self.found.contains(&true) {
-                self.save(hash, desk);
+                self.save(hash, context);
                 return Step::Goes;
             }
         }
         session.sequence = self.sequence;
         self.found.resize(filters.len(), false);
-        desk.tell(connection, Outcome::Unsubscribed(std::mem::take(&mut self.found)));
+        context.tell(connection, Outcome::Unsubscribed(std::mem::take(&mut self.found)));
         Step::Done
     }
 
     // ---- the end of a session ----
 
-    fn end(&mut self, hash: IdHash, session: &mut Session, desk: &mut Desk) -> Step {
+    fn end(&mut self, hash: IdHash, session: &mut Session, context: &mut SessionContext) -> Step {
         session.sequence = 0;
         let Some(record) = self.record.take() else { return Step::Done };
-        let seconds = i64::try_from(desk.now / 1000).unwrap_or(i64::MAX);
+        let seconds = i64::try_from(context.now / 1000).unwrap_or(i64::MAX);
         let expired = record.mqtt5.expires_at.is_some_and(|at| at <= seconds);
         if matches!(self.job.work, Task::Expire) && !expired {
             return Step::Done;
         }
-        self.clear(&record, hash, desk);
+        self.clear(&record, hash, context);
         let request = api::delete_message(SESSIONS, self.sequence);
-        self.ask(hash, desk, Purpose::Remove, request);
+        self.ask(hash, context, Purpose::Remove, request);
         Step::Goes
     }
 
-    fn rest(&mut self, expiry: u32, hash: IdHash, session: &mut Session, desk: &mut Desk) -> Step {
+    fn rest(
+        &mut self,
+        expiry: u32,
+        hash: IdHash,
+        session: &mut Session,
+        context: &mut SessionContext,
+    ) -> Step {
         let ms = u64::from(expiry) * 1000;
         match (self.stage, &mut self.record) {
             (Stage::Loaded, Some(record)) => {
-                let at = desk.now.saturating_add(ms) / 1000;
+                let at = context.now.saturating_add(ms) / 1000;
                 let Mqtt5 { expiry: lasts, expires_at, .. } = &mut record.mqtt5;
                 *lasts = Some(expiry);
                 *expires_at = Some(i64::try_from(at).unwrap_or(i64::MAX));
-                self.save(hash, desk);
+                self.save(hash, context);
                 Step::Goes
             }
             (Stage::Loaded, None) => Step::Done,

@@ -12,7 +12,7 @@
 //! Invariants: a connection gets its session only after the previous connection has left; two jobs never work on
 //! one session at the same time.
 
-mod desk;
+mod context;
 mod flow;
 mod older;
 mod retaining;
@@ -21,7 +21,7 @@ mod sweeping;
 #[cfg(test)]
 mod tests;
 
-pub use desk::MAX_ASKED;
+pub use context::MAX_ASKED;
 pub use sweeping::Judge;
 
 use super::api::{Answer, Failure, Request, code};
@@ -29,7 +29,7 @@ use super::names::IdHash;
 use super::record::{ConsumerSettings, StoredOptions};
 use super::retained::Retained;
 use ahash::RandomState;
-use desk::{Desk, Purpose};
+use context::{Purpose, SessionContext};
 use flow::Flow;
 use jetstream::config::ConsumerConfig;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -330,7 +330,7 @@ enum Due {
 
 /// The engine that manages the MQTT sessions of one account.
 pub struct Sessions {
-    desk: Desk,
+    context: SessionContext,
     streams: Streams,
     /// The remaining steps of the migration from older servers, each with its number of attempts.
     older: VecDeque<(older::Step, u8)>,
@@ -348,7 +348,7 @@ impl Sessions {
     /// Creates an engine without sessions. `seed` seeds the generator of consumer names.
     pub fn new(settings: Settings, seed: u64) -> Sessions {
         Sessions {
-            desk: Desk::new(settings, seed),
+            context: SessionContext::new(settings, seed),
             streams: Streams::Unknown,
             older: VecDeque::new(),
             sessions: HashMap::default(),
@@ -361,34 +361,34 @@ impl Sessions {
 
     /// Sets the settings for consumers created from now on.
     pub fn set_consumers(&mut self, consumers: ConsumerSettings) {
-        self.desk.settings.consumers = consumers;
+        self.context.settings.consumers = consumers;
     }
 
     /// Streams that are created from now on get this many replicas; see [`Settings::replicas`].
     pub fn set_replicas(&mut self, replicas: usize, is_configured: bool) {
-        self.desk.settings.replicas = replicas;
-        self.desk.settings.replicas_configured = is_configured;
+        self.context.settings.replicas = replicas;
+        self.context.settings.replicas_configured = is_configured;
     }
 
     /// The settings in force.
     pub fn settings(&self) -> &Settings {
-        &self.desk.settings
+        &self.context.settings
     }
 
     /// Takes the next effect.
     pub fn poll_effect(&mut self) -> Option<Effect> {
-        self.desk.effects.pop_front()
+        self.context.effects.pop_front()
     }
 
     /// When [`Sessions::tick`] is to be called.
     pub fn next_deadline(&self) -> Option<u64> {
         let due = self.due.first().map(|(at, _)| *at);
-        due.into_iter().chain(self.desk.next_deadline()).min()
+        due.into_iter().chain(self.context.next_deadline()).min()
     }
 
     /// Handles an order from a connection.
     pub fn order(&mut self, order: Order, now: u64) {
-        self.desk.now = now;
+        self.context.now = now;
         let Order { connection, session: hash, work } = order;
         let task = match work {
             Work::Connect(connect) => {
@@ -436,8 +436,9 @@ impl Sessions {
         let Some(session) = self.sessions.get_mut(&hash) else { return };
         if session.evicting == Some(connection) {
             // The new connection decides what becomes of the session.
-            self.due
-                .extend(session.delay_will(&leave, self.desk.now).map(|at| (at, Due::Will(hash))));
+            self.due.extend(
+                session.delay_will(&leave, self.context.now).map(|at| (at, Due::Will(hash))),
+            );
             session.evicted();
         } else if session.connection == Some(connection) {
             self.flappers.remove(&hash);
@@ -451,7 +452,7 @@ impl Sessions {
 
     /// The connection of a session has ended.
     fn left(&mut self, hash: IdHash, connection: u64, leave: &Leave) {
-        let now = self.desk.now;
+        let now = self.context.now;
         let Some(session) = self.sessions.get_mut(&hash) else { return };
         session.connection = None;
         session.interrupt_retained();
@@ -469,16 +470,16 @@ impl Sessions {
 
     /// Handles JetStream's response to a request.
     pub fn answered(&mut self, id: u64, json: &[u8], now: u64) {
-        self.desk.now = now;
-        if let Some((hash, purpose)) = self.desk.answered(id) {
+        self.context.now = now;
+        if let Some((hash, purpose)) = self.context.answered(id) {
             self.take_answer(hash, purpose, Answer::read(json));
         }
     }
 
     /// Fails a request that had no responders.
     pub fn unheard(&mut self, id: u64, now: u64) {
-        self.desk.now = now;
-        if let Some((hash, purpose)) = self.desk.answered(id) {
+        self.context.now = now;
+        if let Some((hash, purpose)) = self.context.answered(id) {
             let failure = Failure::Other("no responders available for request".to_owned());
             self.take_answer(hash, purpose, Err(failure));
         }
@@ -503,7 +504,7 @@ impl Sessions {
                 }
                 let session = self.sessions.get_mut(&hash);
                 if let Some(flow) = session.and_then(|session| session.flow.as_mut()) {
-                    flow.answered(purpose, answer, &mut self.desk);
+                    flow.answered(purpose, answer, &mut self.context);
                 }
                 self.advance(hash);
             }
@@ -512,10 +513,10 @@ impl Sessions {
 
     /// Another server has stored the record of a session: a client of that id is connected there.
     pub fn noticed(&mut self, hash: IdHash, json: &[u8], now: u64) {
-        self.desk.now = now;
+        self.context.now = now;
         let Ok(answer) = Answer::read(json) else { return };
         let Some(sequence) = answer.seq else { return };
-        let domain = self.desk.settings.session_domain.trim_end_matches('.');
+        let domain = self.context.settings.session_domain.trim_end_matches('.');
         if answer.domain.as_deref().unwrap_or_default() != domain {
             return;
         }
@@ -527,15 +528,15 @@ impl Sessions {
             session.interrupt_retained();
             self.flappers.insert(hash, now);
             let text = "Closing because a remote connection has started with the same client ID";
-            self.desk.effect(Effect::Expel(old, Some(text.to_owned())));
+            self.context.effect(Effect::Expel(old, Some(text.to_owned())));
         }
         self.advance(hash);
     }
 
     /// Handles the timeouts and timers that are due at `now`.
     pub fn tick(&mut self, now: u64) {
-        self.desk.now = now;
-        while let Some(late) = self.desk.next_late() {
+        self.context.now = now;
+        while let Some(late) = self.context.next_late() {
             let (hash, purpose, failure) = late;
             self.take_answer(hash, purpose, Err(failure));
         }
@@ -552,7 +553,7 @@ impl Sessions {
         match due {
             Due::Jailed(connection) => {
                 self.jailed.remove(&connection);
-                self.desk.effect(Effect::Tell(connection, Outcome::Flapping));
+                self.context.effect(Effect::Tell(connection, Outcome::Flapping));
             }
             Due::Expiry(hash) => {
                 let session = self.sessions.entry(hash).or_default();
@@ -563,9 +564,9 @@ impl Sessions {
             }
             Due::Will(hash) => {
                 if let Some(session) = self.sessions.get_mut(&hash)
-                    && let Some(will) = session.will.take_if(|will| will.due <= self.desk.now)
+                    && let Some(will) = session.will.take_if(|will| will.due <= self.context.now)
                 {
-                    self.desk.effect(Effect::Publish(will.messages));
+                    self.context.effect(Effect::Publish(will.messages));
                 }
                 self.advance(hash);
             }
@@ -605,15 +606,15 @@ impl Sessions {
                 session.flow = Some(flow);
                 return;
             }
-            match flow.step(hash, session, &mut self.desk) {
+            match flow.step(hash, session, &mut self.context) {
                 Step::Goes => session.flow = Some(flow),
                 Step::Done => {}
                 Step::Evict(old, by) => {
-                    self.flappers.insert(hash, self.desk.now);
-                    self.desk.effect(Effect::TellReplaced { by, old });
-                    self.desk.effect(Effect::Expel(old, None));
+                    self.flappers.insert(hash, self.context.now);
+                    self.context.effect(Effect::TellReplaced { by, old });
+                    self.context.effect(Effect::Expel(old, None));
                     session.flow = Some(flow);
-                    self.due.insert((self.desk.now + EVICTION_MS, Due::Eviction(hash, old)));
+                    self.due.insert((self.context.now + EVICTION_MS, Due::Eviction(hash, old)));
                 }
                 Step::Left(connection, leave) => {
                     // A connection that was refused never owned the session.
@@ -622,7 +623,7 @@ impl Sessions {
                     }
                 }
                 Step::Rests(ms) => {
-                    let at = self.desk.now.saturating_add(ms);
+                    let at = self.context.now.saturating_add(ms);
                     self.due.insert((at, Due::Expiry(hash)));
                 }
             }
@@ -632,7 +633,7 @@ impl Sessions {
     /// Panics if the state is inconsistent; only in debug builds.
     pub fn check_invariants(&self) {
         if cfg!(debug_assertions) {
-            self.desk.check_invariants();
+            self.context.check_invariants();
             for session in self.sessions.values() {
                 assert!(
                     session.connection.is_some()

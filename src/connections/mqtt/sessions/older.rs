@@ -2,7 +2,7 @@
 //! subject (spec 09 §19 and §22). It runs when the current streams are set up, before clients are served. An old
 //! stream without a session record is left alone.
 
-use super::desk::Purpose;
+use super::context::Purpose;
 use super::streams::Streams;
 use super::{Answer, Effect, Failure, IdHash, Level, Sessions};
 use crate::connections::mqtt::api::{self, Request, code};
@@ -121,8 +121,8 @@ impl Sessions {
     pub(super) fn take_over(&mut self) {
         let Some((step, _)) = self.older.front() else { return self.streams_are_ready() };
         self.streams = Streams::TakesOver;
-        let request = step.request(&self.desk.settings.session_domain);
-        self.desk.ask(None, Purpose::TakeOver, request);
+        let request = step.request(&self.context.settings.session_domain);
+        self.context.ask(None, Purpose::TakeOver, request);
     }
 
     /// Handles the response to the current migration step.
@@ -138,7 +138,7 @@ impl Sessions {
             Ok(steps) => steps.into_iter().rev().for_each(|s| self.older.push_front((s, 0))),
             Err(text) => {
                 let text = format!("Unable to transfer what an older server has stored: {text}");
-                self.desk.effect(Effect::Log(Level::Warn, text));
+                self.context.effect(Effect::Log(Level::Warn, text));
             }
         }
         self.take_over();

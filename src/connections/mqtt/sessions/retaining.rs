@@ -4,7 +4,7 @@
 //! takes one request; a wildcard filter first lists the matching subjects. Messages go to the connection in
 //! batches, as fast as it accepts them.
 
-use super::desk::{Desk, Purpose};
+use super::context::{Purpose, SessionContext};
 use super::{Answer, Failure};
 use crate::connections::mqtt::api::{self, Request, code};
 use crate::connections::mqtt::message;
@@ -102,7 +102,7 @@ impl Retaining {
         &mut self,
         at: usize,
         answer: Result<Answer, Failure>,
-        desk: &Desk,
+        context: &SessionContext,
     ) -> Option<String> {
         let stored = match answer {
             Ok(answer) => answer.message?,
@@ -113,14 +113,14 @@ impl Retaining {
         match Retained::decode(stored.header(), stored.payload()) {
             Ok(retained) if retained.payload.is_empty() => {
                 // A removal marker that was copied from another stream, or whose server stopped before deleting it.
-                if retained.origin == desk.settings.server {
+                if retained.origin == context.settings.server {
                     self.markers.push(stored.seq);
                 }
                 None
             }
             Ok(mut retained) => {
                 if let Some(expiry) = message::expiry(&retained.header) {
-                    retained.age = age(&stored.time, desk.now);
+                    retained.age = age(&stored.time, context.now);
                     if retained.age >= expiry {
                         return None;
                     }

@@ -1,7 +1,7 @@
 //! The streams that an account's sessions need. They are looked up for the first client, and created if missing
 //! (spec 09 §19).
 
-use super::desk::Purpose;
+use super::context::Purpose;
 use super::older::steps_for_retained;
 use super::{Answer, Effect, Failure, IdHash, Level, Outcome, Sessions, Task};
 use crate::connections::mqtt::api::{self, code};
@@ -77,7 +77,7 @@ impl Sessions {
             Streams::Ready => true,
             Streams::Asked(..) | Streams::TakesOver => false,
             Streams::Unknown => {
-                let settings = &self.desk.settings;
+                let settings = &self.context.settings;
                 let domain = settings.domain.as_ref();
                 let text = format!(
                     "Creating MQTT streams/consumers with replicas {} for account {:?}{}",
@@ -85,10 +85,10 @@ impl Sessions {
                     settings.account,
                     domain.map_or(String::new(), |domain| format!(" in domain {domain:?}"))
                 );
-                self.desk.effect(Effect::Log(Level::Notice, text));
+                self.context.effect(Effect::Log(Level::Notice, text));
                 self.streams = Streams::Asked(ALL.len(), None);
                 for (at, (name, _)) in ALL.iter().enumerate() {
-                    self.desk.ask(None, Purpose::Stream(at, false), api::stream_info(name));
+                    self.context.ask(None, Purpose::Stream(at, false), api::stream_info(name));
                 }
                 false
             }
@@ -98,7 +98,7 @@ impl Sessions {
     pub(super) fn streams_answered(&mut self, purpose: Purpose, answer: Result<Answer, Failure>) {
         let Purpose::Stream(at, creates) = purpose else { return };
         let Some((name, text)) = ALL.get(at) else { return };
-        let account = self.desk.settings.account.clone();
+        let account = self.context.settings.account.clone();
         let failed = match answer {
             Ok(answer) if !creates => {
                 self.compare(name, text, &answer);
@@ -112,10 +112,10 @@ impl Sessions {
                 None
             }
             Err(failure) if !creates && failure.is(code::STREAM_NOT_FOUND) => {
-                let settings = &self.desk.settings;
+                let settings = &self.context.settings;
                 let config = config(name, &settings.session_domain, settings.replicas);
                 let request = api::create_stream(&config);
-                return self.desk.ask(None, Purpose::Stream(at, true), request);
+                return self.context.ask(None, Purpose::Stream(at, true), request);
             }
             // Another server has created it meanwhile.
             Err(failure) if creates && failure.is(code::STREAM_NAME_IN_USE) => None,
@@ -145,7 +145,7 @@ impl Sessions {
                         if let Task::Connect(_) | Task::Subscribe(_) | Task::Unsubscribe(_) =
                             job.work
                         {
-                            self.desk.tell(job.connection, Outcome::Failed(text.clone()));
+                            self.context.tell(job.connection, Outcome::Failed(text.clone()));
                         }
                     }
                     session.evicting = None;
@@ -166,7 +166,7 @@ impl Sessions {
 
     /// Warns if an existing stream has a different number of replicas than configured.
     fn compare(&mut self, name: &str, text: &str, answer: &Answer) {
-        let settings = &self.desk.settings;
+        let settings = &self.context.settings;
         let (current, wanted) = (answer.replicas(), settings.replicas);
         if settings.replicas_configured && current != wanted {
             let text = format!(
@@ -174,7 +174,7 @@ impl Sessions {
                  {wanted} for '{} > {name}'",
                 settings.account
             );
-            self.desk.effect(Effect::Log(Level::Warn, text));
+            self.context.effect(Effect::Log(Level::Warn, text));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Background sweeps over an account's streams. They remove sessions that should have ended while the server was
 //! down, and retained messages whose publishers have lost the permission to publish them.
 
-use super::desk::Purpose;
+use super::context::Purpose;
 use super::{Answer, Effect, Failure, IdHash, Job, Sessions, Task};
 use crate::connections::mqtt::api;
 use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, SESSIONS};
@@ -55,7 +55,7 @@ impl Sessions {
     /// The permissions of users have changed: removes retained messages of this server whose publishers may
     /// not publish them any more.
     pub fn review_retained(&mut self, judge: Judge, now: u64) {
-        self.desk.now = now;
+        self.context.now = now;
         if self.has_streams() {
             self.sweeps.push_back(Sweep::new(Aim::Forbidden(judge)));
             self.sweep();
@@ -70,18 +70,18 @@ impl Sessions {
             {
                 sweep.open += 1;
                 let request = api::load_last(sweep.stream(), &subject);
-                self.desk.ask(None, Purpose::Swept, request);
+                self.context.ask(None, Purpose::Swept, request);
             }
             if sweep.open == 0
                 && let Some(offset) = sweep.offset.take()
             {
                 sweep.open += 1;
                 let filter = match sweep.aim {
-                    Aim::Ended => format!("$MQTT.sess.{}*", self.desk.settings.session_domain),
+                    Aim::Ended => format!("$MQTT.sess.{}*", self.context.settings.session_domain),
                     Aim::Forbidden(_) => format!("{RETAINED_PREFIX}>"),
                 };
                 let request = api::stream_subjects(sweep.stream(), &filter, offset);
-                self.desk.ask(None, Purpose::SweptList(offset), request);
+                self.context.ask(None, Purpose::SweptList(offset), request);
             }
             if sweep.open > 0 {
                 return;
@@ -108,13 +108,13 @@ impl Sessions {
                     let subject = message.subject.strip_prefix(RETAINED_PREFIX).unwrap_or_default();
                     let retained = Retained::decode(message.header(), message.payload());
                     let is_forbidden = retained.is_ok_and(|retained| {
-                        retained.origin == self.desk.settings.server
+                        retained.origin == self.context.settings.server
                             && !retained.source.is_empty()
                             && !retained.payload.is_empty()
                             && !judge(&retained.source, subject)
                     });
                     if is_forbidden {
-                        self.desk.effect(Effect::Forget(subject.to_owned()));
+                        self.context.effect(Effect::Forget(subject.to_owned()));
                     }
                 }
             }
@@ -125,9 +125,9 @@ impl Sessions {
     /// Ends a session without a connection that has expired, or is a clean session left behind by this server.
     fn end_if_left(&mut self, message: &api::StoredMessage) {
         let Ok(record) = Record::decode(&message.payload()) else { return };
-        let seconds = i64::try_from(self.desk.now / 1000).unwrap_or(i64::MAX);
+        let seconds = i64::try_from(self.context.now / 1000).unwrap_or(i64::MAX);
         let expired = record.mqtt5.expires_at.is_some_and(|at| at <= seconds);
-        let is_left = record.clean && record.origin == self.desk.settings.server;
+        let is_left = record.clean && record.origin == self.context.settings.server;
         if !is_left && !expired {
             return;
         }

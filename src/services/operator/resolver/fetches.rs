@@ -1,4 +1,4 @@
-//! Fetches claims from a URL resolver on threads that start on demand and end when idle, so that the desk never
+//! Fetches claims from a URL resolver on threads that start on demand and end when idle, so that the loader never
 //! waits. A slow response delays only its own account. When fetches queue up, the newest is served first, so a
 //! flood of requests for unknown accounts delays others by at most one fetch.
 

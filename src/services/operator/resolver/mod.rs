@@ -1,5 +1,5 @@
-//! The account resolvers (spec 03 §22.3). Only the desk uses them, and it may block on the disk. A URL resolver is
-//! queried through [`fetches`], and other NATS servers by the desk itself.
+//! The account resolvers (spec 03 §22.3). Only the loader uses them, and it may block on the disk. A URL resolver is
+//! queried through [`fetches`], and other NATS servers by the loader itself.
 
 pub mod directory;
 pub mod fetches;

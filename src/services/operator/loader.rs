@@ -1,4 +1,4 @@
-//! The account resolver's thread, the "desk": it fetches and applies account claims, handles their expiry, and
+//! The account loader, the thread `accounts`: it fetches and applies account claims, handles their expiry, and
 //! answers requests about them (spec 03 §13 and §22.4).
 //!
 //! It may block on the disk, but never on another server ([`loading`]). A connection that needs an account sends an
@@ -36,7 +36,7 @@ const REFETCH_AFTER: Duration = Duration::from_secs(1);
 const SLOW_FETCH: Duration = Duration::from_secs(1);
 /// Time between two attempts to fetch the system account.
 const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(1);
-/// An order for the desk.
+/// An order for the account loader.
 pub enum Order {
     /// Fetch an account.
     Fetch {
@@ -158,7 +158,7 @@ pub fn prepare_system_account(
     }
 }
 
-struct Desk {
+struct AccountLoader {
     server: Arc<ServerServices>,
     operators: Operators,
     resolver: Resolver,
@@ -184,7 +184,7 @@ struct Desk {
     packing: VecDeque<Packing>,
 }
 
-/// Starts the desk. It takes requests when this returns.
+/// Starts the account loader. It takes requests when this returns.
 ///
 /// # Errors
 /// The system cannot create a thread.
@@ -196,24 +196,24 @@ pub fn start(
 ) -> io::Result<Arc<Mail<Order>>> {
     let inbox = Inbox::new();
     let orders = Arc::new(Mail::new(inbox.clone()));
-    let desk_orders = orders.clone();
-    let desk_server = server.clone();
-    let desk_inbox = inbox.clone();
+    let loader_orders = orders.clone();
+    let loader_server = server.clone();
+    let loader_inbox = inbox.clone();
     let (subscribed, is_subscribed) = mpsc::sync_channel(1);
     internal::spawn(server, "accounts", inbox, move |context| {
-        let system = desk_server
-            .system_account()
-            .map(|account| internal::Client::new(&desk_server, Kind::System, account, &desk_inbox));
-        let fetches = fetches(&resolver, &desk_orders);
-        let desk = Desk {
-            server: desk_server,
+        let system = loader_server.system_account().map(|account| {
+            internal::Client::new(&loader_server, Kind::System, account, &loader_inbox)
+        });
+        let fetches = fetches(&resolver, &loader_orders);
+        let loader = AccountLoader {
+            server: loader_server,
             operators,
             resolver,
             fetches,
             former_fetches: None,
             loading: Loading::default(),
             context,
-            orders: desk_orders,
+            orders: loader_orders,
             system,
             subscriptions: Vec::new(),
             due: BTreeMap::new(),
@@ -224,7 +224,7 @@ pub fn start(
             pack_inbox: String::new(),
             packing: VecDeque::new(),
         };
-        desk.run(&subscribed);
+        loader.run(&subscribed);
     })?;
     // If the thread has already ended, it has reported why.
     let _ = is_subscribed.recv();
@@ -245,7 +245,7 @@ fn unix_now() -> i64 {
     Timestamp::now().as_second()
 }
 
-impl Desk {
+impl AccountLoader {
     fn run(mut self, subscribed: &SyncSender<()>) {
         self.watch_present_accounts();
         self.subscribe();
@@ -587,11 +587,11 @@ impl ServerServices {
     /// Reloads the preloaded claims and the resolver after a configuration reload. Returns when all affected
     /// connections have been notified.
     pub fn reload_claims(&self, preloaded: &BTreeMap<String, String>, resolver: Option<Resolver>) {
-        if let Some(orders) = self.desk() {
+        if let Some(orders) = self.account_loader() {
             let (done, wait) = mpsc::channel();
             // Closed only when the server ends.
             let _ = orders.send(Order::Reload { preloaded: preloaded.clone(), resolver, done });
-            // The desk drops the sender when it is done. A desk that is stopping may never take the order.
+            // The loader drops the sender when it is done. If it is stopping, it may never take the order.
             let look_again = Duration::from_secs(1);
             while wait.recv_timeout(look_again) == Err(RecvTimeoutError::Timeout)
                 && !orders.inbox().is_closed()

@@ -42,7 +42,7 @@ struct Asked {
 }
 
 /// The settings, effects and JetStream requests that all sessions of an account share.
-pub(super) struct Desk {
+pub(super) struct SessionContext {
     pub settings: Settings,
     pub effects: VecDeque<Effect>,
     /// The current time in milliseconds.
@@ -60,9 +60,9 @@ pub(super) struct Desk {
     random: u64,
 }
 
-impl Desk {
-    pub fn new(settings: Settings, seed: u64) -> Desk {
-        Desk {
+impl SessionContext {
+    pub fn new(settings: Settings, seed: u64) -> SessionContext {
+        SessionContext {
             settings,
             effects: VecDeque::new(),
             now: 0,

@@ -17,20 +17,20 @@ use x509_parser::x509::X509Version;
 
 /// Checks certificates of these kinds.
 #[derive(Debug)]
-pub struct Unusual {
+pub struct LegacyVerifier {
     trusted: Vec<Certificate>,
 }
 
-impl Unusual {
+impl LegacyVerifier {
     /// With the certificates that are trusted.
     #[must_use]
-    pub fn new(mut trusted: Vec<Certificate>) -> Unusual {
+    pub fn new(mut trusted: Vec<Certificate>) -> LegacyVerifier {
         // Whether a name is among those that an authority may sign for is not looked at here.
         trusted.retain(|certificate| {
             let parsed = X509Certificate::from_der(&certificate.der);
             parsed.is_ok_and(|(_, parsed)| matches!(parsed.name_constraints(), Ok(None)))
         });
-        Unusual { trusted }
+        LegacyVerifier { trusted }
     }
 
     /// The trusted certificate that is called like the issuer of this one.
@@ -136,8 +136,8 @@ pub(super) mod tests {
         CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
     }
 
-    fn trusting(issuer: &CertifiedIssuer<'static, KeyPair>) -> Unusual {
-        Unusual::new(vec![Certificate::parse(issuer.der()).unwrap()])
+    fn trusting(issuer: &CertifiedIssuer<'static, KeyPair>) -> LegacyVerifier {
+        LegacyVerifier::new(vec![Certificate::parse(issuer.der()).unwrap()])
     }
 
     const NOW: i64 = 1_800_000_000;
@@ -168,7 +168,7 @@ pub(super) mod tests {
             CertificateParams::default().signed_by(&key, &issuer).unwrap()
         };
         let (own, other) = (made(), made());
-        let trusting = Unusual::new(vec![Certificate::parse(own.der()).unwrap()]);
+        let trusting = LegacyVerifier::new(vec![Certificate::parse(own.der()).unwrap()]);
         assert!(trusting.is_good(own.der(), NOW));
         assert!(!trusting.is_good(other.der(), NOW));
         assert!(!trusting.is_good(own.der(), i64::MAX), "out of time");

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A profile under construction.
-pub struct Made {
+pub struct ProfileBuilder {
     profile: Profile,
     texts: HashMap<String, i64>,
     functions: HashMap<(i64, i64), u64>,
@@ -19,21 +19,21 @@ enum Place {
     Instruction(usize),
 }
 
-impl Default for Made {
-    fn default() -> Made {
-        let mut made = Made {
+impl Default for ProfileBuilder {
+    fn default() -> ProfileBuilder {
+        let mut builder = ProfileBuilder {
             profile: Profile::default(),
             texts: HashMap::new(),
             functions: HashMap::new(),
             locations: HashMap::new(),
         };
         // The first text is always the empty one.
-        made.index("");
-        made
+        builder.index("");
+        builder
     }
 }
 
-impl Made {
+impl ProfileBuilder {
     fn index(&mut self, text: &str) -> i64 {
         if let Some(known) = self.texts.get(text) {
             return *known;

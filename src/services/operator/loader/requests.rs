@@ -1,7 +1,7 @@
 //! Requests about the claims of accounts, on the system account (spec 03 §22.4).
 
 use super::loading::Then;
-use super::{Desk, Resolver, unix_now};
+use super::{AccountLoader, Resolver, unix_now};
 use crate::base::jwt::{AccountClaims, decode_account, decode_generic};
 use crate::base::nkey::{self, KeyType};
 use crate::core::events::ServerInfo;
@@ -34,7 +34,7 @@ pub(super) struct Packing {
     accounts: std::vec::IntoIter<String>,
 }
 
-impl Desk {
+impl AccountLoader {
     pub(super) fn subscribe(&mut self) {
         let Some(system) = self.system.clone() else { return };
         let mut wanted: Vec<(String, Option<&str>, u64)> =

@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::SystemTime;
 
 /// Threads for documents of any size.
-const DOCUMENT_CLERKS: usize = 2;
+const DOCUMENT_THREADS: usize = 2;
 /// The endpoints that have their own thread, because probes time out after a few seconds.
 const PROBES: [&str; 2] = ["/healthz", "/varz"];
 
@@ -31,33 +31,37 @@ type Job = (Request, Done);
 /// The render threads. When this is dropped, they end after their current jobs.
 ///
 /// The queues are bounded because each connection has one request in progress at a time.
-pub struct Clerks {
+pub struct RenderThreads {
     probes: Sender<Job>,
     documents: Sender<Job>,
 }
 
-impl Clerks {
+impl RenderThreads {
     /// Starts the threads.
     ///
     /// # Errors
     /// The system cannot create a thread.
-    pub fn start(server: &Arc<ServerServices>) -> io::Result<Clerks> {
-        Ok(Clerks {
-            probes: hire(server, "monitor-probes", 1)?,
-            documents: hire(server, "monitor-docs", DOCUMENT_CLERKS)?,
+    pub fn start(server: &Arc<ServerServices>) -> io::Result<RenderThreads> {
+        Ok(RenderThreads {
+            probes: spawn_threads(server, "monitor-probes", 1)?,
+            documents: spawn_threads(server, "monitor-docs", DOCUMENT_THREADS)?,
         })
     }
 
     /// Queues a request for rendering; `done` is called on another thread.
     pub fn answer(&self, request: Request, done: Done) {
         let is_probe = PROBES.iter().any(|path| request.path.ends_with(path));
-        let clerks = if is_probe { &self.probes } else { &self.documents };
+        let queue = if is_probe { &self.probes } else { &self.documents };
         // The threads keep receiving as long as `self` exists.
-        let _ = clerks.send((request, done));
+        let _ = queue.send((request, done));
     }
 }
 
-fn hire(server: &Arc<ServerServices>, name: &str, count: usize) -> io::Result<Sender<Job>> {
+fn spawn_threads(
+    server: &Arc<ServerServices>,
+    name: &str,
+    count: usize,
+) -> io::Result<Sender<Job>> {
     let (sender, receiver) = channel();
     let receiver = Arc::new(Mutex::new(receiver));
     for _ in 0..count {
@@ -105,28 +109,29 @@ mod tests {
         let options = Arc::new(Options { no_system_account: true, ..Options::with_defaults() });
         let core = ServerCore::new(options, Arc::new(Logger::new())).expect("a server");
         let server = ServerServices::new(ServerConnections::new(core).unwrap());
-        let clerks = Clerks::start(&server).expect("threads");
+        let render_threads = RenderThreads::start(&server).expect("threads");
         let (busy, release) = channel::<()>();
         let release = Arc::new(Mutex::new(release));
         let (answers, answered) = channel();
-        for _ in 0..2 * DOCUMENT_CLERKS {
+        for _ in 0..2 * DOCUMENT_THREADS {
             let (release, answers) = (release.clone(), answers.clone());
             let slow = move |answer: Answer| {
                 // Until nobody can say anything any more.
                 let _ = release.lock().recv();
                 answers.send(answer.bytes).expect("somebody waits");
             };
-            clerks.answer(get("/subsz"), Box::new(slow));
+            render_threads.answer(get("/subsz"), Box::new(slow));
         }
         let (probed, probe) = channel();
         for path in ["/healthz", "/nats/varz"] {
             let probed = probed.clone();
-            clerks.answer(get(path), Box::new(move |a| probed.send(a.bytes).expect("waits")));
+            render_threads
+                .answer(get(path), Box::new(move |a| probed.send(a.bytes).expect("waits")));
         }
         for _ in 0..2 {
             assert!(probe.recv().expect("an answer").starts_with(b"HTTP/1.0 "));
         }
         drop((busy, answers));
-        assert_eq!(answered.iter().count(), 2 * DOCUMENT_CLERKS);
+        assert_eq!(answered.iter().count(), 2 * DOCUMENT_THREADS);
     }
 }

@@ -6,7 +6,7 @@
 //! load has all its claims, they are applied, exporters first.
 
 use super::requests;
-use super::{BOOTSTRAP_INTERVAL, Desk, Done, Order, SLOW_FETCH, unix_now};
+use super::{AccountLoader, BOOTSTRAP_INTERVAL, Done, Order, SLOW_FETCH, unix_now};
 use crate::base::jwt::AccountClaims;
 use crate::base::nkey::{self, KeyType};
 use crate::core::account::Account;
@@ -101,7 +101,7 @@ impl Loading {
     }
 }
 
-impl Desk {
+impl AccountLoader {
     /// Starts loading an account, or joins a load in progress.
     pub(super) fn load(&mut self, name: &str, then: Then) {
         let same = |load: &&mut Load| load.update.is_none() && load.name == name;
@@ -363,7 +363,7 @@ impl Desk {
         self.loading.settling.insert(number, (then, result));
         let orders = self.orders.clone();
         let settled = move || {
-            // This fails only if the desk has stopped, and then it has completed all loads.
+            // This fails only if the account loader has stopped, and then it has completed all loads.
             let _ = orders.send(Order::Settled(number));
         };
         if !handle.is_some_and(|handle| handle.set_accounts(stored, settled)) {
