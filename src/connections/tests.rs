@@ -6,10 +6,13 @@ use super::worker::{Origin, Worker};
 use crate::base::config::environment::ProcessEnvironment;
 use crate::base::config::options::Options;
 use crate::base::logging::Logger;
+use crate::core::delivery::Kind;
+use crate::core::internal::{self, Inbox, Outgoing, Publisher};
 use crate::core::server::ServerCore;
-use eventloop::{ListenerId, Reactor, Token};
+use eventloop::{Reactor, Token};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 struct Rig {
@@ -48,7 +51,7 @@ impl Rig {
     }
 
     /// Opens a connection, sends `hello` on it, and discards the server's greeting.
-    fn connect(&mut self, listener: ListenerId, hello: &str) -> Token {
+    fn connect(&mut self, listener: Listener, hello: &str) -> Token {
         let peer = SocketAddr::from(([127, 0, 0, 1], 2));
         let (limits, make) =
             self.worker.prepare(Origin::of(listener), peer).expect("the port is open");
@@ -62,9 +65,24 @@ impl Rig {
     /// A client that has sent these commands.
     fn client(&mut self, commands: &str) -> Token {
         self.connect(
-            CLIENT_LISTENER,
+            Listener::Client,
             &format!("CONNECT {{\"verbose\":false,\"headers\":true}}\r\n{commands}"),
         )
+    }
+
+    /// A route from the server `id` of the cluster `C`, which has sent these commands.
+    fn route(&mut self, id: &str, commands: &str) -> Token {
+        let connect =
+            format!("CONNECT {{\"name\":\"{id}\",\"cluster\":\"C\",\"headers\":true}}\r\n");
+        let info = format!("INFO {{\"server_id\":\"{id}\",\"headers\":true}}\r\n");
+        let route = self.connect(Listener::Route, &(connect + &info));
+        self.ask(route, commands);
+        route
+    }
+
+    /// An internal client in the global account.
+    fn internal_client(&self, inbox: &Arc<Inbox>) -> Arc<internal::Client> {
+        internal::Client::new(&self.server, Kind::JetStream, self.server.global_account(), inbox)
     }
 
     fn wait(&mut self, time: Duration) {
@@ -91,7 +109,7 @@ impl Rig {
 #[test]
 fn a_client_is_understood_byte_by_byte() {
     let mut rig = Rig::new("");
-    let client = rig.connect(CLIENT_LISTENER, "");
+    let client = rig.connect(Listener::Client, "");
     assert!(rig.ask(client, "").starts_with("INFO {"));
     let script = "CONNECT {}\r\nSUB a.* 1\r\nPUB a.b r 2\r\nok\r\nPING\r\n";
     let output: String = script.chars().map(|byte| rig.ask(client, &byte.to_string())).collect();
@@ -106,7 +124,7 @@ fn a_client_logs_in_with_the_right_password_and_in_time() {
     let login = |password| {
         format!("CONNECT {{\"user\":\"u\",\"pass\":\"{password}\",\"verbose\":false}}\r\nPING\r\n")
     };
-    let [right, wrong, silent] = [(); 3].map(|()| rig.connect(CLIENT_LISTENER, ""));
+    let [right, wrong, silent] = [(); 3].map(|()| rig.connect(Listener::Client, ""));
     assert!(rig.ask(right, &login("p")).contains("PONG\r\n"));
     assert!(rig.ask(wrong, &login("q")).ends_with("-ERR 'Authorization Violation'\r\n"));
     rig.wait(Duration::from_millis(2_999));
@@ -119,7 +137,7 @@ fn a_client_logs_in_with_the_right_password_and_in_time() {
 #[test]
 fn a_websocket_client_gets_frames_after_its_upgrade() {
     let mut rig = Rig::new("websocket { port: 1, no_tls: true }");
-    let browser = rig.connect(WEBSOCKET_LISTENER, "");
+    let browser = rig.connect(Listener::WebSocket, "");
     let request = "GET / HTTP/1.1\r\nHost: h\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
     let response = rig.ask(browser, request);
@@ -135,7 +153,7 @@ fn a_websocket_client_gets_frames_after_its_upgrade() {
     );
     rig.client("PUB a 2\r\nok\r\n");
     assert_eq!(rig.ask_bytes(browser, b""), b"\x82\x0fMSG a 1 2\r\nok\r\n");
-    let plain = rig.connect(WEBSOCKET_LISTENER, "");
+    let plain = rig.connect(Listener::WebSocket, "");
     assert!(rig.ask(plain, "GET / HTTP/1.1\r\nHost: h\r\n\r\n").starts_with("HTTP/1.1 400 "));
     assert!(!rig.is_open(plain));
 }
@@ -153,7 +171,7 @@ fn an_mqtt_client_is_refused_with_the_reason_that_its_connect_deserves() {
         (connect(4), b"\x20\x02\0\x05"),
         (b"\xc0\0".to_vec(), b""),
     ] {
-        let device = rig.connect(MQTT_LISTENER, "");
+        let device = rig.connect(Listener::Mqtt, "");
         assert_eq!(rig.ask_bytes(device, &packet), answer, "{packet:?}");
         assert!(!rig.is_open(device));
     }
@@ -162,7 +180,7 @@ fn an_mqtt_client_is_refused_with_the_reason_that_its_connect_deserves() {
 #[test]
 fn an_http_request_is_published() {
     let mut rig = Rig::new("http_gateway { listen: 1, no_tls: true }");
-    let (subscriber, curl) = (rig.client("SUB a 1\r\n"), rig.connect(HTTP_LISTENER, ""));
+    let (subscriber, curl) = (rig.client("SUB a 1\r\n"), rig.connect(Listener::Http, ""));
     let response = rig.ask(curl, "POST /pub/a HTTP/1.1\r\nHost: h\r\nContent-Length: 2\r\n\r\nok");
     assert!(response.starts_with("HTTP/1.1 2"), "{response}");
     assert_eq!(rig.ask(subscriber, ""), "MSG a 1 2\r\nok\r\n");
@@ -171,26 +189,34 @@ fn an_http_request_is_published() {
 #[test]
 fn a_route_exchanges_interest_and_messages_and_forwards_nothing_that_it_got() {
     let mut rig = Rig::new("cluster { name: C, port: 1 }");
-    let hello = |id| {
-        format!(
-            "CONNECT {{\"name\":\"{id}\",\"cluster\":\"C\"}}\r\nINFO {{\"server_id\":\"{id}\"}}\r\n"
-        )
-    };
-    let (route, other) =
-        (rig.connect(ROUTE_LISTENER, &hello("R")), rig.connect(ROUTE_LISTENER, &hello("O")));
+    let (route, other) = (rig.route("R", ""), rig.route("O", "RS+ $G in\r\n"));
     rig.ask(route, "RS+ $G out\r\n");
-    rig.ask(other, "RS+ $G in\r\n");
     let client = rig.client("SUB in 1\r\nPUB out r 2\r\nok\r\n");
     assert_eq!(rig.ask(route, "RMSG $G in 2\r\nhi\r\n"), "RS+ $G in\r\nRMSG $G out r 2\r\nok\r\n");
     assert_eq!(rig.ask(client, "UNSUB 1\r\n"), "MSG in 1 2\r\nhi\r\n");
     assert_eq!(rig.ask(other, ""), "RS+ $G in\r\nRS- $G in\r\n");
 }
 
+/// Each unauthenticated peer used to get a thread of its own, which waited for its turn to hash.
+#[test]
+fn the_password_of_a_route_waits_in_the_hash_pool_until_the_route_closes() {
+    let hash = "$2a$04$cgtUiPBTHBAgzQgQ.mq6GuW0K0WDjvCtmzNd8bCqkO/wdQ7QmnSwK";
+    let mut rig = Rig::new(&format!(
+        "cluster {{ name: C, port: 1, authorization {{ user: u, password: \"{hash}\" }} }}"
+    ));
+    for _ in 0..3 {
+        rig.connect(Listener::Route, "CONNECT {\"user\":\"u\",\"pass\":\"guess\"}\r\n");
+    }
+    assert_eq!(rig.server.hash_pool.waiting(), 3);
+    rig.wait(links::common::HANDSHAKE * 2);
+    assert_eq!(rig.server.hash_pool.waiting(), 0);
+}
+
 #[test]
 fn a_gateway_hears_of_interest_and_reaches_only_the_queue_groups_that_it_names() {
     let mut rig = Rig::new("gateway { name: A, port: 1 }");
     let hello = "CONNECT {\"gateway\":\"B\"}\r\nINFO {\"gateway\":\"B\",\"server_id\":\"G\"}\r\n";
-    let gateway = rig.connect(GATEWAY_LISTENER, hello);
+    let gateway = rig.connect(Listener::Gateway, hello);
     let client = rig.client("SUB a q 1\r\n");
     assert!(
         rig.ask(gateway, "RMSG $G a 2\r\nno\r\nRMSG $G a | q 2\r\nok\r\n")
@@ -202,7 +228,7 @@ fn a_gateway_hears_of_interest_and_reaches_only_the_queue_groups_that_it_names()
 #[test]
 fn a_leafnode_exchanges_interest_and_messages_and_gets_none_of_its_own_back() {
     let mut rig = Rig::new("leafnodes { port: 1 }");
-    let leaf = rig.connect(LEAF_LISTENER, "CONNECT {\"name\":\"edge\"}\r\nLS+ a\r\n");
+    let leaf = rig.connect(Listener::Leaf, "CONNECT {\"name\":\"edge\"}\r\nLS+ a\r\n");
     let client = rig.client("SUB a 1\r\n");
     assert_eq!(rig.ask(leaf, "LMSG a 2\r\nup\r\n"), "LS+ a\r\n");
     assert_eq!(rig.ask(client, "PUB a 4\r\ndown\r\n"), "MSG a 1 2\r\nup\r\nMSG a 1 4\r\ndown\r\n");
@@ -232,9 +258,9 @@ mod delivery {
     fn each_receiver_gets_the_form_that_it_has_asked_for() {
         let mut rig = Rig::new("");
         let with_headers = rig.client("SUB a 1\r\nUNSUB 1 1\r\n");
-        let without = rig.connect(CLIENT_LISTENER, "CONNECT {\"verbose\":false}\r\nSUB a 2\r\n");
+        let without = rig.connect(Listener::Client, "CONNECT {\"verbose\":false}\r\nSUB a 2\r\n");
         let publisher = rig.connect(
-            CLIENT_LISTENER,
+            Listener::Client,
             "CONNECT {\"verbose\":false,\"headers\":true,\"echo\":false}\r\nSUB a 3\r\n",
         );
         assert_eq!(rig.ask(publisher, &"HPUB a 12 14\r\nNATS/1.0\r\n\r\nok\r\n".repeat(2)), "");
@@ -252,11 +278,179 @@ mod delivery {
         );
         let login =
             |user| format!("CONNECT {{\"user\":\"{user}\",\"pass\":\"p\",\"verbose\":false}}\r\n");
-        let importer = rig.connect(CLIENT_LISTENER, &(login("b") + "SUB > 1\r\n"));
+        let importer = rig.connect(Listener::Client, &(login("b") + "SUB > 1\r\n"));
         rig.connect(
-            CLIENT_LISTENER,
+            Listener::Client,
             &(login("a") + "PUB own 0\r\n\r\nPUB s.secret 0\r\n\r\nPUB s.open 0\r\n\r\n"),
         );
         assert_eq!(rig.ask(importer, ""), "MSG from.s.open 1 0\r\n\r\n");
+    }
+}
+
+/// What a shard avoids for each message, because other shards would do the same to the same cache line.
+mod shards {
+    use super::*;
+
+    #[test]
+    fn messages_to_a_route_are_counted_in_their_account_once_a_hand_over() {
+        let mut rig = Rig::new("cluster { name: C, port: 1 }");
+        rig.route("R", "RS+ $G out\r\n");
+        let shard = rig.internal_client(&Inbox::new());
+        let counted = || {
+            let routes = &shard.account().link_traffic.routes;
+            [&routes.out_messages, &routes.out_bytes].map(|count| count.load(Ordering::Relaxed))
+        };
+        let mut publisher = Publisher::new(rig.server.core().clone());
+        let message = Outgoing { subject: b"out", body: b"ok", ..Outgoing::default() };
+        for _ in 0..3 {
+            assert!(publisher.publish(&shard, &message));
+        }
+        assert_eq!(counted(), [0, 0]);
+        publisher.hand_over();
+        assert_eq!(counted(), [3, 6]);
+        rig.client("PUB out 1\r\nx\r\n");
+        assert_eq!(counted(), [4, 7]);
+    }
+
+    /// A pull consumer asks before each delivery. Only a local client's wildcard inbox was known without a lock.
+    #[test]
+    fn a_requester_is_known_to_listen_from_its_first_reply_until_it_unsubscribes() {
+        let mut rig = Rig::new("cluster { name: C, port: 1 }");
+        let (route, client) = (rig.route("R", ""), rig.client(""));
+        let shard = rig.internal_client(&Inbox::new());
+        for (requester, subscribe, unsubscribe, reply) in [
+            (client, "SUB _INBOX.a.* 1", "UNSUB 1", "_INBOX.a.1"),
+            (route, "RS+ $G _INBOX.b.*", "RS- $G _INBOX.b.*", "_INBOX.b.1"),
+            (client, "SUB _INBOX.literal 2", "UNSUB 2", "_INBOX.literal"),
+            (client, "SUB custom.* 3", "UNSUB 3", "custom.1"),
+        ] {
+            let mut publisher = Publisher::new(rig.server.core().clone());
+            let reply = Outgoing { subject: reply.as_bytes(), ..Outgoing::default() };
+            rig.ask(requester, &format!("{subscribe}\r\n"));
+            assert!(publisher.publish(&shard, &reply));
+            assert!(publisher.knows_listener(shard.account(), reply.subject), "{subscribe}");
+            rig.ask(requester, &format!("{unsubscribe}\r\n"));
+            assert!(!publisher.knows_listener(shard.account(), reply.subject), "{unsubscribe}");
+            assert!(!publisher.publish(&shard, &reply));
+            assert!(!publisher.knows_listener(shard.account(), reply.subject), "{unsubscribe}");
+        }
+    }
+}
+
+/// Who is paused, and who is refused, when an internal client falls behind.
+mod full_inboxes {
+    use super::*;
+    use crate::core::delivery::{self, Fanout, Message};
+    use crate::core::internal::{
+        Batch, INBOX_HOLD_BYTES, INBOX_REFUSE_LINKS_BYTES, SubscribeOptions,
+    };
+    use bytes::Bytes;
+    use eventloop::Stager;
+    use std::collections::VecDeque;
+
+    /// A server with a shard that reads nothing: a stream stores `orders`, and `raft` has priority.
+    fn rig_with_shard(config: &str) -> (Rig, Arc<Inbox>) {
+        let (rig, inbox) = (Rig::new(config), Inbox::with_priority());
+        let shard = rig.internal_client(&inbox);
+        let stream = SubscribeOptions { stores: true, ..SubscribeOptions::default() };
+        let raft = SubscribeOptions { has_priority: true, ..SubscribeOptions::default() };
+        shard.subscribe_as(b"orders", None, 1, stream).expect("subscribes");
+        shard.subscribe_as(b"raft", None, 2, raft).expect("subscribes");
+        (rig, inbox)
+    }
+
+    /// Queues a little more than `bytes` in one batch, and returns the number of messages. They share one payload.
+    fn fill(rig: &Rig, subject: &str, bytes: usize) -> usize {
+        const PAYLOAD_BYTES: usize = 64 * 1024;
+        let payload = Bytes::from(vec![0; PAYLOAD_BYTES + 2]);
+        let message = Message::plain(subject.as_bytes(), &payload);
+        let (account, origin) = (rig.server.global_account(), delivery::Origin::client(0, true));
+        let (mut fanout, mut stager) = (Fanout::new(1, false), Stager::new(None));
+        let messages = bytes / PAYLOAD_BYTES;
+        for _ in 0..messages {
+            fanout.deliver(&mut stager, account, &origin, &message, &mut || payload.clone());
+        }
+        stager.hand_over(0, None, |_, _| {});
+        messages
+    }
+
+    fn take(inbox: &Inbox) -> VecDeque<Box<Batch>> {
+        let mut batches = VecDeque::new();
+        inbox.take(&mut batches);
+        batches
+    }
+
+    fn is_read(rig: &mut Rig, connection: Token) -> bool {
+        rig.ask(connection, "PING\r\n").contains("PONG\r\n")
+    }
+
+    /// A route that fed a congested shard was not read, so the RAFT answers that the shard waited for never came.
+    #[test]
+    fn a_congested_shard_pauses_clients_and_leafnodes_but_no_route_or_gateway() {
+        let (mut rig, inbox) = rig_with_shard(
+            "cluster { name: C, port: 1 }\ngateway { name: C, port: 2 }\nleafnodes { port: 3 }",
+        );
+        let hello =
+            "CONNECT {\"gateway\":\"B\"}\r\nINFO {\"gateway\":\"B\",\"server_id\":\"G\"}\r\n";
+        let (route, gateway) = (rig.route("R", ""), rig.connect(Listener::Gateway, hello));
+        let leaf = rig.connect(Listener::Leaf, "CONNECT {\"name\":\"edge\"}\r\n");
+        let senders =
+            [(rig.client(""), "PUB"), (leaf, "LMSG"), (route, "RMSG $G"), (gateway, "RMSG $G")];
+        let queued = fill(&rig, "orders", INBOX_HOLD_BYTES);
+        for (sender, verb) in senders {
+            rig.ask(sender, &format!("{verb} orders 0\r\n\r\n"));
+        }
+        assert_eq!(
+            senders.map(|(sender, _)| is_read(&mut rig, sender)),
+            [false, false, true, true]
+        );
+        rig.ask(route, "RMSG $G raft 0\r\n\r\n");
+        assert_eq!((inbox.waiting(), inbox.priority().waiting()), (queued + 4, 1));
+    }
+
+    #[test]
+    fn a_publish_from_a_route_gets_status_429_when_the_inbox_is_at_its_limit() {
+        let (mut rig, inbox) = rig_with_shard("cluster { name: C, port: 1 }");
+        let route = rig.route("R", "RS+ $G ack\r\n");
+        let queued = fill(&rig, "orders", INBOX_REFUSE_LINKS_BYTES);
+        let answer = rig.ask(route, "RMSG $G orders 0\r\n\r\nRMSG $G orders ack 0\r\n\r\n");
+        let (line, rest) = answer.split_once("\r\n").expect("an answer");
+        let (header, body) = rest.split_once("\r\n\r\n").expect("a header");
+        assert_eq!(line, format!("HMSG $G ack {} {}", header.len() + 4, rest.len() - 2));
+        assert_eq!(header, "NATS/1.0 429 Too Many Requests");
+        let body: serde_json::Value = serde_json::from_str(body).expect("JSON");
+        assert_eq!(body["error"]["err_code"], 10167);
+        assert_eq!((inbox.waiting(), inbox.refused()), (queued, 2));
+        let own = Outgoing { subject: b"orders", ..Outgoing::default() };
+        let thread = rig.internal_client(&Inbox::new());
+        assert!(
+            Publisher::new(rig.server.core().clone()).publish(&thread, &own),
+            "there is room left"
+        );
+    }
+
+    #[test]
+    fn a_full_priority_inbox_pauses_a_route_and_drops_nothing() {
+        let (mut rig, inbox) = rig_with_shard("cluster { name: C, port: 1 }");
+        let (route, priority) = (rig.route("R", ""), inbox.priority());
+        let queued = fill(&rig, "raft", INBOX_REFUSE_LINKS_BYTES);
+        rig.ask(route, "RMSG $G raft 0\r\n\r\n");
+        assert_eq!((is_read(&mut rig, route), priority.waiting()), (false, queued + 1));
+        take(priority).into_iter().for_each(|batch| priority.settle(batch));
+        assert!(is_read(&mut rig, route));
+    }
+
+    #[test]
+    fn a_paused_client_resumes_after_its_own_messages_although_others_keep_the_inbox_full() {
+        let (mut rig, inbox) = rig_with_shard("");
+        fill(&rig, "orders", INBOX_HOLD_BYTES);
+        let client = rig.client("PUB orders 0\r\n\r\n");
+        let batches = take(&inbox);
+        fill(&rig, "orders", INBOX_HOLD_BYTES);
+        for batch in batches {
+            assert!(!is_read(&mut rig, client));
+            inbox.settle(batch);
+        }
+        assert!(is_read(&mut rig, client));
     }
 }

@@ -5,15 +5,17 @@
 //! is taken per message. Implements spec 01 §5.5–5.9 for messages of any origin, and the rules of
 //! spec 05 §4 for which of them go to which kind of connection.
 
+mod encoding;
 mod imports;
 mod links;
+mod overflow;
 mod owned;
 mod replies;
 
 pub use owned::OwnedMessage;
 
 use crate::core::account::{Account, TrafficBatch};
-use crate::core::internal::Endpoint;
+use crate::core::internal::{Endpoint, NotTaken};
 use crate::core::latency::Requests;
 use crate::core::message_trace::{Tracer, Undelivered};
 use crate::core::peers::ClientShared;
@@ -22,20 +24,14 @@ use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, SubjectHash, Subscription as _};
 use bytes::Bytes;
 use cluster::links::forwarding::{Served, Side, Source, serve_group, takes};
+use encoding::stage_message;
 use eventloop::Stager;
-use links::{LinkTargets, add_link, member, target};
-use parser::encode::Decimal;
+use links::{ForwardedTraffic, LinkTargets, add_link, member, target};
 use std::sync::Arc;
-
-/// A result of matching.
-pub type Matched = Arc<Matches<Arc<Subscription>>>;
 
 /// Payloads above this are staged as slices of the read block instead of being copied.
 /// Up to here one contiguous chunk makes fewer and larger writes than slices would.
 pub const SHARE_ABOVE_BYTES: usize = 8 * 1024;
-/// A request with a longer reply subject asks for the round-trip time of a client that has none:
-/// services are measured with it (spec 01 §9.3).
-const MEASURED_REPLY_BYTES: usize = 15;
 /// Entries of a reactor's match cache; a power of two.
 const CACHE_ENTRIES: usize = 4096;
 
@@ -205,19 +201,43 @@ struct Place {
     knocked: u32,
 }
 
-struct CacheEntry {
+/// An entry of one thread's match cache: a subject and its matches.
+///
+/// Users of the cache clone the entry's `Arc`, which only this thread touches. The `Arc` inside comes from the
+/// sublist's cache, so all threads that publish to the subject would write its reference count.
+pub struct CachedMatch {
     account: u32,
     generation: u64,
-    subject: Box<[u8]>,
-    matched: Matched,
+    subject: Vec<u8>,
+    matches: Arc<Matches<Arc<Subscription>>>,
+}
+
+impl CachedMatch {
+    /// Whether it is the result for that subject, and the account's subscriptions have not changed since.
+    #[inline]
+    pub fn is_for(&self, account: &Account, subject: &[u8]) -> bool {
+        self.generation == account.sublist().generation()
+            && self.account == account.id
+            && self.subject == subject
+    }
+
+    /// The subscriptions that match.
+    #[inline]
+    pub fn matches(&self) -> &Matches<Arc<Subscription>> {
+        &self.matches
+    }
+}
+
+/// The slot of a hash in a thread's caches.
+#[inline]
+fn slot_of(hash: SubjectHash) -> usize {
+    hash.bits() as usize & (CACHE_ENTRIES - 1)
 }
 
 /// A thread's delivery context.
 pub struct Fanout {
     places: Vec<Place>,
-    cache: Vec<Option<CacheEntry>>,
-    /// The result without subscriptions. The sublist has one too, but all threads would write its reference count.
-    nobody: Matched,
+    cache: Vec<Option<Arc<CachedMatch>>>,
     inboxes: replies::InboxCache,
     random: u64,
     scratch: Matches<Arc<Subscription>>,
@@ -237,8 +257,9 @@ pub struct Fanout {
     traffic: TrafficBatch,
     /// Deliveries in other accounts through service imports, which those accounts have already counted.
     elsewhere: TrafficBatch,
-    /// Sent to other servers by this thread since it was last taken.
-    forwarded: TrafficBatch,
+    forwarded: ForwardedTraffic,
+    /// A full inbox has refused a message of a route or gateway since this was last taken.
+    dropped_from_links: bool,
 }
 
 impl Fanout {
@@ -246,8 +267,7 @@ impl Fanout {
     pub fn new(seed: u64, drop_when_gated: bool) -> Fanout {
         Fanout {
             places: vec![Place::default(); CACHE_ENTRIES],
-            cache: std::iter::repeat_with(|| None).take(CACHE_ENTRIES).collect(),
-            nobody: Matched::default(),
+            cache: vec![None; CACHE_ENTRIES],
             inboxes: replies::InboxCache::default(),
             random: seed | 1,
             scratch: Matches::new(),
@@ -259,7 +279,8 @@ impl Fanout {
             tracer: None,
             traffic: TrafficBatch::default(),
             elsewhere: TrafficBatch::default(),
-            forwarded: TrafficBatch::default(),
+            forwarded: ForwardedTraffic::default(),
+            dropped_from_links: false,
         }
     }
 
@@ -285,10 +306,14 @@ impl Fanout {
 
     /// The cached matches of a subject, or its hash if it is not worth caching yet.
     #[inline]
-    pub fn matches(&mut self, account: &Account, subject: &[u8]) -> Result<Matched, SubjectHash> {
+    pub fn matches(
+        &mut self,
+        account: &Account,
+        subject: &[u8],
+    ) -> Result<Arc<CachedMatch>, SubjectHash> {
         // Each sublist has its own hash keys, so a subject has a different slot in every account.
         let hash = account.sublist().subject_hash(subject);
-        let at = hash.bits() as usize & (CACHE_ENTRIES - 1);
+        let at = slot_of(hash);
         let tag = (hash.bits() >> 32) as u32 | 1;
         let place = &mut self.places[at];
         if place.cached != tag && place.cached != 0 && place.knocked != tag {
@@ -305,26 +330,28 @@ impl Fanout {
         account: &Account,
         hash: SubjectHash,
         subject: &[u8],
-    ) -> Matched {
+    ) -> Arc<CachedMatch> {
+        let slot = &mut self.cache[at];
+        if let Some(cached) = slot
+            && cached.is_for(account, subject)
+        {
+            return cached.clone();
+        }
         // Read before matching: a change that comes after makes the entry stale, never wrong.
         let generation = account.sublist().generation();
-        if let Some(e) = &self.cache[at]
-            && e.generation == generation
-            && e.account == account.id
-            && *e.subject == *subject
-        {
-            return e.matched.clone();
-        }
-        let matched = account.sublist().match_hashed(hash, subject);
-        let matched = if matched.is_empty() { self.nobody.clone() } else { matched };
+        let matches = account.sublist().match_hashed(hash, subject);
         self.places[at] = Place { cached: tag, knocked: tag };
-        self.cache[at] = Some(CacheEntry {
-            account: account.id,
-            generation,
-            subject: subject.into(),
-            matched: matched.clone(),
-        });
-        matched
+        // Reuse the memory of the old entry, unless a connection still holds it.
+        if let Some(cached) = slot
+            && let Some(old) = Arc::get_mut(cached)
+        {
+            (old.account, old.generation, old.matches) = (account.id, generation, matches);
+            subject.clone_into(&mut old.subject);
+            return cached.clone();
+        }
+        let subject = subject.to_vec();
+        slot.insert(Arc::new(CachedMatch { account: account.id, generation, subject, matches }))
+            .clone()
     }
 
     /// Delivers to everyone who matches in the account.
@@ -337,7 +364,9 @@ impl Fanout {
         share: Share<'_>,
     ) -> Delivered {
         match self.matches(account, message.routed_by()) {
-            Ok(matched) => self.deliver_to(stager, account, &matched, origin, message, share),
+            Ok(cached) => {
+                self.deliver_to(stager, account, cached.matches(), origin, message, share)
+            }
             Err(hash) => self.deliver_uncached(stager, account, hash, origin, message, share),
         }
     }
@@ -576,10 +605,14 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        match &mut self.tracer {
+        let result = match &mut self.tracer {
             None => endpoint.serve(stager, sub, origin, message, share),
             Some(tracer) => endpoint.serve_traced(stager, sub, origin, message, share, tracer),
+        };
+        if result == Err(NotTaken::InboxFull) && origin.kind.is_connection() {
+            self.report_full_inbox(stager, endpoint, message.reply);
         }
+        result.is_ok()
     }
 
     /// Stages the message for a client, unless the subscription does not take it.
@@ -635,60 +668,7 @@ impl Fanout {
                 return false;
             }
         }
-        let headers = traits.takes_headers();
-        let size = if message.header_len > 0 && !headers {
-            message.len() - message.header_len
-        } else {
-            message.len()
-        };
-        let (stage, pool) = stager.stage(&client.egress);
-        stage.count(size);
-        let out = stage.buffer();
-        if !traits.knows_rtt() && message.reply.len() > MEASURED_REPLY_BYTES {
-            client.ping_for_rtt(out);
-        }
-        let before = out.len();
-        let framed_sid = sub.framed_sid();
-        out.reserve(
-            message.subject.len() + framed_sid.len() + message.reply.len() + size.min(4096) + 64,
-        );
-        let with_headers = message.header_len > 0 && headers;
-        out.extend_from_slice(if with_headers { b"HMSG " } else { b"MSG " });
-        out.extend_from_slice(message.subject);
-        out.extend_from_slice(framed_sid);
-        let large = message.payload_crlf.len() > SHARE_ABOVE_BYTES;
-        if let Some(tail) = message.tail
-            && !large
-            && (headers || message.header_len == 0)
-        {
-            out.extend_from_slice(tail);
-            let staged = out.len() - before;
-            stager.account(staged);
-        } else {
-            if !message.reply.is_empty() {
-                out.extend_from_slice(message.reply);
-                out.push(b' ');
-            }
-            let skip = if with_headers {
-                out.extend_from_slice(message.header_digits);
-                out.push(b' ');
-                out.extend_from_slice(message.size_digits);
-                0
-            } else if message.header_len > 0 {
-                out.extend_from_slice(Decimal::new(size as u64).as_bytes());
-                message.header_len
-            } else {
-                out.extend_from_slice(message.size_digits);
-                0
-            };
-            out.extend_from_slice(b"\r\n");
-            if large {
-                stage.append_shared(share().slice(skip..), pool);
-            } else {
-                out.extend_from_slice(&message.payload_crlf[skip..]);
-            }
-            stager.account(framed_sid.len() + message.payload_crlf.len());
-        }
+        let size = stage_message(stager, sub, client, traits, message, share);
         self.traffic.out_messages += 1;
         self.traffic.out_bytes += size as i64;
         if origin.client.is_none() && Requests::is_measured(message.reply) {
@@ -751,11 +731,6 @@ impl Fanout {
             client.forget(sub);
             account.unsubscribe(sub);
         }
-    }
-
-    /// What was sent to other servers since the last call.
-    pub fn take_forwarded(&mut self) -> TrafficBatch {
-        std::mem::take(&mut self.forwarded)
     }
 
     /// Takes the deliveries since the last call: those in the publisher's account, and those in other accounts,

@@ -7,14 +7,11 @@ use crate::base::config::options::Options;
 use crate::base::listen::{self, listen};
 use crate::base::process::{banner, limits};
 use crate::base::tls::ServerTls;
-use crate::connections::server::{
-    CLIENT_LISTENER, GATEWAY_LISTENER, HTTP_LISTENER, LEAF_LISTENER, MQTT_LISTENER, ROUTE_LISTENER,
-    WEBSOCKET_LISTENER,
-};
+use crate::connections::server::Listener;
 use crate::connections::worker::Worker;
 use crate::services::monitor::varz::totals;
 use crate::services::monitor::{history, service as monitoring};
-use crate::services::operator::desk;
+use crate::services::operator::loader;
 use crate::services::profile;
 use crate::services::system::System;
 use eventloop::{Reactor, Slots, TcpListener};
@@ -96,27 +93,27 @@ impl Server {
         self.lifetime.spawn("responses", move || {
             server.account_registry().expiry().run(|| server.accounts());
         })?;
-        self.start_desk()?;
+        self.start_account_loader()?;
         let slots = Arc::new(Slots::default());
         self.start_ticks();
         let reactors = (0..self.reactors.count()).map(|_| Reactor::<Worker>::new(slots.clone()));
         let reactors = reactors.collect::<io::Result<Vec<_>>>()?;
         self.reactors.set_senders(reactors.iter().map(Reactor::sender).collect());
         let mut listeners = vec![
-            (CLIENT_LISTENER, Some(clients)),
-            (WEBSOCKET_LISTENER, websocket),
-            (MQTT_LISTENER, mqtt),
-            (HTTP_LISTENER, http),
-            (LEAF_LISTENER, self.open_leafnodes(&options)?),
-            (GATEWAY_LISTENER, self.open_gateways(&options)?),
-            (ROUTE_LISTENER, self.open_cluster(&options)?),
+            (Listener::Client, Some(clients)),
+            (Listener::WebSocket, websocket),
+            (Listener::Mqtt, mqtt),
+            (Listener::Http, http),
+            (Listener::Leaf, self.open_leafnodes(&options)?),
+            (Listener::Gateway, self.open_gateways(&options)?),
+            (Listener::Route, self.open_cluster(&options)?),
         ];
         for (index, mut reactor) in reactors.into_iter().enumerate() {
             reactor.core().keep_descriptors(limits::kept_descriptors().0);
             // The first reactor accepts for all.
-            for (id, listener) in listeners.drain(..) {
-                if let Some(listener) = listener {
-                    reactor.core().listen(id, listener)?;
+            for (listener, socket) in listeners.drain(..) {
+                if let Some(socket) = socket {
+                    reactor.core().listen(listener.id(), socket)?;
                 }
             }
             let server = self.connections().clone();
@@ -165,13 +162,13 @@ impl Server {
     }
 
     /// Starts the thread that deals with the claims of accounts, in operator mode.
-    fn start_desk(self: &Arc<Server>) -> io::Result<()> {
+    fn start_account_loader(self: &Arc<Server>) -> io::Result<()> {
         let Some(resolver) = self.resolver.lock().take() else { return Ok(()) };
         let operators = self.authenticator().operators().cloned();
         let operators = operators.unwrap_or_default();
-        let orders = desk::start(self, operators, resolver, self.bootstraps)?;
+        let orders = loader::start(self, operators, resolver, self.bootstraps)?;
         let _ = self.hooks.accounts.set(orders.clone());
-        let _ = self.desk.set(orders);
+        let _ = self.account_loader.set(orders);
         crate::services::jetstream::fetch_stored_accounts(self);
         Ok(())
     }
