@@ -4,9 +4,9 @@
 //! runs while the engine continues; data stored meanwhile waits for the next job. Consumer state writes and snapshot
 //! reads are jobs too.
 //!
-//! Invariants: a stream with waiting answers, or a consumer, has at most one job, from [`JetStream::start_commit`] (or
-//! [`JetStream::tick`], for consumers) until [`JetStream::finish`]. A stream marked dirty is in the dirty list unless
-//! it has such a job, whose end adds it.
+//! Invariants: a stream or a consumer has at most one job, from [`JetStream::start_commit`] or [`JetStream::tick`]
+//! until [`JetStream::finish`]. A stream marked dirty is in the dirty list unless answers wait for its job, whose end
+//! adds it.
 
 use super::beside::Task;
 use super::held::{Awaited, HeldAnswer, take_due};
@@ -127,8 +127,13 @@ impl JetStream {
             let is_replicated = entry.stream.is_replicated();
             let is_durable = is_durable && !is_replicated;
             if in_files && (is_durable || !entry.answers.is_empty()) {
+                if entry.has_sync_job {
+                    // A periodic sync is under way. Its end starts another one if that is needed.
+                    (entry.syncing, entry.dirty) = (true, true);
+                    continue;
+                }
                 if let Some(disk) = entry.stream.start_sync() {
-                    entry.syncing = true;
+                    (entry.syncing, entry.has_sync_job) = (true, true);
                     self.jobs.push_back(Job::disk(Owner::Stream(id), disk));
                     continue;
                 }
@@ -228,6 +233,7 @@ impl JetStream {
     pub(super) fn end_sync(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let was_waited_for = std::mem::take(&mut entry.syncing);
+        entry.has_sync_job = false;
         let is_behind = entry.stream.end_sync();
         entry.is_new = false;
         let was_dirty = entry.dirty;
@@ -295,7 +301,7 @@ impl JetStream {
         }
         self.sync_at = None;
         for id in std::mem::take(&mut self.unsynced) {
-            if self.streams.get(&id).is_some_and(|entry| entry.rests()) {
+            if self.streams.get(&id).is_some_and(|entry| entry.rests() || entry.has_sync_job) {
                 self.unsynced.insert(id);
                 self.sync_at = Some(now.saturating_add(WAIT_FOR_STORE));
                 continue;
@@ -304,6 +310,7 @@ impl JetStream {
             if let Some(entry) = self.streams.get_mut(&id)
                 && let Some(disk) = entry.stream.start_sync()
             {
+                entry.has_sync_job = true;
                 self.jobs.push_back(Job::disk(Owner::Stream(id), disk));
             }
         }

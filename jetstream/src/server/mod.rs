@@ -153,6 +153,8 @@ struct Unit {
     awaits_upkeep: bool,
     /// A sync that answers wait for is under way.
     syncing: bool,
+    /// A sync job is queued or running, whether or not answers wait for it.
+    has_sync_job: bool,
     /// The stream's creation is not durable yet.
     is_new: bool,
     /// Answers of the API that wait for a sync.

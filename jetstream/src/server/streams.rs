@@ -396,6 +396,7 @@ impl JetStream {
             burst: Burst::default(),
             awaits_upkeep: false,
             syncing: false,
+            has_sync_job: false,
             is_new: false,
             answers: Vec::new(),
             held: 0,

@@ -37,6 +37,7 @@ mod random;
 mod requests;
 mod system;
 mod transfers;
+mod waiting;
 
 /// What the engine asked for, with subscriptions by subject.
 #[derive(Default)]

@@ -1,0 +1,107 @@
+//! The engine leaves waiting for the disk, and file work that grows with a stream, to its jobs.
+
+use super::*;
+
+/// What was asked of the disk.
+#[derive(Clone, Copy, Default, Debug)]
+struct DiskWork {
+    syncs: u64,
+    calls: u64,
+}
+
+/// An engine that counts the disk work done outside its jobs.
+struct Watched {
+    bench: Bench,
+    disk: Arc<SimDisk>,
+    in_jobs: DiskWork,
+}
+
+impl Watched {
+    fn new() -> Watched {
+        Watched::with(settings())
+    }
+
+    fn with(settings: Settings) -> Watched {
+        let disk = Arc::new(SimDisk::new(1));
+        let bench = Bench::with(disk.clone(), settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
+        Watched { bench, disk, in_jobs: DiskWork::default() }
+    }
+
+    fn total(&self) -> DiskWork {
+        let counts = self.disk.sync_counts();
+        DiskWork { syncs: counts.files + counts.directories, calls: self.disk.calls() }
+    }
+
+    fn run(&mut self, job: &Job) {
+        let before = self.total();
+        job.run();
+        self.in_jobs.syncs += self.total().syncs - before.syncs;
+        self.in_jobs.calls += self.total().calls - before.calls;
+        self.bench.engine.finish(job, self.bench.now, &mut self.bench.world);
+    }
+
+    fn settle(&mut self) {
+        loop {
+            for job in self.bench.start_commit() {
+                self.run(&job);
+            }
+            let Bench { engine, world, now, .. } = &mut self.bench;
+            if !(engine.has_work() || engine.has_uncommitted() || engine.has_jobs()) {
+                return;
+            }
+            engine.work(*now, world);
+        }
+    }
+
+    /// The disk work that `action` and everything that follows from it do outside jobs.
+    fn under_lock(&mut self, action: impl FnOnce(&mut Watched)) -> DiskWork {
+        let before = self.total();
+        self.in_jobs = DiskWork::default();
+        action(self);
+        self.settle();
+        DiskWork {
+            syncs: self.total().syncs - before.syncs - self.in_jobs.syncs,
+            calls: self.total().calls - before.calls - self.in_jobs.calls,
+        }
+    }
+
+    fn ask(&mut self, call: &str, body: &str) {
+        self.bench.publish_in("$G", &format!("$JS.API.{call}"), "answer", "", body);
+    }
+
+    fn messages(&mut self) -> Value {
+        self.bench.api("STREAM.INFO.S", "")["state"]["messages"].clone()
+    }
+
+    fn tick_after(&mut self, seconds: i64) {
+        self.bench.now = Timestamp::from_seconds(self.bench.now.seconds() + seconds);
+        self.bench.engine.tick(self.bench.now, &mut self.bench.world);
+    }
+}
+
+/// The periodic sync and the sync for an answer each queued the same job. The second end then ran the next sync.
+#[test]
+fn a_stream_has_one_sync_job_although_its_interval_ends() {
+    for is_periodic_first in [true, false] {
+        let commit = Commit::Lazy(Duration::from_secs(1));
+        let mut watched = Watched::with(Settings { commit, ..settings() });
+        watched.bench.create("S", "");
+        watched.bench.request("S", "x");
+        let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+        let mut jobs = Vec::new();
+        for is_periodic in [is_periodic_first, !is_periodic_first] {
+            let Bench { engine, world, now, .. } = &mut watched.bench;
+            if is_periodic {
+                engine.sync_late(now.saturating_add(Duration::from_secs(2)));
+            } else {
+                engine.mark_stream(id, 7, world).expect("a state");
+            }
+            jobs.extend(watched.bench.start_commit());
+        }
+        assert_eq!(jobs.len(), 1);
+        watched.bench.publish_in("$G", "S", "stored", "", "x");
+        assert_eq!(watched.under_lock(|watched| watched.run(&jobs[0])).syncs, 0);
+        assert_eq!(watched.bench.engine.take_reached(), Some((7, true)));
+        assert_eq!(watched.bench.got("stored").len(), 1);
+    }
+}
