@@ -10,7 +10,7 @@
 
 use super::{
     DiskFile, Durability, OpenMode, SharedDisk, is_exhausted, is_full, lacks_descriptor,
-    remove_dir_if_exists, replace_together, staging_path,
+    remove_dir_if_exists, remove_file_if_exists, replace_together, staging_path,
 };
 use std::io;
 use std::path::PathBuf;
@@ -25,6 +25,7 @@ enum Step {
     Replace(SharedDisk, PathBuf, Vec<u8>, Durability),
     ReplaceTogether(SharedDisk, PathBuf, Vec<(PathBuf, Vec<u8>)>),
     Rename(SharedDisk, PathBuf, PathBuf),
+    RemoveFile(SharedDisk, PathBuf),
     RemoveDir(SharedDisk, PathBuf),
     After(Arc<DiskJob>),
 }
@@ -43,6 +44,7 @@ impl Step {
             }
             Step::ReplaceTogether(disk, dir, files) => (dir, replace_together(&**disk, dir, files)),
             Step::Rename(disk, from, to) => (from, disk.rename(from, to)),
+            Step::RemoveFile(disk, path) => (path, remove_file_if_exists(&**disk, path).map(drop)),
             Step::RemoveDir(disk, path) => (path, remove_dir_if_exists(&**disk, path).map(|_| ())),
             Step::After(job) => return job.run(),
         };
@@ -163,6 +165,11 @@ impl DiskJob {
     /// Adds a rename of a file or directory.
     pub fn rename(&mut self, disk: SharedDisk, from: PathBuf, to: PathBuf) {
         self.add(Step::Rename(disk, from, to));
+    }
+
+    /// Adds the removal of a file, if it exists.
+    pub fn remove_file(&mut self, disk: SharedDisk, path: PathBuf) {
+        self.add(Step::RemoveFile(disk, path));
     }
 
     /// Adds the recursive removal of a directory, if it exists.

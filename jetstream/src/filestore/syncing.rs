@@ -2,7 +2,7 @@
 //!
 //! A sync has three phases, so that another thread can run the only blocking one while the store keeps working.
 //! [`FileStore::start_sync`] flushes everything to the operating system and lists what to sync. The [`DiskJob`]
-//! syncs it. [`FileStore::end_sync`] records the result and unlinks the blocks dropped before the start.
+//! syncs it, and then unlinks the blocks dropped before the start. [`FileStore::end_sync`] records the result.
 //! [`FileStore::sync_now`] does all three in one call.
 //!
 //! Invariants: at most one sync is in progress. The data it covers is no longer marked as unsynced, although it is
@@ -23,8 +23,8 @@ pub(super) struct UnderWay {
     pub job: Arc<DiskJob>,
     /// The last sequence it makes durable.
     last: u64,
-    /// Files to unlink when it is done.
-    doomed: Vec<PathBuf>,
+    /// Whether it ends by unlinking the index file and dropped blocks.
+    unlinks: bool,
     /// How many of the oldest index files can no longer reappear after a crash once this sync is done.
     indexes_gone: usize,
     /// Whether it renames staged meta files into place.
@@ -87,12 +87,19 @@ impl FileStore {
             self.durable = last;
             return Ok(None);
         }
+        let unlinks = !self.doomed.is_empty();
+        if unlinks && self.index_on_disk {
+            // A block that the index lists but that is missing would look like data loss.
+            job.remove_file(self.disk.clone(), self.paths.index_db());
+        }
+        for path in std::mem::take(&mut self.doomed) {
+            job.remove_file(self.disk.clone(), path);
+        }
         let job = Arc::new(job);
-        let doomed = std::mem::take(&mut self.doomed);
         self.under_way = Some(UnderWay {
             job: job.clone(),
             last,
-            doomed,
+            unlinks,
             indexes_gone,
             changes_meta: std::mem::take(&mut self.meta_staged),
             purges: false,
@@ -109,7 +116,6 @@ impl FileStore {
     pub(super) fn start_purge(&mut self, swap: DiskJob, last: u64) {
         let (mut job, mut changes_meta) = (DiskJob::default(), false);
         if let Some(under_way) = self.under_way.take() {
-            // The files it was to unlink are gone with their directory.
             changes_meta = under_way.changes_meta;
             job.after(under_way.job);
         }
@@ -118,7 +124,7 @@ impl FileStore {
         self.under_way = Some(UnderWay {
             job: Arc::new(job),
             last,
-            doomed: Vec::new(),
+            unlinks: false,
             indexes_gone: 0,
             changes_meta: std::mem::take(&mut self.meta_staged) || changes_meta,
             purges: true,
@@ -164,13 +170,17 @@ impl FileStore {
             self.under_way = Some(under_way);
             return Err(self.fail_for_now(error));
         }
-        let UnderWay { last, doomed, indexes_gone, purges, .. } = under_way;
+        let UnderWay { last, unlinks, indexes_gone, purges, .. } = under_way;
         self.durable = self.durable.max(last);
         self.indexed_tails.drain(..indexes_gone.min(self.indexed_tails.len()));
         self.upkeep.trash |= purges;
         // Files kept open for the sync are closed once they are idle.
         self.upkeep.note_cache_use(self.now, self.cache_expire);
-        self.unlink(doomed)
+        if unlinks {
+            self.dirty |= std::mem::take(&mut self.index_on_disk);
+            self.note_unlinked();
+        }
+        Ok(())
     }
 
     /// Whether [`FileStore::start_sync`] has anything to make durable.
@@ -196,8 +206,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Unlinks the files of dropped blocks. Removes the index file first: a block that it lists but that is missing
-    /// would look like data loss.
+    /// Unlinks the files of dropped blocks at once, to make room on a full disk. Removes the index file first, as a
+    /// sync does.
     pub(super) fn unlink(&mut self, doomed: Vec<PathBuf>) -> StoreResult<()> {
         if doomed.is_empty() {
             return Ok(());
@@ -208,10 +218,14 @@ impl FileStore {
                 return Err(self.fail(disk_error("remove", &path, &error)));
             }
         }
+        self.note_unlinked();
+        Ok(())
+    }
+
+    fn note_unlinked(&mut self) {
         self.names_changed = true;
         if self.doomed.is_empty() {
             self.upkeep.doomed_displaced = false;
         }
-        Ok(())
     }
 }

@@ -105,3 +105,19 @@ fn a_stream_has_one_sync_job_although_its_interval_ends() {
         assert_eq!(watched.bench.got("stored").len(), 1);
     }
 }
+
+#[test]
+fn a_job_unlinks_the_files_of_dropped_blocks() {
+    let mut watched = Watched::new();
+    // The low limit gives the stream its smallest blocks, and each message fills one.
+    watched.bench.create("S", r#","max_bytes":100000"#);
+    let payload = "x".repeat(20_000);
+    for _ in 0..30 {
+        watched.bench.publish_in("$G", "S", "", "", &payload);
+    }
+    let blocks = |disk: &SimDisk| disk.list("/js/$G/streams/S/msgs".as_ref()).expect("files").len();
+    assert!(blocks(&watched.disk) >= 30);
+    let work = watched.under_lock(|_| {});
+    assert!(work.calls < 5, "{work:?}");
+    assert!(blocks(&watched.disk) < 7);
+}
