@@ -39,6 +39,8 @@ pub(super) const LONG_BODY: usize = 16 << 10;
 const MOST_TASKS: usize = 2;
 /// The most jobs that start while a task could.
 const MOST_AHEAD_OF_TASK: usize = 8;
+/// The bytes from which a stream is large, however few messages it has.
+const LARGE_BYTES: u64 = 8 << 20;
 /// The most stores that run their upkeep at once.
 const MOST_UPKEEP: usize = 2;
 /// The most waiting messages of a stream that are processed in one turn.
@@ -213,6 +215,8 @@ pub(super) struct LongWork {
     /// The stream whose store is lent for it.
     lent: Option<(u64, Arc<LentStore>)>,
     then: Then,
+    /// It computes little, so it is queued like a sync and does not count towards [`MOST_TASKS`].
+    is_short: bool,
 }
 
 /// What the engine does when the task has finished.
@@ -311,7 +315,13 @@ impl Unit {
 
     /// Whether work on its store may take long.
     pub(super) fn is_large(&self) -> bool {
-        self.stream.state().messages >= LARGE
+        let state = self.stream.state();
+        state.messages >= LARGE || state.bytes >= LARGE_BYTES
+    }
+
+    /// Whether a purge, an erasure, an update or a snapshot may take long or wait for the disk.
+    pub(super) fn changes_slowly(&self) -> bool {
+        self.stream.config().storage == StorageType::File || self.is_large()
     }
 }
 
@@ -336,12 +346,34 @@ impl JetStream {
         id: u64,
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
     ) -> Outcome<T> {
+        let lends = may_take_long && self.streams.get(&id).is_some_and(Unit::is_large);
+        self.on_store_lent_if(lends, request, id, work)
+    }
+
+    /// Like [`JetStream::on_store`], for work that may sync files: a store in files is lent whatever its size.
+    pub(super) fn change_store<T: Send + 'static>(
+        &mut self,
+        request: &Request<'_>,
+        id: u64,
+        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
+    ) -> Outcome<T> {
+        let lends = self.streams.get(&id).is_some_and(Unit::changes_slowly);
+        self.on_store_lent_if(lends, request, id, work)
+    }
+
+    fn on_store_lent_if<T: Send + 'static>(
+        &mut self,
+        lends: bool,
+        request: &Request<'_>,
+        id: u64,
+        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
+    ) -> Outcome<T> {
         if let Some(done) = request.beside.done.borrow_mut().take() {
             let done = done.downcast().map(|done| *done);
             return done.map_err(|_| ErrorKind::StreamGeneral.with("the stream has changed"));
         }
         let entry = self.streams.get_mut(&id).ok_or(ErrorKind::StreamNotFound)?;
-        if !may_take_long || !entry.is_large() {
+        if !lends {
             return Ok(work(entry.stream.store()));
         }
         let work: StoreWork = Box::new(move |store| Box::new(work(store)));
@@ -383,9 +415,19 @@ impl JetStream {
         lent: Option<(u64, Arc<LentStore>)>,
         then: Then,
     ) {
+        let entry = lent.as_ref().and_then(|(stream, _)| self.streams.get(stream));
+        let is_short = entry.is_some_and(|entry| !entry.is_large());
+        self.queue_task(LongWork { account, task, lent, then, is_short });
+    }
+
+    fn queue_task(&mut self, work: LongWork) {
         let id = self.next_id();
-        self.tasks.push(&account, Owner::LongWork(id), task.clone());
-        self.long_work.insert(id, LongWork { account, task, lent, then });
+        if work.is_short {
+            self.jobs.push_back(Job::task(Owner::LongWork(id), work.task.clone()));
+        } else {
+            self.tasks.push(&work.account, Owner::LongWork(id), work.task.clone());
+        }
+        self.long_work.insert(id, work);
     }
 
     /// Starts a task that removes the messages which a rollup has replaced in a large stream.
@@ -474,10 +516,11 @@ impl JetStream {
 
     /// Handles a finished task.
     pub(super) fn end_long_work(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
-        self.tasks.ended();
-        let Some(LongWork { account, task, lent, then }) = self.long_work.remove(&id) else {
-            return;
-        };
+        let work = self.long_work.remove(&id);
+        if !work.as_ref().is_some_and(|work| work.is_short) {
+            self.tasks.ended();
+        }
+        let Some(LongWork { account, task, lent, then, .. }) = work else { return };
         if let Some((stream, lent)) = &lent {
             // Hand over the results that the stream waits for before it resumes.
             match &then {
@@ -594,8 +637,7 @@ impl JetStream {
         // A stream whose store is lent is checked when the store returns.
         let entry = self.streams.get_mut(&id).filter(|entry| !entry.rests());
         let Some(entry) = entry else { return false };
-        let takes_long = entry.is_large() || entry.stream.config().storage == StorageType::File;
-        if takes_long && !entry.awaits_upkeep && entry.stream.is_upkeep_due(now) {
+        if entry.changes_slowly() && !entry.awaits_upkeep && entry.stream.is_upkeep_due(now) {
             entry.awaits_upkeep = true;
             self.upkeep.due.push_back((id, now));
         }

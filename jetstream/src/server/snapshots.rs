@@ -378,7 +378,7 @@ impl JetStream {
         };
         let wanted =
             store::SnapshotRequest { check_messages: asked.check_messages, consumers, now };
-        self.on_store(request, stream, move |store| store.snapshot(wanted))
+        self.change_store(request, stream, move |store| store.snapshot(wanted))
     }
 
     /// Takes a backup of a stream as it is now. Also returns the directory in which removed messages are kept.
@@ -391,7 +391,7 @@ impl JetStream {
     ) -> Outcome<(PathBuf, StoreResult<store::Snapshot>)> {
         let dir = layout::snapshots(&self.settings.store_dir, request.account)
             .join(format!("backup-{}", self.random.id()));
-        let (dir, frozen) = self.on_store(request, stream, move |store| {
+        let (dir, frozen) = self.change_store(request, stream, move |store| {
             let frozen = store.freeze(&dir);
             (dir, frozen)
         })?;

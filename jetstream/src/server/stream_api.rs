@@ -275,7 +275,7 @@ impl JetStream {
             return Err(if denied { Failure::Early(error) } else { Failure::Late(error) });
         }
         let asked = purge.clone();
-        let purged = self.on_store(request, id, move |store| PurgedStore::of(store, &asked))?;
+        let purged = self.change_store(request, id, move |store| PurgedStore::of(store, &asked))?;
         let (_, entry) = self.named_stream(request, name)?;
         let purged = entry.stream.end_purge(purge, purged, now);
         self.mark_dirty(id);
@@ -334,7 +334,7 @@ impl JetStream {
             return Err(if denied { Failure::Early(error) } else { Failure::Late(error) });
         }
         let sequence = StreamSequence::new(asked.sequence);
-        let removed = self.on_store(request, id, move |store| match asked.no_erase {
+        let removed = self.change_store(request, id, move |store| match asked.no_erase {
             true => store.remove(sequence),
             false => store.erase(sequence, &mut *random),
         })?;

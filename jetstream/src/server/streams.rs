@@ -606,7 +606,8 @@ impl JetStream {
         let config = planned?;
         let id = found.ok_or(ErrorKind::StreamNotFound)?;
         let wanted = config.clone();
-        let updated = self.on_store(request, id, move |store| store.update_config(wanted, now))?;
+        let updated =
+            self.change_store(request, id, move |store| store.update_config(wanted, now))?;
         self.adopt_config(id, config, now, out);
         updated.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
         Ok(id)

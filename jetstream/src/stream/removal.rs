@@ -3,6 +3,7 @@
 use super::Stream;
 use super::message::StreamEffect;
 use crate::api_error::{ApiError, ErrorKind};
+use crate::config::StorageType;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::store::{PurgeRequest, RandomSource, Store};
@@ -153,14 +154,14 @@ impl Stream {
     }
 
     /// Removes everything, as when an interest stream lost its last consumer. Where that may take
-    /// long, it is put off as in [`has_rollup`](Stream::has_rollup).
+    /// long or wait for the disk, it is put off as in [`has_rollup`](Stream::has_rollup).
     ///
     /// # Errors
     /// Any store error.
     pub fn purge_all(&mut self, now: Timestamp) -> StoreResult<()> {
         let below = self.last_sequence.next();
         let request = PurgeRequest { filter: SubjectFilter::All, below, keep: 0 };
-        if self.store.fast_state().messages < LARGE {
+        if self.config.storage == StorageType::Memory && self.store.fast_state().messages < LARGE {
             self.purge_store(request)?;
         } else {
             self.rollups.push_back(request);

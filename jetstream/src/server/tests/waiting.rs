@@ -121,3 +121,54 @@ fn a_job_unlinks_the_files_of_dropped_blocks() {
     assert!(work.calls < 5, "{work:?}");
     assert!(blocks(&watched.disk) < 7);
 }
+
+#[test]
+fn requests_for_a_small_stream_sync_only_in_jobs() {
+    let update = r#"{"name":"S","subjects":["S"],"description":"new"}"#;
+    let requests: [(&[(&str, &str)], u64); 5] = [
+        (&[("STREAM.MSG.DELETE.S", r#"{"seq":4}"#)], 2),
+        (&[("STREAM.PURGE.S", r#"{"seq":5}"#)], 1),
+        (&[("STREAM.PURGE.S", ""), ("STREAM.PURGE.S", "")], 0),
+        (&[("STREAM.UPDATE.S", r#"{"name":"S"}"#), ("STREAM.UPDATE.S", update)], 3),
+        (&[("STREAM.SNAPSHOT.S", r#"{"deliver_subject":"to"}"#)], 3),
+    ];
+    for (calls, left) in requests {
+        let mut watched = Watched::with(Settings { tar_backups: true, ..settings() });
+        watched.bench.create("S", r#","max_msgs":3"#);
+        let work = watched.under_lock(|watched| {
+            (0..5).for_each(|_| watched.bench.publish_in("$G", "S", "", "", "x"));
+            calls.iter().for_each(|(call, body)| watched.ask(call, body));
+        });
+        assert_eq!(work.syncs, 0, "{calls:?}");
+        let answers = watched.bench.got("answer");
+        assert_eq!(answers.len(), calls.len());
+        assert!(!answers.concat().contains("error"), "{answers:?}");
+        assert_eq!(watched.messages(), left, "{calls:?}");
+    }
+}
+
+#[test]
+fn a_purge_of_a_small_stream_does_not_wait_for_long_tasks() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", "");
+    watched.bench.request("S", "x");
+    (0..4).for_each(|_| watched.bench.engine.free_beside("$G", ()));
+    let long = watched.bench.start_commit();
+    assert_eq!(long.len(), 2);
+    watched.ask("STREAM.PURGE.S", r#"{"filter":"S"}"#);
+    watched.settle();
+    assert_eq!(watched.bench.got("answer").len(), 1);
+    assert!(!watched.bench.engine.has_jobs(), "the other long tasks still wait");
+}
+
+#[test]
+fn a_job_empties_an_interest_stream_that_loses_its_last_consumer() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","retention":"interest""#);
+    watched.bench.consumer("S", "c", "");
+    watched.bench.request("S", "x");
+    watched.ask("CONSUMER.DELETE.S.c", "");
+    assert!(!watched.disk.exists("/js/$G/streams/S/__new_msgs__".as_ref()));
+    watched.settle();
+    assert_eq!(watched.messages(), 0);
+}
