@@ -117,6 +117,10 @@ impl Store for StandIn {
         self.store.with(|store| store.has_unsynced()).unwrap_or_default()
     }
 
+    fn removal_waits(&self) -> bool {
+        self.store.with(|store| store.removal_waits()).unwrap_or_default()
+    }
+
     fn keeps_removals(&self) -> bool {
         self.store.with(|store| store.keeps_removals()).unwrap_or(true)
     }
@@ -192,6 +196,7 @@ impl Store for StandIn {
             now: Timestamp
         ) -> StoreResult<()>;
         fn try_again(&mut self) -> StoreResult<()>;
+        fn prepare_removal(&mut self) -> StoreResult<()>;
         fn flush(&mut self) -> StoreResult<()>;
         fn sync(&mut self) -> StoreResult<StreamSequence>;
         fn start_sync(&mut self) -> StoreResult<Option<Arc<DiskJob>>>;

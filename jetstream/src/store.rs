@@ -395,6 +395,17 @@ pub trait Store: Send {
     /// Removes a message for good; false when it was gone already (spec 06 §13.3).
     fn remove(&mut self, sequence: StreamSequence) -> StoreResult<bool>;
 
+    /// Whether the next removal must first wait for the disk, as [`Store::prepare_removal`] does.
+    fn removal_waits(&self) -> bool {
+        false
+    }
+
+    /// Does the disk work that must precede a removal, so that another thread can wait for it. It lasts until a limit
+    /// displaces the next message.
+    fn prepare_removal(&mut self) -> StoreResult<()> {
+        Ok(())
+    }
+
     /// Like [`Store::remove`], and overwrites its bytes.
     fn erase(
         &mut self,

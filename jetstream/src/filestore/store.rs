@@ -206,6 +206,15 @@ impl Store for FileStore {
         self.remove_message(sequence.get())
     }
 
+    fn removal_waits(&self) -> bool {
+        self.upkeep.displaced || self.upkeep.doomed_displaced
+    }
+
+    fn prepare_removal(&mut self) -> StoreResult<()> {
+        self.removable()?;
+        self.bury_displaced()
+    }
+
     fn erase(
         &mut self,
         sequence: StreamSequence,

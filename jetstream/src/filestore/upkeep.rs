@@ -15,6 +15,7 @@ use crate::disk::{OpenMode, read_full_at, remove_dir_if_exists, remove_file_if_e
 use crate::error::StoreResult;
 use crate::seqset::SequenceSet;
 use crate::steps;
+use crate::store::StoreEffect;
 use crate::time::Timestamp;
 
 /// How often the index file is written while the stream changes.
@@ -139,6 +140,10 @@ impl FileStore {
         self.expire_cache(now);
         if self.failed.is_some() {
             return Ok(());
+        }
+        if self.effects.iter().any(|effect| matches!(effect, StoreEffect::ProposeRemoval { .. })) {
+            // The stream removes these expired messages next, on a thread that must not wait for the disk.
+            self.bury_displaced()?;
         }
         if self.upkeep.trash {
             self.empty_trash();

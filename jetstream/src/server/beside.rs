@@ -499,6 +499,20 @@ impl JetStream {
         self.start_task(account, Task::new(move || store.with(work)), Some((id, lent)), then);
     }
 
+    /// Starts a task that does the syncs which the next removal from a stream needs. Does nothing while the stream
+    /// rests.
+    pub(super) fn prepare_removal_beside(&mut self, id: u64) {
+        let Some(account) = self.streams.get(&id).map(|entry| entry.account.clone()) else {
+            return;
+        };
+        let Some(lent) = self.lend(id) else { return };
+        let store = lent.clone();
+        // The removal meets the same error again, and reports it.
+        let task = Task::new(move || drop(store.with(|store| store.prepare_removal())));
+        let (lent, then) = (Some((id, lent)), Then::Call(Box::new(|_, _, _, _| {})));
+        self.queue_task(LongWork { account, task, lent, then, is_short: true });
+    }
+
     fn lend(&mut self, id: u64) -> Option<Arc<LentStore>> {
         let rests = self.streams.get(&id).is_none_or(Unit::rests);
         if rests { None } else { self.lend_now(id) }

@@ -23,6 +23,8 @@ pub(super) enum Release {
     Range(Range),
     /// Those whose subjects no consumer takes. A task finds them.
     Unwanted,
+    /// No messages: a task does the syncs that the next removal needs.
+    Preparation,
 }
 
 /// Sequences from `first` to `last`.
@@ -32,6 +34,8 @@ pub(super) struct Range {
     last: StreamSequence,
     /// Messages that match no consumer stay: in a work queue, one may be added later.
     keeps_unwanted: bool,
+    /// A task has prepared the removal of the first message. If the task failed, a second one would fail too.
+    is_prepared: bool,
 }
 
 /// The first message whose subject matches none of the filters.
@@ -65,7 +69,8 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        self.release_range(stream, Range { first, last, keeps_unwanted: false }, now, out);
+        let range = Range { first, last, keeps_unwanted: false, is_prepared: false };
+        self.release_range(stream, range, now, out);
     }
 
     /// After a change of a consumer's interest, checks an interest stream from `first` on.
@@ -103,7 +108,12 @@ impl JetStream {
         let delivered = states.map(|state| state.delivered.stream.max(state.ack_floor.stream));
         let delivered = delivered.max().unwrap_or_default().min(stream.last_sequence());
         let last = if is_interest && !searches { stream.last_sequence() } else { delivered };
-        let range = Range { first: StreamSequence::ZERO, last, keeps_unwanted: !is_interest };
+        let range = Range {
+            first: StreamSequence::ZERO,
+            last,
+            keeps_unwanted: !is_interest,
+            is_prepared: false,
+        };
         self.release_range(id, range, now, out);
         if searches {
             self.release_later(id, Release::Unwanted);
@@ -120,6 +130,7 @@ impl JetStream {
     ) {
         match release {
             Release::Range(range) => self.release_range(id, range, now, out),
+            Release::Preparation => self.prepare_removal_beside(id),
             Release::Unwanted => {
                 let configs = self.consumer_configs(id).map(|(_, config)| config);
                 let filters: Vec<String> =
@@ -142,24 +153,30 @@ impl JetStream {
         if self.streams.get(&id).is_some_and(|entry| entry.rests()) {
             return self.release_later(id, Release::Range(range));
         }
-        if let Some(first) = self.release_part(id, range, now, out) {
-            self.release_later(id, Release::Range(Range { first, ..range }));
+        if let Some(rest) = self.release_part(id, range, now, out) {
+            if rest.is_prepared {
+                self.release_later(id, Release::Preparation);
+            }
+            self.release_later(id, Release::Range(rest));
         }
         self.mark_dirty(id);
         self.pump_stream(id, now, out);
     }
 
-    /// Returns the sequence to continue at, if any is left.
+    /// Returns the rest of the range, if any is left. The caller must prepare a rest that is marked as prepared.
     fn release_part(
         &mut self,
         id: u64,
-        Range { first, last, keeps_unwanted }: Range,
+        range: Range,
         now: Timestamp,
         out: &mut dyn Outside,
-    ) -> Option<StreamSequence> {
+    ) -> Option<Range> {
+        let Range { first, last, keeps_unwanted, is_prepared } = range;
         let Unit { account, name, stream, consumers, filters, last_needed_by, .. } =
             self.streams.get_mut(&id)?;
         let mut sequence = first.max(stream.state().first_seq);
+        // A replica only proposes removals here.
+        let waits = !is_prepared && !stream.is_replicated() && stream.store().removal_waits();
         for _ in 0..RELEASED_AT_ONCE {
             if sequence > last {
                 return None;
@@ -169,7 +186,7 @@ impl JetStream {
                 let entry = consumers.get(&consumer);
                 entry.is_some_and(|entry| entry.consumer.needs(sequence, subject))
             };
-            let is_needed = |subject: &[u8]| {
+            let mut is_needed = |subject: &[u8]| {
                 if needs(*last_needed_by, subject) {
                     return true;
                 }
@@ -183,18 +200,29 @@ impl JetStream {
                 *last_needed_by = found.unwrap_or(*last_needed_by);
                 found.is_some() || (keeps_unwanted && !is_wanted)
             };
-            if let Err(error) = stream.acknowledged(sequence, is_needed, now) {
+            let mut is_put_off = false;
+            let stays = |subject: &[u8]| {
+                let is_needed = is_needed(subject);
+                is_put_off = waits && !is_needed;
+                is_needed || is_put_off
+            };
+            if let Err(error) = stream.acknowledged(sequence, stays, now) {
                 let text = format!(
                     "Could not remove message {sequence} of stream '{account} > {name}': {error}"
                 );
                 out.log(Level::Warn, &text);
                 return None;
             }
+            if is_put_off {
+                return Some(Range { first: sequence, is_prepared: true, ..range });
+            }
             sequence = sequence.next();
         }
         // There may be a wide gap.
         match stream.store().load_next(&SubjectFilter::All, sequence) {
-            Ok(Lookup::Found(next)) => Some(next.sequence()).filter(|next| *next <= last),
+            Ok(Lookup::Found(next)) if next.sequence() <= last => {
+                Some(Range { first: next.sequence(), is_prepared: false, ..range })
+            }
             _ => None,
         }
     }

@@ -196,10 +196,12 @@ impl Stream {
         Ok(messages)
     }
 
-    /// Purges the messages that a rollup replaces. In a large stream the purge is deferred, and the new message is
-    /// not committed until it is done.
+    /// Purges the messages that a rollup replaces. If that may take long or wait for the disk, the purge is
+    /// deferred, and the new message is not committed until it is done.
     pub(super) fn replace(&mut self, request: PurgeRequest) -> StoreResult<()> {
-        if self.store.fast_state().messages < LARGE {
+        // Replicas must all purge at the same point, so the state of one replica's files cannot decide.
+        let waits = self.replica.is_none() && self.store.removal_waits();
+        if !waits && self.store.fast_state().messages < LARGE {
             return self.purge_store(request).map(|_| ());
         }
         let mut is_only = false;

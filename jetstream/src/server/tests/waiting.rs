@@ -172,3 +172,50 @@ fn a_job_empties_an_interest_stream_that_loses_its_last_consumer() {
     watched.settle();
     assert_eq!(watched.messages(), 0);
 }
+
+/// The first removal after a limit had displaced a message synced twice.
+#[test]
+fn an_acknowledgement_in_a_full_work_queue_syncs_only_in_jobs() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","retention":"workqueue","max_msgs":3"#);
+    watched.bench.consumer("S", "c", "");
+    (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
+    watched.bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1");
+    let ack = watched.bench.world.sent.last().map(|(_, reply, ..)| reply.clone());
+    let work = watched.under_lock(|watched| {
+        watched.bench.publish_in("$G", &ack.expect("a delivery"), "", "", "+ACK");
+        // It takes the place of the acknowledged message, and displaces none.
+        watched.bench.publish_in("$G", "S", "", "", "x");
+    });
+    assert_eq!(work.syncs, 0);
+    drop(watched.bench);
+    watched.disk.power_loss();
+    let state = Bench::on(watched.disk).api("STREAM.INFO.S", "")["state"].clone();
+    assert_eq!((&state["messages"], &state["first_seq"]), (&3.into(), &4.into()));
+}
+
+#[test]
+fn removals_from_a_bucket_at_its_limit_sync_only_in_jobs() {
+    type Action = fn(&mut Watched);
+    let actions: [(Action, u64); 3] = [
+        (|watched| watched.ask("STREAM.MSG.DELETE.S", r#"{"seq":4,"no_erase":true}"#), 1),
+        (
+            |watched| {
+                let header = "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n";
+                watched.bench.publish_in("$G", "S", "", header, "x");
+            },
+            1,
+        ),
+        // The messages expire, and a delete marker takes their place.
+        (|watched| watched.tick_after(61), 1),
+    ];
+    for (number, (action, left)) in actions.into_iter().enumerate() {
+        let mut watched = Watched::new();
+        let limits = r#","max_msgs_per_subject":2,"max_age":60000000000,"allow_rollup_hdrs":true"#;
+        watched.bench.create("S", &format!(r#"{limits},"subject_delete_marker_ttl":60000000000"#));
+        (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
+        assert_eq!(watched.under_lock(action).syncs, 0, "action {number}");
+        watched.bench.after(1);
+        assert_eq!(watched.messages(), left, "action {number}");
+    }
+}
