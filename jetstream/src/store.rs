@@ -92,6 +92,15 @@ pub enum Lookup {
     Exhausted(StreamSequence),
 }
 
+/// The result of a search that may stop early.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Search {
+    /// The search is complete.
+    Ended(Lookup),
+    /// The allowance is used up. No message before this sequence matches.
+    Paused(StreamSequence),
+}
+
 impl Lookup {
     /// The message found, if any.
     pub fn found(self) -> Option<StoredMessage> {
@@ -325,6 +334,18 @@ pub trait Store: Send {
 
     /// The first matching message at or after `start`.
     fn load_next(&mut self, filter: &SubjectFilter, start: StreamSequence) -> StoreResult<Lookup>;
+
+    /// Like [`Store::load_next`], but subtracts the bytes that it searches from `allowance`, and pauses when none is
+    /// left. A search with any allowance makes progress.
+    fn search_next(
+        &mut self,
+        filter: &SubjectFilter,
+        start: StreamSequence,
+        allowance: &mut u64,
+    ) -> StoreResult<Search> {
+        let _ = allowance;
+        self.load_next(filter, start).map(Search::Ended)
+    }
 
     /// The last matching message at or before `start`.
     fn load_previous(

@@ -9,7 +9,7 @@ use crate::config::AckPolicy;
 use crate::error::StoreError;
 use crate::headers;
 use crate::message::StoredMessage;
-use crate::store::{Lookup, Store};
+use crate::store::{Lookup, Search, Store};
 use crate::time::Timestamp;
 use crate::types::{ConsumerSequence, StreamSequence};
 use bytes::{Bytes, BytesMut};
@@ -17,6 +17,8 @@ use bytes::{Bytes, BytesMut};
 const PIN_ID: &str = "Nats-Pin-Id";
 /// Room for the reply subjects of the messages of one call: so many share one allocation.
 const REPLY_BUFFER_LEN: usize = 2048;
+/// The bytes of blocks after which one call stops searching for messages that match its filter.
+const SEARCHED_AT_ONCE: u64 = 2 << 20;
 
 /// How much may be delivered in one call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,6 +79,8 @@ enum Stall {
     Paced,
     /// The message is not durable yet. If it were lost, another would get its sequence and count as delivered.
     NotDurable,
+    /// The search for the next message goes on in the next call.
+    Searching,
 }
 
 impl Consumer {
@@ -89,8 +93,9 @@ impl Consumer {
             return delivered;
         }
         let mut replies = BytesMut::new();
+        let mut allowance = SEARCHED_AT_ONCE;
         while delivered.messages < budget.messages && delivered.bytes < budget.bytes {
-            match self.deliver_next(turn, &mut replies) {
+            match self.deliver_next(turn, &mut replies, &mut allowance) {
                 Ok(bytes) => {
                     delivered.messages += 1;
                     delivered.bytes = delivered.bytes.saturating_add(bytes);
@@ -123,11 +128,12 @@ impl Consumer {
         &mut self,
         turn: &mut Turn<'_>,
         replies: &mut BytesMut,
+        allowance: &mut u64,
     ) -> Result<usize, Stall> {
         if !self.can_deliver() {
             return Err(Stall::Idle);
         }
-        let candidate = self.next_candidate(turn)?;
+        let candidate = self.next_candidate(turn, allowance)?;
         let sequence = candidate.message.sequence();
         if sequence > turn.visible {
             return Err(Stall::NotDurable);
@@ -280,7 +286,11 @@ impl Consumer {
 
     /// The next message: one that is due again, else one that was held, else the next of the skip list, else of the
     /// stream.
-    fn next_candidate(&mut self, turn: &mut Turn<'_>) -> Result<Candidate, Stall> {
+    fn next_candidate(
+        &mut self,
+        turn: &mut Turn<'_>,
+        allowance: &mut u64,
+    ) -> Result<Candidate, Stall> {
         if let Some(candidate) = self.next_redelivery(turn)? {
             return Ok(candidate);
         }
@@ -315,11 +325,15 @@ impl Consumer {
                 }
             }
         }
-        match turn.store.load_next(&self.filter, self.progress.next_stream) {
-            Ok(Lookup::Found(message)) => {
+        match turn.store.search_next(&self.filter, self.progress.next_stream, allowance) {
+            Ok(Search::Ended(Lookup::Found(message))) => {
                 Ok(Candidate { message, count: 1, origin: Origin::Stream })
             }
-            Ok(Lookup::Exhausted(last)) => {
+            Ok(Search::Paused(next)) => {
+                self.progress.next_stream = self.progress.next_stream.max(next);
+                Err(Stall::Searching)
+            }
+            Ok(Search::Ended(Lookup::Exhausted(last))) => {
                 self.progress.next_stream = self.progress.next_stream.max(last.next());
                 self.caught_up = true;
                 self.reached_end(turn);
@@ -387,6 +401,9 @@ impl Consumer {
 
     /// Stops delivering until the cause of the stall changes.
     fn stall(&mut self, turn: &mut Turn<'_>, stall: Stall) {
+        if stall == Stall::Searching {
+            return;
+        }
         if stall == Stall::NotDurable {
             self.awaits_commit = true;
             return;

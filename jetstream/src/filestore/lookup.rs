@@ -11,7 +11,7 @@ use super::{FileStore, SubjectInfo};
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::message::{MessageLayout, StoredMessage};
-use crate::store::Lookup;
+use crate::store::{Lookup, Search};
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 
@@ -22,6 +22,17 @@ const FEW_ASKED: usize = 32;
 
 /// A sequence with the position of its block.
 pub(super) type Found = (u64, usize);
+
+/// Searching a loaded block costs about this many times less than reading it.
+const LOADED_DISCOUNT: u64 = 8;
+
+/// Where a forward search has stopped.
+enum Stop {
+    Match(Found),
+    End,
+    /// The allowance is used up; the search goes on at this sequence.
+    Pause(u64),
+}
 
 impl FileStore {
     /// The message at `seq`; 0 means the first.
@@ -86,19 +97,49 @@ impl FileStore {
         filter: &SubjectFilter,
         start: u64,
     ) -> StoreResult<Lookup> {
-        self.open_check()?;
-        let found = self.next_readable(filter, start)?;
-        self.check_not_awaited(start, found.sequence().get())?;
-        Ok(found)
+        let mut start = start;
+        loop {
+            let mut allowance = u64::MAX;
+            match self.search_message(filter, start, &mut allowance)? {
+                Search::Ended(found) => return Ok(found),
+                Search::Paused(next) => start = next.get(),
+            }
+        }
     }
 
-    fn next_readable(&mut self, filter: &SubjectFilter, mut start: u64) -> StoreResult<Lookup> {
+    /// Implements [`crate::store::Store::search_next`].
+    pub(super) fn search_message(
+        &mut self,
+        filter: &SubjectFilter,
+        start: u64,
+        allowance: &mut u64,
+    ) -> StoreResult<Search> {
+        self.open_check()?;
+        let search = self.next_readable(filter, start, allowance)?;
+        let reached = match &search {
+            Search::Ended(found) => found.sequence(),
+            Search::Paused(next) => next.previous(),
+        };
+        self.check_not_awaited(start, reached.get())?;
+        Ok(search)
+    }
+
+    fn next_readable(
+        &mut self,
+        filter: &SubjectFilter,
+        mut start: u64,
+        allowance: &mut u64,
+    ) -> StoreResult<Search> {
         loop {
-            let Some((seq, position)) = self.find_next(filter, start)? else {
-                return Ok(Lookup::Exhausted(StreamSequence::new(self.totals.last.seq)));
+            let (seq, position) = match self.find_within(filter, start, allowance)? {
+                Stop::Match(found) => found,
+                Stop::End => {
+                    return Ok(Search::Ended(Lookup::Exhausted(self.totals.last.seq.into())));
+                }
+                Stop::Pause(next) => return Ok(Search::Paused(next.into())),
             };
             match self.read_message(seq, position) {
-                Ok(message) => return Ok(Lookup::Found(message)),
+                Ok(message) => return Ok(Search::Ended(Lookup::Found(message))),
                 // It is lost and accounted for; readers go on with what follows it.
                 Err(StoreError::CorruptMessage { .. }) => start = seq + 1,
                 Err(error) => return Err(error),
@@ -176,9 +217,25 @@ impl FileStore {
         filter: &SubjectFilter,
         start: u64,
     ) -> StoreResult<Option<Found>> {
+        let mut allowance = u64::MAX;
+        Ok(match self.find_within(filter, start, &mut allowance)? {
+            Stop::Match(found) => Some(found),
+            // No store is large enough to use up this allowance.
+            Stop::End | Stop::Pause(_) => None,
+        })
+    }
+
+    /// The same, within an allowance of bytes. The subject tree knows only a subject's first and last block, so all
+    /// blocks between them may have to be searched.
+    fn find_within(
+        &mut self,
+        filter: &SubjectFilter,
+        start: u64,
+        allowance: &mut u64,
+    ) -> StoreResult<Stop> {
         let mut start = start.max(self.totals.first.seq).max(1);
         if self.totals.messages == 0 || start > self.totals.last.seq {
-            return Ok(None);
+            return Ok(Stop::End);
         }
         let mut position = self.position_at_or_after(start);
         // Subjects that are not indexed need a scan.
@@ -195,7 +252,7 @@ impl FileStore {
             }
             if filter.is_all() {
                 match block.next_live(start) {
-                    Some(seq) => return Ok(Some((seq, position))),
+                    Some(seq) => return Ok(Stop::Match((seq, position))),
                     None => {
                         position += 1;
                         continue;
@@ -210,7 +267,7 @@ impl FileStore {
                     .map(|candidate| candidate.first_block.max(index))
                     .min();
                 match next {
-                    None => return Ok(None),
+                    None => return Ok(Stop::End),
                     Some(next) if next > index => {
                         position = self.blocks.partition_point(|block| block.index < next);
                         continue;
@@ -218,8 +275,15 @@ impl FileStore {
                     Some(_) => {}
                 }
             }
+            if *allowance == 0 {
+                return Ok(Stop::Pause(start.max(block.first.seq)));
+            }
+            let len = block.raw_len;
+            if !block.is_loaded() {
+                *allowance = allowance.saturating_sub(len);
+            }
             self.load_block(position)?;
-            let Some(block) = self.blocks.get_mut(position) else { return Ok(None) };
+            let Some(block) = self.blocks.get_mut(position) else { return Ok(Stop::End) };
             let found = match &candidates {
                 Some(candidates) if asks_index(block, filter, candidates.len()) => {
                     first_of_candidates(block, candidates, start)
@@ -227,15 +291,16 @@ impl FileStore {
                 _ => next_in_block(block, filter, start),
             };
             if let Some(seq) = found {
-                return Ok(Some((seq, position)));
+                return Ok(Stop::Match((seq, position)));
             }
+            *allowance = allowance.saturating_sub(len / LOADED_DISCOUNT);
             start = start.max(self.blocks[position].last.seq.saturating_add(1));
             if candidates.is_none() && !unindexed {
                 candidates = Some(self.candidates(filter));
             }
             position += 1;
         }
-        Ok(None)
+        Ok(Stop::End)
     }
 
     /// The last live match at or before `start`, with the position of its block.

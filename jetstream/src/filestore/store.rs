@@ -18,7 +18,7 @@ use crate::message::StoredMessage;
 use crate::positions::{SourcePosition, SourcePositions};
 use crate::store::{
     DiscardNewCheck, Lookup, NewMessage, Pending, PurgeRequest, RandomSource, Restored, Scrubbed,
-    Snapshot, SnapshotRequest, Store, StoreEffect, Stored,
+    Search, Snapshot, SnapshotRequest, Store, StoreEffect, Stored,
 };
 use crate::time::Timestamp;
 use crate::types::{SimpleState, StreamSequence, StreamState};
@@ -117,6 +117,15 @@ impl Store for FileStore {
 
     fn load_next(&mut self, filter: &SubjectFilter, start: StreamSequence) -> StoreResult<Lookup> {
         self.next_message(filter, start.get())
+    }
+
+    fn search_next(
+        &mut self,
+        filter: &SubjectFilter,
+        start: StreamSequence,
+        allowance: &mut u64,
+    ) -> StoreResult<Search> {
+        self.search_message(filter, start.get(), allowance)
     }
 
     fn load_previous(

@@ -219,3 +219,29 @@ fn removals_from_a_bucket_at_its_limit_sync_only_in_jobs() {
         assert_eq!(watched.messages(), left, "action {number}");
     }
 }
+
+/// A subject's first and last block say nothing about the blocks between them, and one turn read them all.
+#[test]
+fn a_consumer_searches_a_few_blocks_in_each_turn() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","subjects":["S.*"],"max_bytes":16000000,"max_msg_size":600000"#);
+    let payload = "x".repeat(500_000);
+    watched.bench.request("S.rare", "first");
+    (0..30).for_each(|_| watched.bench.publish_in("$G", "S.other", "", "", &payload));
+    watched.bench.request("S.rare", "last");
+    watched.bench.consumer("S", "c", r#","filter_subject":"S.rare""#);
+    watched.bench.after(30);
+    watched.bench.world.listeners.push("inbox".to_owned());
+    let before = watched.disk.bytes_read();
+    let request = r#"{"batch":2,"no_wait":true}"#;
+    watched.bench.publish_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "inbox", "", request);
+    let mut read = before;
+    while watched.bench.engine.has_work() {
+        watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
+        let in_turn = watched.disk.bytes_read() - read;
+        assert!(in_turn < 8_500_000, "{in_turn} bytes");
+        read += in_turn;
+    }
+    assert!(read - before > 10_000_000, "the blocks were not loaded");
+    assert_eq!(watched.bench.got("inbox"), ["first", "last"]);
+}
