@@ -100,6 +100,8 @@ pub struct Stream {
     dedupe: Dedupe,
     /// See [`Stream::set_recent_ids`].
     recent_ids: Option<Box<RecentIds>>,
+    /// `dedupe` was filled from the store. It has followed every message since, with or without replicas.
+    has_recovered_ids: bool,
     interest: Interest,
     transform: Option<SubjectTransform>,
     republish: Option<Republish>,
@@ -159,6 +161,7 @@ impl Stream {
             last_message_id: Vec::new(),
             dedupe: Dedupe::new(config.duplicate_window),
             recent_ids: None,
+            has_recovered_ids: false,
             interest: Interest::default(),
             transform: update::transform_of(&config),
             republish: Republish::of(&config),
@@ -191,6 +194,9 @@ impl Stream {
 
     /// Rebuilds the deduplication state from the messages in the duplicate window (spec 07a §A7.4).
     fn recover_ids(&mut self, now: Timestamp) {
+        if std::mem::replace(&mut self.has_recovered_ids, true) {
+            return;
+        }
         if let Ok(last) = self.store.load(self.last_sequence) {
             let id = headers::value(last.header(), headers::MESSAGE_ID);
             self.last_message_id = id.unwrap_or_default().to_vec();

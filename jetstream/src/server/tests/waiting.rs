@@ -245,3 +245,23 @@ fn a_consumer_searches_a_few_blocks_in_each_turn() {
     assert!(read - before > 10_000_000, "the blocks were not loaded");
     assert_eq!(watched.bench.got("inbox"), ["first", "last"]);
 }
+
+#[test]
+fn a_stream_keeps_its_message_ids_when_it_gains_and_loses_replicas() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","max_bytes":100000"#);
+    let header = |id: u32| format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
+    for id in 0..4 {
+        watched.bench.request_in("$G", "S", &header(id), &"x".repeat(20_000));
+    }
+    watched.bench.after(30);
+    let before = watched.disk.bytes_read();
+    let Bench { engine, world, now, .. } = &mut watched.bench;
+    let id = engine.stream_id("$G", "S").expect("the stream");
+    engine.replicate_stream(id, *now, world).expect("synced");
+    engine.release_replica(id, *now, world);
+    let read = watched.disk.bytes_read() - before;
+    assert!(read < 50_000, "{read} bytes");
+    let answer = watched.bench.request_in("$G", "S", &header(0), "x");
+    assert_eq!(answer, [r#"{"stream":"S","seq":1,"duplicate": true}"#]);
+}
