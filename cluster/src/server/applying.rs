@@ -152,8 +152,11 @@ impl Cluster {
         let Some(copy) = self.copies.get_mut(&id) else { return };
         let (stream, progress) = (copy.stream, &mut copy.progress);
         if let Some(state) = progress.snapshot.take() {
+            let Some(followed) = turn.engine.follow_snapshot(stream, &state, turn.now) else {
+                progress.snapshot = Some(state);
+                return;
+            };
             let Some(replica) = turn.engine.replica(stream) else { return };
-            let followed = replica.follow_snapshot(&state, turn.now);
             let lacks_messages = replica.last_sequence() < state.last;
             turn.engine.end_applying(stream, turn.now, turn.out);
             match followed {
@@ -182,7 +185,9 @@ impl Cluster {
         let Some(copy) = self.copies.get_mut(&id) else { return true };
         let stream = copy.stream;
         let entries = record.entry.entries.get(from..).unwrap_or_default();
-        copy.progress.bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+        if from == 0 {
+            copy.progress.bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+        }
         let role = match self.groups.raft(id).map(|raft| raft.state()) {
             _ if copy.leads.is_some() => Role::Leader,
             Some(State::Leader)
@@ -245,7 +250,10 @@ impl Cluster {
             Ok(StreamOp::Gap { first, count }) => replica.apply_gap(first, count, now),
             Ok(StreamOp::Delete(delete)) => {
                 let (sequence, erase) = (StreamSequence::new(delete.sequence), !delete.no_erase);
-                turn.engine.remove_agreed(stream, sequence, erase, now).map(|removed| {
+                let removed = turn.engine.remove_agreed(stream, sequence, erase, now, turn.out);
+                // A task has the store, and the entry finds its result when it is applied again.
+                let Some(removed) = removed.transpose() else { return Step::Stalled };
+                removed.map(|removed| {
                     let answer = removed.map(|()| Success { success: true });
                     if role == Role::Leader {
                         self.tell(&delete.asked, StreamCall::MessageDelete, answer, turn);

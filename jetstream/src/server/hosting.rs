@@ -152,8 +152,8 @@ impl JetStream {
         self.begin_stream(id, now, out);
     }
 
-    /// Applies a committed configuration to a stream. A task does that for a large one: the result is then `false`, and
-    /// the call must be repeated once the stream [`can_apply`](JetStream::can_apply).
+    /// Applies a committed configuration to a stream. A task does that for one that is large or in files: the result
+    /// is then `false`, and the call must be repeated once the stream [`can_apply`](JetStream::can_apply).
     ///
     /// # Errors
     /// When its store fails.
@@ -173,7 +173,7 @@ impl JetStream {
             return Ok(true);
         }
         let (wanted, is_scaled) = (config.clone(), old.num_replicas != config.num_replicas);
-        if !entry.is_large() || entry.rests() {
+        if !entry.changes_slowly() || entry.rests() {
             let updated = entry.stream.store().update_config(wanted, now);
             self.adopt_config(id, config, now, out);
             return updated.map(|()| true).map_err(|error| ErrorKind::StreamUpdate.with(error));

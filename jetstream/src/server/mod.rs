@@ -183,6 +183,8 @@ struct Unit {
     closing: Closing,
     /// Why a task has failed to apply a committed configuration, until the cluster asks.
     failed_update: Option<StoreError>,
+    /// What a task has removed from its replica, until the cluster asks.
+    removed: Option<Box<replicas::Removed>>,
 }
 
 impl Unit {

@@ -8,9 +8,10 @@ use super::{JetStream, Outside, Unit};
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::StorageType;
+use crate::deletes::ReplicatedState;
 use crate::error::{StoreError, StoreResult};
-use crate::store::{PurgeRequest, Scrubbed};
-use crate::stream::{Demand, LARGE, NotApplied, PurgedStore, QueueLimits, Standing, Stream};
+use crate::store::{PurgeRequest, Scrubbed, Store};
+use crate::stream::{Demand, NotApplied, PurgedStore, QueueLimits, Standing, Stream};
 use crate::time::Timestamp;
 use crate::types::{StreamSequence, StreamState};
 use bytes::Bytes;
@@ -29,6 +30,14 @@ pub(super) struct ForCluster {
     pub purged: VecDeque<(u64, StoreResult<u64>)>,
     /// The outcome of [`JetStream::start_scrub`].
     pub scrubbed: Option<StoreResult<Option<Scrubbed>>>,
+}
+
+/// The result of a task that has removed messages from a replica.
+pub(super) enum Removed {
+    /// A committed removal was applied.
+    Message(StreamSequence, StoreResult<bool>),
+    /// The messages that a snapshot does not have were removed.
+    Absent(ReplicatedState, StoreResult<()>),
 }
 
 impl JetStream {
@@ -186,7 +195,8 @@ impl JetStream {
     }
 
     /// Applies a committed removal, which overwrites the message if `erase` is set. Returns the answer for the
-    /// client that asked for it.
+    /// client that asked for it. A removal that waits for the disk is left to a task: the result is then `None`, and
+    /// the call must be repeated once the stream [`can_apply`](JetStream::can_apply).
     ///
     /// # Errors
     /// When the store fails.
@@ -196,22 +206,92 @@ impl JetStream {
         sequence: StreamSequence,
         erase: bool,
         now: Timestamp,
-    ) -> Result<Result<(), ApiError>, NotApplied> {
+        out: &mut dyn Outside,
+    ) -> Result<Option<Result<(), ApiError>>, NotApplied> {
         let Some(entry) = self.streams.get_mut(&id) else {
-            return Ok(Err(ErrorKind::StreamNotFound.into()));
+            return Ok(Some(Err(ErrorKind::StreamNotFound.into())));
         };
         let stream = &mut entry.stream;
-        let removed = match (stream.begin_removal(sequence), erase) {
+        let in_files = stream.config().storage == StorageType::File;
+        let waits = in_files && (erase || stream.store().removal_waits());
+        let removed = match (stream.begin_removal(sequence), entry.removed.take().map(|done| *done))
+        {
             (false, _) => Err(StoreError::Eof),
-            (true, true) => stream.store().erase(sequence, &mut *(self.secrets)()),
-            (true, false) => stream.store().remove(sequence),
+            (true, Some(Removed::Message(done, removed))) if done == sequence => removed,
+            (true, _) if waits => {
+                self.remove_beside(id, sequence, erase, now, out);
+                return Ok(None);
+            }
+            (true, _) if erase => stream.store().erase(sequence, &mut *(self.secrets)()),
+            (true, _) => stream.store().remove(sequence),
         };
         match removed {
             Err(error) if error.is_passing() || matches!(error, StoreError::Io(_)) => {
                 Err(stream.removal_failed(error))
             }
-            removed => Ok(stream.end_delete(sequence, removed, now)),
+            removed => Ok(Some(stream.end_delete(sequence, removed, now))),
         }
+    }
+
+    /// Starts the task of [`JetStream::remove_agreed`], unless work of earlier entries is unfinished.
+    fn remove_beside(
+        &mut self,
+        id: u64,
+        sequence: StreamSequence,
+        erase: bool,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        self.end_applying(id, now, out);
+        if !self.can_apply(id) {
+            return;
+        }
+        let mut random = erase.then(|| (self.secrets)());
+        self.remove_in_task(id, move |store| {
+            let removed = match &mut random {
+                Some(random) => store.erase(sequence, &mut **random),
+                None => store.remove(sequence),
+            };
+            Removed::Message(sequence, removed)
+        });
+    }
+
+    fn remove_in_task(
+        &mut self,
+        id: u64,
+        remove: impl FnOnce(&mut dyn Store) -> Removed + Send + 'static,
+    ) {
+        self.with_lent_store(id, remove, move |engine, removed, _, _| {
+            if let Some(entry) = engine.streams.get_mut(&id) {
+                entry.removed = Some(Box::new(removed));
+            }
+        });
+    }
+
+    /// Has a replica take over a snapshot, see [`Stream::follow_snapshot`]. Slow removals are left to a task: the
+    /// result is then `None`, and the call must be repeated. Must be called only while [`JetStream::can_apply`].
+    pub fn follow_snapshot(
+        &mut self,
+        id: u64,
+        state: &ReplicatedState,
+        now: Timestamp,
+    ) -> Option<StoreResult<()>> {
+        let Some(entry) = self.streams.get_mut(&id) else { return Some(Err(StoreError::Closed)) };
+        let first = entry.stream.state().first_seq.max(StreamSequence::new(1));
+        let may_remove = first < state.first || !state.deleted.is_empty();
+        let removed = match entry.removed.take().map(|done| *done) {
+            Some(Removed::Absent(done, removed)) if done == *state => removed,
+            _ if may_remove && entry.changes_slowly() => {
+                let state = state.clone();
+                self.remove_in_task(id, move |store| {
+                    let removed = remove_absent(store, &state);
+                    Removed::Absent(state, removed)
+                });
+                return None;
+            }
+            _ => remove_absent(entry.stream.store(), state),
+        };
+        Some(removed.map(|()| entry.stream.follow_snapshot(state, now)))
     }
 
     /// Whether clients may purge a stream, or delete one of its messages.
@@ -226,8 +306,8 @@ impl JetStream {
         }
     }
 
-    /// Begins to apply a committed purge; another thread does it in a large stream. [`JetStream::take_purged`]
-    /// reports its end. Must be called only while [`JetStream::can_apply`].
+    /// Begins to apply a committed purge; another thread does it if the stream is large or in files.
+    /// [`JetStream::take_purged`] reports its end. Must be called only while [`JetStream::can_apply`].
     ///
     /// # Errors
     /// When the store fails.
@@ -239,7 +319,7 @@ impl JetStream {
     ) -> Result<(), NotApplied> {
         let Some(entry) = self.streams.get_mut(&id) else { return Ok(()) };
         entry.stream.begin_purge(now)?;
-        if entry.stream.state().messages >= LARGE && self.purge_beside(id, &request) {
+        if entry.changes_slowly() && self.purge_beside(id, &request) {
             return Ok(());
         }
         if let Some(entry) = self.streams.get_mut(&id) {
@@ -331,4 +411,12 @@ impl JetStream {
     pub fn state_of_stream(&self, id: u64) -> Option<StreamState> {
         self.streams.get(&id).map(|entry| entry.stream.state())
     }
+}
+
+/// Removes the messages that a snapshot does not have.
+fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreResult<()> {
+    if store.fast_state().first_seq.max(StreamSequence::new(1)) < state.first {
+        store.compact(state.first)?;
+    }
+    store.sync_deleted(&state.deleted)
 }

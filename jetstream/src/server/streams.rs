@@ -411,6 +411,7 @@ impl JetStream {
             cluster: None,
             closing: Closing::default(),
             failed_update: None,
+            removed: None,
         };
         self.streams.insert(id, entry);
         if let Some(state) = self.accounts.get_mut(account) {

@@ -265,3 +265,50 @@ fn a_stream_keeps_its_message_ids_when_it_gains_and_loses_replicas() {
     let answer = watched.bench.request_in("$G", "S", &header(0), "x");
     assert_eq!(answer, [r#"{"stream":"S","seq":1,"duplicate": true}"#]);
 }
+
+#[test]
+fn a_replica_applies_removals_without_syncing_outside_jobs() {
+    use crate::deletes::ReplicatedState;
+    use crate::filter::SubjectFilter;
+    use crate::store::PurgeRequest;
+    use crate::types::StreamSequence;
+
+    /// Returns whether the change is applied; otherwise it is repeated.
+    type Change = fn(&mut JetStream, u64, Timestamp, &mut World) -> bool;
+    const FOURTH: StreamSequence = StreamSequence::new(4);
+    let changes: [Change; 4] = [
+        |engine, id, now, out| engine.remove_agreed(id, FOURTH, true, now, out) == Ok(Some(Ok(()))),
+        |engine, id, now, out| {
+            engine.remove_agreed(id, FOURTH, false, now, out) == Ok(Some(Ok(())))
+        },
+        |engine, id, now, _| {
+            let purge = PurgeRequest { filter: SubjectFilter::All, below: FOURTH, keep: 0 };
+            engine.purge_agreed(id, purge, now).is_ok()
+        },
+        |engine, id, now, _| {
+            let state =
+                ReplicatedState { first: FOURTH, last: FOURTH.next(), ..Default::default() };
+            engine.follow_snapshot(id, &state, now) == Some(Ok(()))
+        },
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut watched = Watched::new();
+        watched.bench.create("S", r#","max_msgs":3"#);
+        (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
+        let Bench { engine, world, now, .. } = &mut watched.bench;
+        let id = engine.stream_id("$G", "S").expect("the stream");
+        engine.replicate_stream(id, *now, world).expect("synced");
+        engine.lead_stream(id, true, *now, world);
+        let work = watched.under_lock(|watched| {
+            let is_applied = (0..2).any(|_| {
+                watched.settle();
+                let Bench { engine, world, now, .. } = &mut watched.bench;
+                change(engine, id, *now, world)
+            });
+            assert!(is_applied, "change {number}");
+        });
+        assert_eq!(work.syncs, 0, "change {number}");
+        let state = watched.bench.engine.state_of_stream(id).expect("the stream");
+        assert_eq!(state.messages, 2, "change {number}");
+    }
+}

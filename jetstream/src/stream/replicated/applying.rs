@@ -368,12 +368,9 @@ impl Stream {
         Ok(ReplicatedState { sources, ..ReplicatedState::decode(&encoded)? }.encode())
     }
 
-    /// Takes over a snapshot: removes what it does not have, and applies entries from its end on. Messages behind
-    /// the store's last one must come from the leader ([`Stream::fill`]).
-    ///
-    /// # Errors
-    /// Any store error.
-    pub fn follow_snapshot(&mut self, state: &ReplicatedState, now: Timestamp) -> StoreResult<()> {
+    /// Takes over a snapshot: applies entries from its end on. The caller has removed the messages that the snapshot
+    /// does not have. Messages behind the store's last one must come from the leader ([`Stream::fill`]).
+    pub fn follow_snapshot(&mut self, state: &ReplicatedState, now: Timestamp) {
         if let Some(replica) = &mut self.replica {
             replica.batch = None;
             // A snapshot inside the log of a reference leader may be older than the entries before it.
@@ -381,11 +378,6 @@ impl Stream {
                 (replica.position, replica.failed) = (state.last, state.failed);
             }
         }
-        let stored = self.store.fast_state();
-        if stored.first_seq.max(StreamSequence::new(1)) < state.first {
-            self.store.compact(state.first)?;
-        }
-        self.store.sync_deleted(&state.deleted)?;
         self.drain_store();
         self.last_sequence = self.store.fast_state().last_seq;
         if let Some(replica) = &mut self.replica {
@@ -395,7 +387,6 @@ impl Stream {
         }
         self.adopt_sources();
         self.settle(now);
-        Ok(())
     }
 
     /// Takes over the positions of sources from a snapshot, once the store has reached its end. Until then, each
