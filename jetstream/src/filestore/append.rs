@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use super::block::{Block, Mark};
+use super::encryption::AssetKey;
 use super::files::disk_error;
 use super::record::{MAX_SEQUENCE, NewRecord, RecordKind, stored_len};
 use super::{FLUSH_THRESHOLD, FileStore, SubjectInfo};
@@ -298,28 +299,41 @@ impl FileStore {
     fn create_block(&mut self, index: u32) -> StoreResult<Block> {
         self.settle_purge()?;
         let dir = self.paths.msgs.clone();
-        self.create_block_in(&dir, index, "blk")
+        let ahead = self.upkeep.next_key.take().filter(|next| next.index == index);
+        self.create_block_in(&dir, index, "blk", ahead.and_then(|next| next.key))
             // A transient error has changed nothing, so the store does not fail.
             .map_err(|error| if error.is_passing() { error } else { self.fail(error) })
     }
 
-    /// Makes the files of a new block in `dir`; the block's name ends like `suffix`.
+    /// Writes and syncs the key file of a new block in `dir`, if the store is encrypted.
+    pub(super) fn create_key_in(
+        &mut self,
+        dir: &std::path::Path,
+        index: u32,
+    ) -> StoreResult<Option<AssetKey>> {
+        let Some(encryption) = &self.encryption else { return Ok(None) };
+        let context = format!("{}:{index}", self.config.name);
+        let random = &mut self.random;
+        let (key, file) = encryption.generate(&context, &mut |bytes| random.fill(bytes));
+        let path = dir.join(format!("{index}.key"));
+        let written = self.disk.write_atomic(&path, &file, Durability::Lazy);
+        written.map_err(|error| disk_error("write", &path, &error))?;
+        Ok(Some(key))
+    }
+
+    /// Makes the files of a new block in `dir`; the block's name ends like `suffix`. `key` is the block's key if its
+    /// key file exists already.
     pub(super) fn create_block_in(
         &mut self,
         dir: &std::path::Path,
         index: u32,
         suffix: &str,
+        key: Option<AssetKey>,
     ) -> StoreResult<Block> {
-        let mut key = None;
-        if let Some(encryption) = &self.encryption {
-            let context = format!("{}:{index}", self.config.name);
-            let random = &mut self.random;
-            let (made, file) = encryption.generate(&context, &mut |bytes| random.fill(bytes));
-            let path = dir.join(format!("{index}.key"));
-            let written = self.disk.write_atomic(&path, &file, Durability::Lazy);
-            written.map_err(|error| disk_error("write", &path, &error))?;
-            key = Some(made);
-        }
+        let key = match key {
+            None => self.create_key_in(dir, index)?,
+            key => key,
+        };
         let path = dir.join(format!("{index}.{suffix}"));
         let mut block = Block::new(index, self.hash_for_block(index), key, self.totals.last);
         match self.disk.open(&path, OpenMode::CreateTruncate) {

@@ -121,7 +121,7 @@ impl FileStore {
         remove_dir_if_exists(disk.as_ref(), &staging).map_err(failed("remove", &staging))?;
         disk.create_dir_all(&staging).map_err(failed("create", &staging))?;
         // The block is renamed last, because its final name tells recovery to finish the purge.
-        let mut block = self.create_block_in(&staging, index, "blk.tmp")?;
+        let mut block = self.create_block_in(&staging, index, "blk.tmp", None)?;
         if last.seq > 0 {
             let record = super::record::NewRecord::tombstone(last.seq, last.timestamp);
             block.append(&record, &mut self.spare).ok_or(StoreError::MessageTooLarge)?;

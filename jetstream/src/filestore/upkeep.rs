@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::block::{Block, Loaded, PriorTombstones};
 use super::compression;
+use super::encryption::AssetKey;
 use super::files::{disk_error, replace_block};
 use super::purge::each_record;
 use super::record::RecordKind;
@@ -47,6 +48,15 @@ impl RemovedElsewhere {
     }
 }
 
+/// The key of a block that does not exist yet. Its file is written ahead, because that takes a sync. Recovery ignores
+/// a key file without a block.
+#[derive(Debug)]
+pub(super) struct NextKey {
+    pub index: u32,
+    /// `None` if the file could not be written.
+    pub key: Option<AssetKey>,
+}
+
 /// Pending maintenance work.
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
@@ -66,6 +76,7 @@ pub(super) struct Upkeep {
     pub trash: bool,
     /// The number the first block gets when there is none.
     pub next_block_index: u32,
+    pub next_key: Option<NextKey>,
     cache_deadline: Option<i64>,
     index_deadline: Option<i64>,
 }
@@ -87,6 +98,7 @@ impl Upkeep {
         self.erase.clear();
         self.compress.clear();
         self.compact.clear();
+        self.next_key = None;
         self.emptied = false;
         self.doomed_displaced = false;
         self.next_block_index = last.saturating_add(1);
@@ -118,7 +130,7 @@ impl FileStore {
         if self.closed || self.failed.is_some() {
             return None;
         }
-        if self.upkeep.has_work() {
+        if self.upkeep.has_work() || self.wanted_key().is_some() {
             return Some(self.now);
         }
         let index =
@@ -140,6 +152,12 @@ impl FileStore {
         self.expire_cache(now);
         if self.failed.is_some() {
             return Ok(());
+        }
+        if let Some(index) = self.wanted_key() {
+            self.settle_purge()?;
+            // After an error, the creation of the block tries again and reports it.
+            let key = self.create_key_in(&self.paths.msgs.clone(), index).unwrap_or_default();
+            self.upkeep.next_key = Some(NextKey { index, key });
         }
         if self.effects.iter().any(|effect| matches!(effect, StoreEffect::ProposeRemoval { .. })) {
             // The stream removes these expired messages next, on a thread that must not wait for the disk.
@@ -190,6 +208,14 @@ impl FileStore {
             }
         }
         Ok(())
+    }
+
+    /// The block whose key is to be written ahead: the next one, once the last block is a quarter full and growing.
+    fn wanted_key(&self) -> Option<u32> {
+        self.encryption.as_ref()?;
+        let last = self.blocks.back().filter(|last| self.dirty && !last.is_empty())?;
+        let index = last.index.checked_add(1).filter(|_| last.raw_len >= self.block_size / 4)?;
+        self.upkeep.next_key.as_ref().is_none_or(|next| next.index != index).then_some(index)
     }
 
     fn write_index_if_small(&mut self) -> StoreResult<()> {

@@ -198,3 +198,33 @@ fn the_key_of_a_block_goes_with_its_last_message() {
     rig.upkeep();
     assert_eq!((rig.files(".key").len(), rig.files(".blk").len()), (1, 1));
 }
+
+/// Every new block synced its key file, in the middle of storing a message.
+#[test]
+fn upkeep_writes_the_key_of_the_next_block() {
+    for chance in 0..8 {
+        let mut rig = Rig::small(250, |_| {});
+        rig.close_roughly();
+        rig.disk = SimDisk::new(chance);
+        rig.encryption = Some(EncryptionConfig::new("key", "$G", Cipher::ChaCha));
+        rig.open();
+        for number in 0..30 {
+            let before = rig.disk.sync_counts().files;
+            rig.put("foo", "payload");
+            assert_eq!(rig.disk.sync_counts().files, before, "message {number}");
+            rig.tick_after(0.001);
+            if number == 14 {
+                // The key that was written ahead goes with the old directory.
+                rig.store().purge().unwrap();
+            }
+        }
+        rig.store().sync().unwrap();
+        rig.put_many("foo", 3);
+        rig.store().flush().unwrap();
+        rig.close_roughly();
+        rig.disk.power_loss();
+        rig.open();
+        assert_eq!(rig.sequences()[..15], (16..=30).collect::<Vec<u64>>());
+        assert_eq!(rig.files(".bad"), [""; 0]);
+    }
+}
