@@ -11,7 +11,7 @@
 use super::gate::Gate;
 use super::{
     Disk, DiskFile, Durability, OpenMode, SharedDisk, is_exhausted, is_full, lacks_descriptor,
-    remove_dir_if_exists, replace_together, staging_path,
+    remove_dir_if_exists, remove_file_if_exists, replace_together, staging_path,
 };
 use std::io;
 use std::path::PathBuf;
@@ -26,6 +26,7 @@ enum Step {
     Replace(SharedDisk, PathBuf, Vec<u8>, Durability),
     ReplaceTogether(SharedDisk, PathBuf, Vec<(PathBuf, Vec<u8>)>),
     Rename(SharedDisk, PathBuf, PathBuf),
+    RemoveFile(SharedDisk, PathBuf),
     RemoveDir(SharedDisk, PathBuf),
     After(Arc<DiskJob>),
 }
@@ -179,6 +180,11 @@ impl DiskJob {
     /// Adds a rename of a file or directory.
     pub fn rename(&mut self, disk: SharedDisk, from: PathBuf, to: PathBuf) {
         self.add(Step::Rename(disk, from, to));
+    }
+
+    /// Adds the removal of a file, if it exists.
+    pub fn remove_file(&mut self, disk: SharedDisk, path: PathBuf) {
+        self.add(Step::RemoveFile(disk, path));
     }
 
     /// Adds the recursive removal of a directory, if it exists.
@@ -383,6 +389,7 @@ mod tests {
         job.replace(disk.clone(), "/d/a".into(), Vec::new(), Durability::Lazy);
         job.replace_together(disk.clone(), "/d".into(), vec![("/d/a".into(), Vec::new())]);
         job.rename(disk.clone(), "/d/a".into(), "/d/b".into());
+        job.remove_file(disk.clone(), "/d/a".into());
         job.remove_dir(disk, "/d".into());
         job.gate.close();
         let State::Waiting(steps) = &*job.state.lock().expect("a lock") else { panic!("it ran") };

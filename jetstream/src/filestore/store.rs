@@ -18,7 +18,7 @@ use crate::message::StoredMessage;
 use crate::positions::{SourcePosition, SourcePositions};
 use crate::store::{
     DiscardNewCheck, Lookup, NewMessage, Pending, PurgeRequest, RandomSource, Restored, Scrubbed,
-    Snapshot, SnapshotRequest, Store, StoreEffect, Stored,
+    Search, Snapshot, SnapshotRequest, Store, StoreEffect, Stored,
 };
 use crate::time::Timestamp;
 use crate::types::{SimpleState, StreamSequence, StreamState};
@@ -123,6 +123,15 @@ impl Store for FileStore {
         self.next_message(filter, start.get())
     }
 
+    fn search_next(
+        &mut self,
+        filter: &SubjectFilter,
+        start: StreamSequence,
+        allowance: &mut u64,
+    ) -> StoreResult<Search> {
+        self.search_message(filter, start.get(), allowance)
+    }
+
     fn load_previous(
         &mut self,
         filter: &SubjectFilter,
@@ -208,6 +217,15 @@ impl Store for FileStore {
 
     fn remove(&mut self, sequence: StreamSequence) -> StoreResult<bool> {
         self.remove_message(sequence.get())
+    }
+
+    fn removal_waits(&self) -> bool {
+        self.upkeep.displaced || self.upkeep.doomed_displaced
+    }
+
+    fn prepare_removal(&mut self) -> StoreResult<()> {
+        self.removable()?;
+        self.bury_displaced()
     }
 
     fn erase(

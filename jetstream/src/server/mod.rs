@@ -155,6 +155,8 @@ struct Unit {
     awaits_upkeep: bool,
     /// A sync that answers wait for is under way.
     syncing: bool,
+    /// A sync job is queued or running, whether or not answers wait for it.
+    has_sync_job: bool,
     /// The stream's creation is not durable yet.
     is_new: bool,
     /// Answers of the API that wait for a sync.
@@ -183,6 +185,8 @@ struct Unit {
     closing: Closing,
     /// Why a task has failed to apply a committed configuration, until the cluster asks.
     failed_update: Option<StoreError>,
+    /// What a task has removed from its replica, until the cluster asks.
+    removed: Option<Box<replicas::Removed>>,
 }
 
 impl Unit {

@@ -396,6 +396,7 @@ impl JetStream {
             burst: Burst::default(),
             awaits_upkeep: false,
             syncing: false,
+            has_sync_job: false,
             is_new: false,
             answers: Vec::new(),
             held: 0,
@@ -410,6 +411,7 @@ impl JetStream {
             cluster: None,
             closing: Closing::default(),
             failed_update: None,
+            removed: None,
         };
         self.streams.insert(id, entry);
         if let Some(state) = self.accounts.get_mut(account) {
@@ -605,7 +607,8 @@ impl JetStream {
         let config = planned?;
         let id = found.ok_or(ErrorKind::StreamNotFound)?;
         let wanted = config.clone();
-        let updated = self.on_store(request, id, move |store| store.update_config(wanted, now))?;
+        let updated =
+            self.change_store(request, id, move |store| store.update_config(wanted, now))?;
         self.adopt_config(id, config, now, out);
         updated.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
         Ok(id)

@@ -3,6 +3,7 @@
 use super::Stream;
 use super::message::StreamEffect;
 use crate::api_error::{ApiError, ErrorKind};
+use crate::config::StorageType;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::store::{PurgeRequest, RandomSource, Store};
@@ -153,14 +154,14 @@ impl Stream {
     }
 
     /// Removes everything, as when an interest stream lost its last consumer. Where that may take
-    /// long, it is put off as in [`has_rollup`](Stream::has_rollup).
+    /// long or wait for the disk, it is put off as in [`has_rollup`](Stream::has_rollup).
     ///
     /// # Errors
     /// Any store error.
     pub fn purge_all(&mut self, now: Timestamp) -> StoreResult<()> {
         let below = self.last_sequence.next();
         let request = PurgeRequest { filter: SubjectFilter::All, below, keep: 0 };
-        if self.store.fast_state().messages < LARGE {
+        if self.config.storage == StorageType::Memory && self.store.fast_state().messages < LARGE {
             self.purge_store(request)?;
         } else {
             self.rollups.push_back(request);
@@ -195,10 +196,12 @@ impl Stream {
         Ok(messages)
     }
 
-    /// Purges the messages that a rollup replaces. In a large stream the purge is deferred, and the new message is
-    /// not committed until it is done.
+    /// Purges the messages that a rollup replaces. If that may take long or wait for the disk, the purge is
+    /// deferred, and the new message is not committed until it is done.
     pub(super) fn replace(&mut self, request: PurgeRequest) -> StoreResult<()> {
-        if self.store.fast_state().messages < LARGE {
+        // Replicas must all purge at the same point, so the state of one replica's files cannot decide.
+        let waits = self.replica.is_none() && self.store.removal_waits();
+        if !waits && self.store.fast_state().messages < LARGE {
             return self.purge_store(request).map(|_| ());
         }
         let mut is_only = false;

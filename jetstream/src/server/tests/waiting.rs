@@ -1,0 +1,314 @@
+//! The engine leaves waiting for the disk, and file work that grows with a stream, to its jobs.
+
+use super::*;
+
+/// What was asked of the disk.
+#[derive(Clone, Copy, Default, Debug)]
+struct DiskWork {
+    syncs: u64,
+    calls: u64,
+}
+
+/// An engine that counts the disk work done outside its jobs.
+struct Watched {
+    bench: Bench,
+    disk: Arc<SimDisk>,
+    in_jobs: DiskWork,
+}
+
+impl Watched {
+    fn new() -> Watched {
+        Watched::with(settings())
+    }
+
+    fn with(settings: Settings) -> Watched {
+        let disk = Arc::new(SimDisk::new(1));
+        let bench = Bench::with(disk.clone(), settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
+        Watched { bench, disk, in_jobs: DiskWork::default() }
+    }
+
+    fn total(&self) -> DiskWork {
+        let counts = self.disk.sync_counts();
+        DiskWork { syncs: counts.files + counts.directories, calls: self.disk.calls() }
+    }
+
+    fn run(&mut self, job: &Job) {
+        let before = self.total();
+        job.run();
+        self.in_jobs.syncs += self.total().syncs - before.syncs;
+        self.in_jobs.calls += self.total().calls - before.calls;
+        self.bench.engine.finish(job, self.bench.now, &mut self.bench.world);
+    }
+
+    fn settle(&mut self) {
+        loop {
+            for job in self.bench.start_commit() {
+                self.run(&job);
+            }
+            let Bench { engine, world, now, .. } = &mut self.bench;
+            if !(engine.has_work() || engine.has_uncommitted() || engine.has_jobs()) {
+                return;
+            }
+            engine.work(*now, world);
+        }
+    }
+
+    /// The disk work that `action` and everything that follows from it do outside jobs.
+    fn under_lock(&mut self, action: impl FnOnce(&mut Watched)) -> DiskWork {
+        let before = self.total();
+        self.in_jobs = DiskWork::default();
+        action(self);
+        self.settle();
+        DiskWork {
+            syncs: self.total().syncs - before.syncs - self.in_jobs.syncs,
+            calls: self.total().calls - before.calls - self.in_jobs.calls,
+        }
+    }
+
+    fn ask(&mut self, call: &str, body: &str) {
+        self.bench.publish_in("$G", &format!("$JS.API.{call}"), "answer", "", body);
+    }
+
+    fn messages(&mut self) -> Value {
+        self.bench.api("STREAM.INFO.S", "")["state"]["messages"].clone()
+    }
+
+    fn tick_after(&mut self, seconds: i64) {
+        self.bench.now = Timestamp::from_seconds(self.bench.now.seconds() + seconds);
+        self.bench.engine.tick(self.bench.now, &mut self.bench.world);
+    }
+}
+
+/// The periodic sync and the sync for an answer each queued the same job. The second end then ran the next sync.
+#[test]
+fn a_stream_has_one_sync_job_although_its_interval_ends() {
+    for is_periodic_first in [true, false] {
+        let commit = Commit::Lazy(Duration::from_secs(1));
+        let mut watched = Watched::with(Settings { commit, ..settings() });
+        watched.bench.create("S", "");
+        watched.bench.request("S", "x");
+        let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+        let mut jobs = Vec::new();
+        for is_periodic in [is_periodic_first, !is_periodic_first] {
+            let Bench { engine, world, now, .. } = &mut watched.bench;
+            if is_periodic {
+                engine.sync_late(now.saturating_add(Duration::from_secs(2)));
+            } else {
+                engine.mark_stream(id, 7, world).expect("a state");
+            }
+            jobs.extend(watched.bench.start_commit());
+        }
+        assert_eq!(jobs.len(), 1);
+        watched.bench.publish_in("$G", "S", "stored", "", "x");
+        assert_eq!(watched.under_lock(|watched| watched.run(&jobs[0])).syncs, 0);
+        assert_eq!(watched.bench.engine.take_reached(), Some((7, true)));
+        assert_eq!(watched.bench.got("stored").len(), 1);
+    }
+}
+
+#[test]
+fn a_job_unlinks_the_files_of_dropped_blocks() {
+    let mut watched = Watched::new();
+    // The low limit gives the stream its smallest blocks, and each message fills one.
+    watched.bench.create("S", r#","max_bytes":100000"#);
+    let payload = "x".repeat(20_000);
+    for _ in 0..30 {
+        watched.bench.publish_in("$G", "S", "", "", &payload);
+    }
+    let blocks = |disk: &SimDisk| disk.list("/js/$G/streams/S/msgs".as_ref()).expect("files").len();
+    assert!(blocks(&watched.disk) >= 30);
+    let work = watched.under_lock(|_| {});
+    assert!(work.calls < 5, "{work:?}");
+    assert!(blocks(&watched.disk) < 7);
+}
+
+#[test]
+fn requests_for_a_small_stream_sync_only_in_jobs() {
+    let update = r#"{"name":"S","subjects":["S"],"description":"new"}"#;
+    let requests: [(&[(&str, &str)], u64); 5] = [
+        (&[("STREAM.MSG.DELETE.S", r#"{"seq":4}"#)], 2),
+        (&[("STREAM.PURGE.S", r#"{"seq":5}"#)], 1),
+        (&[("STREAM.PURGE.S", ""), ("STREAM.PURGE.S", "")], 0),
+        (&[("STREAM.UPDATE.S", r#"{"name":"S"}"#), ("STREAM.UPDATE.S", update)], 3),
+        (&[("STREAM.SNAPSHOT.S", r#"{"deliver_subject":"to"}"#)], 3),
+    ];
+    for (calls, left) in requests {
+        let mut watched = Watched::with(Settings { tar_backups: true, ..settings() });
+        watched.bench.create("S", r#","max_msgs":3"#);
+        let work = watched.under_lock(|watched| {
+            (0..5).for_each(|_| watched.bench.publish_in("$G", "S", "", "", "x"));
+            calls.iter().for_each(|(call, body)| watched.ask(call, body));
+        });
+        assert_eq!(work.syncs, 0, "{calls:?}");
+        let answers = watched.bench.got("answer");
+        assert_eq!(answers.len(), calls.len());
+        assert!(!answers.concat().contains("error"), "{answers:?}");
+        assert_eq!(watched.messages(), left, "{calls:?}");
+    }
+}
+
+#[test]
+fn a_purge_of_a_small_stream_does_not_wait_for_long_tasks() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", "");
+    watched.bench.request("S", "x");
+    (0..4).for_each(|_| watched.bench.engine.free_beside("$G", ()));
+    let long = watched.bench.start_commit();
+    assert_eq!(long.len(), 2);
+    watched.ask("STREAM.PURGE.S", r#"{"filter":"S"}"#);
+    watched.settle();
+    assert_eq!(watched.bench.got("answer").len(), 1);
+    assert!(!watched.bench.engine.has_jobs(), "the other long tasks still wait");
+}
+
+#[test]
+fn a_job_empties_an_interest_stream_that_loses_its_last_consumer() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","retention":"interest""#);
+    watched.bench.consumer("S", "c", "");
+    watched.bench.request("S", "x");
+    watched.ask("CONSUMER.DELETE.S.c", "");
+    assert!(!watched.disk.exists("/js/$G/streams/S/__new_msgs__".as_ref()));
+    watched.settle();
+    assert_eq!(watched.messages(), 0);
+}
+
+/// The first removal after a limit had displaced a message synced twice.
+#[test]
+fn an_acknowledgement_in_a_full_work_queue_syncs_only_in_jobs() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","retention":"workqueue","max_msgs":3"#);
+    watched.bench.consumer("S", "c", "");
+    (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
+    watched.bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1");
+    let ack = watched.bench.world.sent.last().map(|(_, reply, ..)| reply.clone());
+    let work = watched.under_lock(|watched| {
+        watched.bench.publish_in("$G", &ack.expect("a delivery"), "", "", "+ACK");
+        // It takes the place of the acknowledged message, and displaces none.
+        watched.bench.publish_in("$G", "S", "", "", "x");
+    });
+    assert_eq!(work.syncs, 0);
+    drop(watched.bench);
+    watched.disk.power_loss();
+    let state = Bench::on(watched.disk).api("STREAM.INFO.S", "")["state"].clone();
+    assert_eq!((&state["messages"], &state["first_seq"]), (&3.into(), &4.into()));
+}
+
+#[test]
+fn removals_from_a_bucket_at_its_limit_sync_only_in_jobs() {
+    type Action = fn(&mut Watched);
+    let actions: [(Action, u64); 3] = [
+        (|watched| watched.ask("STREAM.MSG.DELETE.S", r#"{"seq":4,"no_erase":true}"#), 1),
+        (
+            |watched| {
+                let header = "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n";
+                watched.bench.publish_in("$G", "S", "", header, "x");
+            },
+            1,
+        ),
+        // The messages expire, and a delete marker takes their place.
+        (|watched| watched.tick_after(61), 1),
+    ];
+    for (number, (action, left)) in actions.into_iter().enumerate() {
+        let mut watched = Watched::new();
+        let limits = r#","max_msgs_per_subject":2,"max_age":60000000000,"allow_rollup_hdrs":true"#;
+        watched.bench.create("S", &format!(r#"{limits},"subject_delete_marker_ttl":60000000000"#));
+        (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
+        assert_eq!(watched.under_lock(action).syncs, 0, "action {number}");
+        watched.bench.after(1);
+        assert_eq!(watched.messages(), left, "action {number}");
+    }
+}
+
+/// A subject's first and last block say nothing about the blocks between them, and one turn read them all.
+#[test]
+fn a_consumer_searches_a_few_blocks_in_each_turn() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","subjects":["S.*"],"max_bytes":16000000,"max_msg_size":600000"#);
+    let payload = "x".repeat(500_000);
+    watched.bench.request("S.rare", "first");
+    (0..30).for_each(|_| watched.bench.publish_in("$G", "S.other", "", "", &payload));
+    watched.bench.request("S.rare", "last");
+    watched.bench.consumer("S", "c", r#","filter_subject":"S.rare""#);
+    watched.bench.after(30);
+    watched.bench.world.listeners.push("inbox".to_owned());
+    let before = watched.disk.bytes_read();
+    let request = r#"{"batch":2,"no_wait":true}"#;
+    watched.bench.publish_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "inbox", "", request);
+    let mut read = before;
+    while watched.bench.engine.has_work() {
+        watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
+        let in_turn = watched.disk.bytes_read() - read;
+        assert!(in_turn < 8_500_000, "{in_turn} bytes");
+        read += in_turn;
+    }
+    assert!(read - before > 10_000_000, "the blocks were not loaded");
+    assert_eq!(watched.bench.got("inbox"), ["first", "last"]);
+}
+
+#[test]
+fn a_stream_keeps_its_message_ids_when_it_gains_and_loses_replicas() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","max_bytes":100000"#);
+    let header = |id: u32| format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
+    for id in 0..4 {
+        watched.bench.request_in("$G", "S", &header(id), &"x".repeat(20_000));
+    }
+    watched.bench.after(30);
+    let before = watched.disk.bytes_read();
+    let Bench { engine, world, now, .. } = &mut watched.bench;
+    let id = engine.stream_id("$G", "S").expect("the stream");
+    engine.replicate_stream(id, *now, world).expect("synced");
+    engine.release_replica(id, *now, world);
+    let read = watched.disk.bytes_read() - before;
+    assert!(read < 50_000, "{read} bytes");
+    let answer = watched.bench.request_in("$G", "S", &header(0), "x");
+    assert_eq!(answer, [r#"{"stream":"S","seq":1,"duplicate": true}"#]);
+}
+
+#[test]
+fn a_replica_applies_removals_without_syncing_outside_jobs() {
+    use crate::deletes::ReplicatedState;
+    use crate::filter::SubjectFilter;
+    use crate::store::PurgeRequest;
+    use crate::types::StreamSequence;
+
+    /// Returns whether the change is applied; otherwise it is repeated.
+    type Change = fn(&mut JetStream, u64, Timestamp, &mut World) -> bool;
+    const FOURTH: StreamSequence = StreamSequence::new(4);
+    let changes: [Change; 4] = [
+        |engine, id, now, out| engine.remove_agreed(id, FOURTH, true, now, out) == Ok(Some(Ok(()))),
+        |engine, id, now, out| {
+            engine.remove_agreed(id, FOURTH, false, now, out) == Ok(Some(Ok(())))
+        },
+        |engine, id, now, _| {
+            let purge = PurgeRequest { filter: SubjectFilter::All, below: FOURTH, keep: 0 };
+            engine.purge_agreed(id, purge, now).is_ok()
+        },
+        |engine, id, now, _| {
+            let state =
+                ReplicatedState { first: FOURTH, last: FOURTH.next(), ..Default::default() };
+            engine.follow_snapshot(id, &state, now) == Some(Ok(()))
+        },
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut watched = Watched::new();
+        watched.bench.create("S", r#","max_msgs":3"#);
+        (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
+        let Bench { engine, world, now, .. } = &mut watched.bench;
+        let id = engine.stream_id("$G", "S").expect("the stream");
+        engine.replicate_stream(id, *now, world).expect("synced");
+        engine.lead_stream(id, true, *now, world);
+        let work = watched.under_lock(|watched| {
+            let is_applied = (0..2).any(|_| {
+                watched.settle();
+                let Bench { engine, world, now, .. } = &mut watched.bench;
+                change(engine, id, *now, world)
+            });
+            assert!(is_applied, "change {number}");
+        });
+        assert_eq!(work.syncs, 0, "change {number}");
+        let state = watched.bench.engine.state_of_stream(id).expect("the stream");
+        assert_eq!(state.messages, 2, "change {number}");
+    }
+}
