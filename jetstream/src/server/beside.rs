@@ -431,7 +431,7 @@ impl JetStream {
     fn queue_task(&mut self, work: LongWork) {
         let id = self.next_id();
         if work.is_short {
-            self.jobs.push_back(Job::task(Owner::LongWork(id), work.task.clone()));
+            self.jobs.push_back(Job::short_task(Owner::LongWork(id), work.task.clone()));
         } else {
             self.tasks.push(&work.account, Owner::LongWork(id), work.task.clone());
         }

@@ -47,6 +47,8 @@ enum Work {
     Disk(Arc<DiskJob>),
     Archive(Arc<Archive>),
     Task(Arc<Task>),
+    /// A task that mostly waits for the disk.
+    ShortTask(Arc<Task>),
 }
 
 /// Work for a stream, a consumer or a request that the engine does not wait for.
@@ -71,13 +73,18 @@ impl Job {
         Job { owner, work: Work::Task(task) }
     }
 
+    /// Runs a task that computes little.
+    pub(super) fn short_task(owner: Owner, task: Arc<Task>) -> Job {
+        Job { owner, work: Work::ShortTask(task) }
+    }
+
     /// Runs the job. [`JetStream::finish`] handles the result.
     pub fn run(&self) {
         match &self.work {
             // A failure is kept for the owner.
             Work::Disk(disk) => drop(disk.run()),
             Work::Archive(archive) => archive.read(),
-            Work::Task(task) => task.run(),
+            Work::Task(task) | Work::ShortTask(task) => task.run(),
         }
     }
 
@@ -92,7 +99,7 @@ impl Job {
         match &self.work {
             // Running a finished job again only returns its result.
             Work::Disk(disk) => disk.run().err().map(|failure| failure.error()),
-            Work::Archive(_) | Work::Task(_) => None,
+            Work::Archive(_) | Work::Task(_) | Work::ShortTask(_) => None,
         }
     }
 }
