@@ -29,7 +29,9 @@ pub trait Intake: Send + Sync + 'static {
 
     /// Whether a [shared](crate::Service::is_shared) connection waits for room too. If not, the application must
     /// bound what it stages for the queue from such connections.
-    fn pauses_shared_connections(&self) -> bool;
+    fn pauses_shared_connections(&self) -> bool {
+        true
+    }
 }
 
 /// Tells intakes apart without keeping them alive.

@@ -356,19 +356,25 @@ mod full_inboxes {
         let raft = SubscribeOptions { has_priority: true, ..SubscribeOptions::default() };
         shard.subscribe_as(b"orders", None, 1, stream).expect("subscribes");
         shard.subscribe_as(b"raft", None, 2, raft).expect("subscribes");
+        shard.subscribe(b"acks", None, 3).expect("subscribes");
         (rig, inbox)
     }
 
     /// Queues a little more than `bytes` in one batch, and returns the number of messages. They share one payload.
     fn fill(rig: &Rig, subject: &str, bytes: usize) -> usize {
+        let thread = rig.internal_client(&Inbox::new());
+        fill_as(&thread.origin(), rig, subject, bytes)
+    }
+
+    fn fill_as(origin: &delivery::Origin<'_>, rig: &Rig, subject: &str, bytes: usize) -> usize {
         const PAYLOAD_BYTES: usize = 64 * 1024;
         let payload = Bytes::from(vec![0; PAYLOAD_BYTES + 2]);
         let message = Message::plain(subject.as_bytes(), &payload);
-        let (account, origin) = (rig.server.global_account(), delivery::Origin::client(0, true));
+        let account = rig.server.global_account();
         let (mut fanout, mut stager) = (Fanout::new(1, false), Stager::new(None));
         let messages = bytes / PAYLOAD_BYTES;
         for _ in 0..messages {
-            fanout.deliver(&mut stager, account, &origin, &message, &mut || payload.clone());
+            fanout.deliver(&mut stager, account, origin, &message, &mut || payload.clone());
         }
         stager.hand_over(0, None, |_, _| {});
         messages
@@ -427,6 +433,21 @@ mod full_inboxes {
             Publisher::new(rig.server.core().clone()).publish(&thread, &own),
             "there is room left"
         );
+        rig.ask(route, "RMSG $G acks 0\r\n\r\n");
+        assert_eq!(
+            (inbox.waiting(), inbox.refused()),
+            (queued + 1, 2),
+            "also for acknowledgements"
+        );
+    }
+
+    #[test]
+    fn what_clients_have_queued_does_not_lock_a_route_out() {
+        let (mut rig, inbox) = rig_with_shard("cluster { name: C, port: 1 }");
+        let (route, client) = (rig.route("R", ""), delivery::Origin::client(0, true));
+        let queued = fill_as(&client, &rig, "orders", INBOX_REFUSE_LINKS_BYTES);
+        rig.ask(route, "RMSG $G orders 0\r\n\r\n");
+        assert_eq!((inbox.waiting(), inbox.refused()), (queued + 1, 0));
     }
 
     #[test]

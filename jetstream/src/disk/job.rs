@@ -47,6 +47,9 @@ impl Step {
                 (dir, replace_together(&gate.on(disk), dir, files))
             }
             Step::Rename(disk, from, to) => (from, gate.on(disk).rename(from, to)),
+            Step::RemoveFile(disk, path) => {
+                (path, remove_file_if_exists(&gate.on(disk), path).map(drop))
+            }
             Step::RemoveDir(disk, path) => {
                 (path, remove_dir_if_exists(&gate.on(disk), path).map(|_| ()))
             }

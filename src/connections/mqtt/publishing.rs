@@ -13,6 +13,7 @@ use super::names::{
 };
 use super::receiver::{
     RELEASED, RELEASED_STORED, RELEASING, RETAINED, STAGED, STORED, STORED_TWICE, UNSTAGED,
+    is_overloaded,
 };
 use super::retained::NewRetained;
 use super::sessions::{DelayedWill, Prepared};
@@ -635,6 +636,9 @@ impl Connection {
         id: u16,
         answer: &[u8],
     ) {
+        if what == RETAINED && id > 0 && is_overloaded(answer) {
+            return self.cannot_store(io, "too many requests");
+        }
         let answer = Answer::read(answer);
         if what == RETAINED {
             if let Err(failure) = answer {

@@ -533,6 +533,11 @@ fn acknowledge(fanout: &mut Fanout, stager: &mut Stager, account: &Account, repl
     fanout.deliver(stager, account, &origin, &message, &mut || Bytes::from_static(b"\r\n"));
 }
 
+/// Whether JetStream has refused a message only because too many wait, so that the client should send it again.
+pub(super) fn is_overloaded(answer: &[u8]) -> bool {
+    memchr::memmem::find(answer, br#""err_code":10167"#).is_some()
+}
+
 /// Handles JetStream's response to a client's request. The subject's last token holds the request kind and the
 /// packet id; the token before it is the connection id.
 fn answer(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) {
@@ -548,6 +553,7 @@ fn answer(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) {
     let failed = memchr::memmem::find(payload, b"\"error\"").is_some();
     let reply = match (*what, failed) {
         (STORED, false) => Some(packet_type::PUBACK),
+        (RETAINED, true) if is_overloaded(payload) => None,
         (STORED_TWICE, false) | (RETAINED, _) if id > 0 => {
             session.one_of_both(id).then_some(packet_type::PUBACK)
         }

@@ -98,16 +98,40 @@ impl<J> Turns<J> {
     }
 }
 
-#[derive(Default)]
-struct Queue {
-    jobs: Turns<Job>,
+struct Queue<J> {
+    clients: Turns<J>,
+    /// Routes and gateways get every other turn, so that a flood of clients cannot keep a cluster apart.
+    peers: Turns<J>,
+    is_turn_of_peers: bool,
     ended: bool,
+}
+
+impl<J> Default for Queue<J> {
+    fn default() -> Queue<J> {
+        Queue {
+            clients: Turns::default(),
+            peers: Turns::default(),
+            is_turn_of_peers: false,
+            ended: false,
+        }
+    }
+}
+
+impl<J> Queue<J> {
+    fn next(&mut self) -> Option<J> {
+        self.is_turn_of_peers = !self.is_turn_of_peers;
+        if self.is_turn_of_peers {
+            self.peers.next().or_else(|| self.clients.next())
+        } else {
+            self.clients.next().or_else(|| self.peers.next())
+        }
+    }
 }
 
 /// The pool. Without a thread until it is started.
 #[derive(Default)]
 pub struct HashPool {
-    queue: Mutex<Queue>,
+    queue: Mutex<Queue<Job>>,
     changed: Condvar,
 }
 
@@ -129,9 +153,10 @@ impl HashPool {
     /// Checks the password of a connection; its reactor gets [`Notice::PasswordChecked`].
     pub fn check(&self, client: Arc<ClientShared>, hashed: Hashed) {
         let (address, id) = (client.peer().ip(), client.cid);
-        self.check_peer(address, id, client.egress.clone(), hashed, move |notice| {
-            client.notify(notice)
-        });
+        let (egress, notify) =
+            (client.egress.clone(), Box::new(move |notice| client.notify(notice)));
+        self.queue.lock().clients.push(address, id, Job { egress, hashed, notify });
+        self.changed.notify_one();
     }
 
     /// Like [`HashPool::check`] for a route or gateway, which has no [`ClientShared`]. `id` is the connection's id.
@@ -143,33 +168,34 @@ impl HashPool {
         hashed: Hashed,
         notify: impl FnOnce(Notice) + Send + 'static,
     ) {
-        self.queue.lock().jobs.push(address, id, Job { egress, hashed, notify: Box::new(notify) });
+        self.queue.lock().peers.push(address, id, Job { egress, hashed, notify: Box::new(notify) });
         self.changed.notify_one();
     }
 
     /// The number of queued jobs that are not deferred.
     #[cfg(test)]
     pub(crate) fn waiting(&self) -> usize {
-        self.queue.lock().jobs.waiting.values().map(BTreeMap::len).sum()
+        let queue = self.queue.lock();
+        queue.clients.waiting.values().chain(queue.peers.waiting.values()).map(BTreeMap::len).sum()
     }
 
     /// Defers the job of a client that has hung up until no other connection waits. Commands that it sent may still
     /// have to run.
     pub fn defer(&self, client: &ClientShared) {
-        self.queue.lock().jobs.defer(client.peer().ip(), client.cid);
+        self.queue.lock().clients.defer(client.peer().ip(), client.cid);
     }
 
     /// The connection has ended: its password is not checked, unless that is under way.
     pub fn forget(&self, address: IpAddr, id: u64) {
-        self.queue.lock().jobs.remove(address, id);
+        let mut queue = self.queue.lock();
+        queue.clients.remove(address, id);
+        queue.peers.remove(address, id);
     }
 
     /// Ends the threads after their current jobs, without waiting for them: a hash may take minutes, and its result
     /// is no longer needed.
     pub fn stop(&self) {
-        let mut queue = self.queue.lock();
-        queue.ended = true;
-        queue.jobs = Turns::default();
+        *self.queue.lock() = Queue { ended: true, ..Queue::default() };
         self.changed.notify_all();
     }
 
@@ -179,7 +205,7 @@ impl HashPool {
             if queue.ended {
                 return None;
             }
-            if let Some(job) = queue.jobs.next() {
+            if let Some(job) = queue.next() {
                 return Some(job);
             }
             self.changed.wait(&mut queue);
@@ -218,6 +244,17 @@ mod tests {
         let order = all(&mut turns);
         assert_eq!(order[..5], [299, 301, 298, 300, 297]);
         assert_eq!(order.len(), 302);
+    }
+
+    #[test]
+    fn a_peer_does_not_wait_behind_clients_at_its_address() {
+        let mut queue = Queue::default();
+        queue.peers.push(address("10.0.0.1"), 0, 0);
+        queue.peers.push(address("10.0.0.1"), 1, 1);
+        for id in 2..6 {
+            queue.clients.push(address("10.0.0.1"), id, id);
+        }
+        assert_eq!(std::iter::from_fn(|| queue.next()).collect::<Vec<_>>(), [1, 5, 0, 4, 3, 2]);
     }
 
     #[test]

@@ -50,6 +50,8 @@ pub struct Batch {
     subscriptions: Vec<(Arc<Subscription>, i64)>,
     clients: Vec<Arc<ClientShared>>,
     shared_bytes: usize,
+    /// See [`Batch::unpaused_bytes`].
+    unpaused_bytes: usize,
     /// The trace handles of messages that will be stored, by ascending message index.
     traces: Vec<(usize, Storage)>,
 }
@@ -152,6 +154,9 @@ impl Batch {
         } else {
             self.data.extend_from_slice(&message.payload_crlf[..len]);
         }
+        if !matches!(origin.kind, Kind::Client | Kind::Leaf) {
+            self.unpaused_bytes += message.subject.len() + message.reply.len() + len + ITEM_BYTES;
+        }
         let subscription = self.subscription_index(subscription);
         let client = origin.client.map_or(NONE, |client| self.client_index(client));
         self.items.push(Item {
@@ -206,6 +211,11 @@ impl Batch {
     /// Its memory use, for the bounds of queues.
     pub fn bytes(&self) -> usize {
         self.data.len() + self.frozen.len() + self.shared_bytes + self.items.len() * ITEM_BYTES
+    }
+
+    /// The part of [`Batch::bytes`] from senders that a full inbox does not pause: all but clients and leafnodes.
+    pub(super) fn unpaused_bytes(&self) -> usize {
+        self.unpaused_bytes
     }
 
     /// Freezes the batch and counts the deliveries on their subscriptions. Call it once, before reading any message.
@@ -266,7 +276,7 @@ impl Batch {
         self.subscriptions.clear();
         self.clients.clear();
         self.traces.clear();
-        self.shared_bytes = 0;
+        (self.shared_bytes, self.unpaused_bytes) = (0, 0);
         self.data.capacity() <= KEPT_BYTES
     }
 }

@@ -208,7 +208,7 @@ impl Endpoint {
         if own || subscription.is_closed() {
             return Err(NotTaken::Unwanted);
         }
-        inbox.takes(origin.kind)?;
+        inbox.takes(origin.kind, self.options.stores)?;
         let batch = stager.parcel(inbox);
         let Some(batch) = batch.downcast_mut::<super::Batch>() else {
             return Err(NotTaken::Unwanted);

@@ -15,10 +15,11 @@ use std::time::Instant;
 pub const INBOX_HOLD_BYTES: usize = 8 * 1024 * 1024;
 /// All paused connections resume when the inbox has drained to this size.
 const INBOX_RESUME_BYTES: usize = 4 * 1024 * 1024;
-/// Above this size, an inbox refuses messages from routes and gateways, which it does not pause. It is the
-/// reference's limit for the queue of a stream, and leaves room for the server's own threads during such a flood.
+/// When senders that are not paused have queued this much, an inbox refuses messages for streams from routes and
+/// gateways. It is the reference's limit for the queue of a stream, and leaves room for acknowledgements, requests and
+/// the server's own threads during such a flood.
 pub const INBOX_REFUSE_LINKS_BYTES: usize = 128 * 1024 * 1024;
-/// Above this size, an inbox refuses messages from the server's own threads, which cannot be paused.
+/// When they have queued this much, it refuses all their messages.
 pub const INBOX_REFUSE_BYTES: usize = 256 * 1024 * 1024;
 /// The number of empty batches that an inbox keeps for reuse.
 const FREE_KEPT: usize = 16;
@@ -90,6 +91,9 @@ pub struct Inbox {
     closed: AtomicBool,
     /// A copy of the value in `state`, readable without the lock.
     pending_bytes: AtomicUsize,
+    /// The part of it from senders that are not paused. Only that counts towards refusing them: thousands of clients
+    /// with one read each must not lock routes out.
+    unpaused_bytes: AtomicUsize,
     refused: AtomicU64,
     /// See [`Inbox::with_priority`].
     priority: Option<Arc<Inbox>>,
@@ -122,20 +126,20 @@ impl Inbox {
         self.priority.as_ref().unwrap_or(self)
     }
 
-    /// Checks whether it accepts a message from that kind of sender. It refuses a sender that it pauses only after
-    /// it is closed.
+    /// Checks whether it accepts a message from that kind of sender; `stores` says that it is for a stream. It refuses
+    /// a sender that it pauses only after it is closed.
     #[inline]
-    pub(crate) fn takes(&self, sender: Kind) -> Result<(), NotTaken> {
+    pub(crate) fn takes(&self, sender: Kind, stores: bool) -> Result<(), NotTaken> {
         if self.closed.load(Ordering::Relaxed) {
             return Err(NotTaken::Unwanted);
         }
         let limit = match sender {
             Kind::Client | Kind::Leaf => return Ok(()),
             Kind::Router | Kind::Gateway if self.is_priority => return Ok(()),
-            Kind::Router | Kind::Gateway => INBOX_REFUSE_LINKS_BYTES,
-            Kind::System | Kind::JetStream | Kind::Account => INBOX_REFUSE_BYTES,
+            Kind::Router | Kind::Gateway if stores => INBOX_REFUSE_LINKS_BYTES,
+            _ => INBOX_REFUSE_BYTES,
         };
-        if self.pending_bytes.load(Ordering::Relaxed) > limit {
+        if self.unpaused_bytes.load(Ordering::Relaxed) > limit {
             self.refused.fetch_add(1, Ordering::Relaxed);
             return Err(NotTaken::InboxFull);
         }
@@ -292,6 +296,7 @@ impl Inbox {
     /// Returns a processed batch, which frees its room and may resume paused connections.
     pub fn settle(&self, mut batch: Box<Batch>) {
         let bytes = batch.bytes();
+        self.unpaused_bytes.fetch_sub(batch.unpaused_bytes(), Ordering::Relaxed);
         let waiters = {
             let mut state = self.state.lock();
             state.pending_bytes = state.pending_bytes.saturating_sub(bytes);
@@ -435,6 +440,7 @@ impl Intake for Inbox {
         if state.closed {
             return false;
         }
+        self.unpaused_bytes.fetch_add(batch.unpaused_bytes(), Ordering::Relaxed);
         state.batches.push_back(batch);
         state.pending_bytes += bytes;
         self.pending_bytes.store(state.pending_bytes, Ordering::Relaxed);

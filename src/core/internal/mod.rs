@@ -11,7 +11,8 @@
 //! ([`INBOX_HOLD_BYTES`]). The server's own threads cannot wait, since they might deadlock: their messages are
 //! accepted up to [`INBOX_REFUSE_BYTES`] and dropped beyond that, as if there were no subscription. The protocols
 //! between them retry unanswered requests. Routes and gateways carry all accounts and RAFT, so only a priority
-//! inbox pauses them; other inboxes drop their messages beyond [`INBOX_REFUSE_LINKS_BYTES`].
+//! inbox pauses them; other inboxes treat them like those threads, but refuse messages for streams from
+//! [`INBOX_REFUSE_LINKS_BYTES`] on.
 //!
 //! Invariants: messages of one publisher arrive in the order in which it sent them; what was taken
 //! before [`Inbox::close`] can still be received; an inbox's lock is never held while another is

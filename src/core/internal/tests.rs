@@ -168,6 +168,13 @@ fn a_full_inbox_says_so_and_refuses_only_what_cannot_wait() {
         assert!(stager.has_full_intakes());
         stager.take_full_intakes();
     }
+    // What connections have queued does not count against threads.
+    let (own, message) = (thread.origin(), Message::plain(b"orders.new", &large));
+    for _ in 0..INBOX_REFUSE_BYTES.div_ceil(large.len()) {
+        fanout.deliver(&mut stager, account, &own, &message, &mut || large.clone());
+        stager.hand_over(0, None, |_, _| {});
+    }
+    assert_eq!(inbox.refused(), 0);
     assert!(!publisher.publish(&thread, &outgoing("orders.new", "x")));
     assert_eq!(inbox.refused(), 1);
     assert!(publish(&mut fanout, &mut stager, account, &large), "a connection is only held back");
