@@ -1,7 +1,7 @@
 //! The streams that MQTT keeps its records in, and other streams beside them (spec 09 §23 to §28).
 
 use super::support::{Server, Wire, wait_until};
-use super::wire::{Device, Hello};
+use super::wire::{Device, Hello, packet, text};
 use super::{config, start};
 use serde_json::{Value, json};
 use std::fs;
@@ -178,6 +178,24 @@ fn retained_messages_may_come_from_elsewhere_and_go() {
     let deleted = ask(&mut nats, "$JS.API.STREAM.MSG.DELETE.$MQTT_rmsgs", &json!({"seq": 2}));
     assert_eq!(deleted["success"], true, "{deleted}");
     assert!(kept().is_empty());
+}
+
+#[test]
+fn a_retained_message_is_not_acknowledged_if_its_stream_is_overloaded() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::clean("device"));
+    device.publish("a", 1, true, "first");
+    // The test answers in the place of the stream.
+    let mut nats = server.client("");
+    assert_eq!(ask(&mut nats, "$JS.API.STREAM.DELETE.$MQTT_rmsgs", &Value::Null)["success"], true);
+    nats.send("SUB $MQTT.rmsgs.> 1\r\n");
+    nats.sync();
+    device.send(packet(0x33, &[text("a"), vec![0, 9], b"second".to_vec()].concat()));
+    let (line, _) = nats.message();
+    let reply = line.split(' ').nth(3).expect("a reply subject");
+    let refusal = r#"{"error":{"code":429,"err_code":10167,"description":"too many requests"}}"#;
+    nats.send(format!("PUB {reply} {}\r\n{refusal}\r\n", refusal.len()));
+    device.expect_end();
 }
 
 #[test]

@@ -121,7 +121,7 @@ impl Cluster {
         self.replication.stalled.iter().any(|id| self.can_resume_one(*id, engine))
     }
 
-    fn can_resume_one(&self, id: u64, engine: &JetStream) -> bool {
+    pub(super) fn can_resume_one(&self, id: u64, engine: &JetStream) -> bool {
         self.copies.get(&id).is_none_or(|copy| {
             copy.failure.is_none()
                 && copy.progress.purge.is_none()
@@ -133,6 +133,7 @@ impl Cluster {
     /// Resumes the stalled replicas that are ready.
     pub(super) fn resume_stalled(&mut self, turn: &mut Turn<'_>) {
         self.end_purges(turn);
+        self.host_before_resuming(turn);
         let stalled = self.replication.stalled.iter().copied();
         let ready: Vec<u64> = stalled.filter(|id| self.can_resume_one(*id, turn.engine)).collect();
         for id in ready {
@@ -141,6 +142,7 @@ impl Cluster {
             let Some(copy) = self.copies.get(&id) else { continue };
             if copy.progress.is_idle() {
                 self.groups.applied(id, turn.time, turn.out);
+                self.compact_if_long(id, turn);
                 self.update_standing(id, turn);
             } else {
                 self.replication.stalled.insert(id);

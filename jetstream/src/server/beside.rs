@@ -205,6 +205,11 @@ impl Beside {
         self.done.borrow().is_some()
     }
 
+    /// Takes that result.
+    pub fn take_result<T: 'static>(&self) -> Option<T> {
+        self.done.borrow_mut().take()?.downcast().ok().map(|done| *done)
+    }
+
     /// What [`JetStream::handle_again`] has given the request.
     pub fn kept<T: 'static>(&self) -> Option<&T> {
         self.read.as_ref()?.downcast_ref()

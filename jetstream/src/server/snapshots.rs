@@ -86,6 +86,14 @@ impl Drop for Allowance {
     }
 }
 
+/// A snapshot that was taken and is still to be sent.
+struct Taken {
+    allowance: Option<Allowance>,
+    /// The directory in which a backup keeps removed messages.
+    dir: Option<PathBuf>,
+    archive: StoreResult<store::Snapshot>,
+}
+
 /// What a snapshot waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
@@ -296,8 +304,11 @@ impl JetStream {
             return Err(ErrorKind::SnapshotDeliverSubjectInvalid.into());
         }
         let account = self.accounts.get(request.account).ok_or(ErrorKind::NotEnabledForAccount)?;
-        let Some(allowance) = Allowance::take(&account.counters) else {
-            return Err(ErrorKind::StreamSnapshot.with("too many snapshots in progress"));
+        // A task hands the allowance back with its result: refusing the request then would leave its files behind.
+        let too_many = || ErrorKind::StreamSnapshot.with("too many snapshots in progress");
+        let allowance = match request.beside.has_result() {
+            true => None,
+            false => Some(Allowance::take(&account.counters).ok_or_else(too_many)?),
         };
         if !asked.no_consumers && self.captures_first(stream, request, now, out) {
             return Ok(None);
@@ -305,12 +316,12 @@ impl JetStream {
         let label = format!("'{} > {name}'", request.account);
         let entry = self.streams.get(&stream).ok_or(ErrorKind::StreamNotFound)?;
         let config = entry.stream.config().clone();
-        let (dir, taken) = if self.is_tar(&config) {
-            (None, self.take_tar(request, stream, &asked, now)?)
+        let Taken { allowance, dir, archive: taken } = if self.is_tar(&config) {
+            self.take_tar(request, stream, &asked, allowance, now)?
         } else {
-            let (dir, taken) = self.take_backup(request, stream, &asked, now)?;
-            (Some(dir), taken)
+            self.take_backup(request, stream, &asked, allowance, now)?
         };
+        let allowance = allowance.ok_or_else(too_many)?;
         out.log(Level::Info, &format!("Starting snapshot for stream {label}"));
         // The check may have found damaged messages, which the stream has to account for.
         self.mark_dirty(stream);
@@ -370,30 +381,36 @@ impl JetStream {
         request: &Request<'_>,
         stream: u64,
         asked: &SnapshotRequest,
+        allowance: Option<Allowance>,
         now: Timestamp,
-    ) -> Outcome<StoreResult<store::Snapshot>> {
+    ) -> Outcome<Taken> {
         let consumers = match self.consumers_for(request, stream, asked, true, now) {
             Captured::Tar(entries) => entries,
             Captured::Backup(_) => Vec::new(),
         };
         let wanted =
             store::SnapshotRequest { check_messages: asked.check_messages, consumers, now };
-        self.change_store(request, stream, move |store| store.snapshot(wanted))
+        self.change_store(request, stream, move |store| Taken {
+            allowance,
+            dir: None,
+            archive: store.snapshot(wanted),
+        })
     }
 
-    /// Takes a backup of a stream as it is now. Also returns the directory in which removed messages are kept.
+    /// Takes a backup of a stream as it is now.
     fn take_backup(
         &mut self,
         request: &Request<'_>,
         stream: u64,
         asked: &SnapshotRequest,
+        allowance: Option<Allowance>,
         now: Timestamp,
-    ) -> Outcome<(PathBuf, StoreResult<store::Snapshot>)> {
+    ) -> Outcome<Taken> {
         let dir = layout::snapshots(&self.settings.store_dir, request.account)
             .join(format!("backup-{}", self.random.id()));
-        let (dir, frozen) = self.change_store(request, stream, move |store| {
+        let (allowance, dir, frozen) = self.change_store(request, stream, move |store| {
             let frozen = store.freeze(&dir);
-            (dir, frozen)
+            (allowance, Some(dir), frozen)
         })?;
         let entry = self.streams.get(&stream).ok_or(ErrorKind::StreamNotFound)?;
         let created = entry.stream.created();
@@ -403,14 +420,14 @@ impl JetStream {
         };
         let consumers: Vec<ConsumerBackup> = match consumers {
             Ok(consumers) => consumers,
-            Err(error) => return Ok((dir, Err(error))),
+            Err(error) => return Ok(Taken { allowance, dir, archive: Err(error) }),
         };
-        let taken = frozen.map(|frozen| {
+        let archive = frozen.map(|frozen| {
             let state = StreamState { consumers: consumers.len() as u64, ..frozen.state.clone() };
             let archive = Box::new(BackupWriter::new(frozen, consumers, created, now));
             store::Snapshot { state, archive }
         });
-        Ok((dir, taken))
+        Ok(Taken { allowance, dir, archive })
     }
 
     /// Whether a stream's archive is in the form of servers before 2.15. That cannot hold a stream in memory.

@@ -593,22 +593,28 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> Result<u64, ApiError> {
         let account = request.account;
-        let found = self.stream_id(account, &requested.name);
-        let mut assignments = self.control.assignments();
-        let scope = Scope::Server(&assignments);
-        let planned = self.plan_stream_update(scope, account, requested, pedantic);
-        // The store may take long to follow, and no other stream must take the subjects or bytes meanwhile.
-        // A request that fails when it is handled a second time gives them back.
-        let running = found.and_then(|id| self.streams.get(&id)).map(|entry| entry.stream.config());
-        if let Some(config) = planned.as_ref().ok().or(running) {
-            assignments.assign(account, config);
-        }
-        drop(assignments);
-        let config = planned?;
-        let id = found.ok_or(ErrorKind::StreamNotFound)?;
-        let wanted = config.clone();
-        let updated =
-            self.change_store(request, id, move |store| store.update_config(wanted, now))?;
+        let found = self.stream_id(account, &requested.name).ok_or(ErrorKind::StreamNotFound);
+        // Once the store has the configuration, it is too late to refuse it.
+        let (config, updated) = match request.beside.take_result() {
+            Some(done) => done,
+            None => {
+                let mut assignments = self.control.assignments();
+                let scope = Scope::Server(&assignments);
+                let planned = self.plan_stream_update(scope, account, requested, pedantic);
+                // The store may take long to follow, and no other stream must take the subjects or bytes meanwhile.
+                // A request that had to wait for the store, and fails now, gives them back.
+                let running = found.ok().and_then(|id| self.stream(id)).map(Stream::config);
+                if let Some(config) = planned.as_ref().ok().or(running) {
+                    assignments.assign(account, config);
+                }
+                drop(assignments);
+                let (config, id) = (planned?, found?);
+                self.change_store(request, id, move |store| {
+                    (config.clone(), store.update_config(config, now))
+                })?
+            }
+        };
+        let id = found?;
         self.adopt_config(id, config, now, out);
         updated.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
         Ok(id)

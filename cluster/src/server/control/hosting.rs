@@ -143,6 +143,20 @@ impl Cluster {
         }
     }
 
+    /// Carries out blocked changes before a stalled replica goes on. With a backlog of entries that each lend its store
+    /// to a task, the store would otherwise never be free for them.
+    pub(crate) fn host_before_resuming(&mut self, turn: &mut Turn<'_>) {
+        let is_awaited = |id: &u64| {
+            let copy = self.copies.get(id);
+            copy.is_some_and(|copy| self.control.changes.is_blocked(&copy.account, &copy.name))
+                && self.can_resume_one(*id, turn.engine)
+        };
+        if self.replication.stalled.iter().any(is_awaited) {
+            self.retry_blocked(turn);
+            self.host_queued(turn);
+        }
+    }
+
     fn must_wait(&self, stream: &Asset, change: &Change, since: Time, turn: &mut Turn<'_>) -> bool {
         if let Some(id) = turn.engine.hosted(&stream.account, &stream.stream) {
             return !turn.engine.can_apply(id);

@@ -312,3 +312,48 @@ fn a_replica_applies_removals_without_syncing_outside_jobs() {
         assert_eq!(state.messages, 2, "change {number}");
     }
 }
+
+#[test]
+fn an_update_that_the_store_has_taken_is_not_refused_for_limits_that_came_later() {
+    let mut bench = Bench::new();
+    bench.create("s", "");
+    let update = r#"{"name":"s","max_bytes":100000}"#;
+    bench.publish_in("$G", "$JS.API.STREAM.UPDATE.s", "updated", "", update);
+    let facts = AccountFacts {
+        name: "$G".to_owned(),
+        limits: tiers(AccountLimits {
+            storage_max_stream_bytes: 1_000,
+            ..AccountLimits::UNLIMITED
+        }),
+        is_system: false,
+        asks_elsewhere: false,
+        owns_cluster_traffic: false,
+    };
+    bench.engine.set_account(facts, bench.now, &mut bench.world).expect("there is room");
+    bench.settle();
+    assert!(!bench.sent_to("updated")[0].contains("error"), "{:?}", bench.sent_to("updated"));
+    assert_eq!(bench.api("STREAM.INFO.s", "")["config"]["max_bytes"], 100_000);
+}
+
+#[test]
+fn snapshots_beyond_the_limit_are_refused_before_they_make_files() {
+    const STREAMS: usize = 20;
+    let mut bench = Bench::new();
+    for number in 0..STREAMS {
+        bench.create(&format!("s{number}"), "");
+    }
+    for number in 0..STREAMS {
+        let subject = format!("$JS.API.STREAM.SNAPSHOT.s{number}");
+        bench.publish_in("$G", &subject, "started", "", r#"{"deliver_subject":"archive"}"#);
+    }
+    let refused = bench.sent_to("started");
+    assert_eq!(refused.iter().filter(|answer| answer.contains("too many snapshots")).count(), 4);
+    for job in bench.start_commit() {
+        job.run();
+        bench.engine.finish(&job, bench.now, &mut bench.world);
+    }
+    assert_eq!(
+        bench.sent_to("started").iter().filter(|answer| !answer.contains("error")).count(),
+        16
+    );
+}
