@@ -159,7 +159,7 @@ impl AckInfo {
         let numbers = [self.deliveries, self.stream, self.consumer, self.timestamp, self.pending];
         for (at, number) in numbers.into_iter().enumerate() {
             if at > 0 {
-                out.put_u8(b'.');
+                out.extend_from_slice(b".");
             }
             put_number(number, out);
         }
@@ -195,18 +195,9 @@ pub(super) fn ack_numbers(subject: &[u8]) -> Option<impl Iterator<Item = u64>> {
 }
 
 /// Appends a number; written with each message, so without the machinery of formatting.
-fn put_number(mut number: u64, out: &mut BytesMut) {
-    let mut digits = [0; 20];
-    let mut start = digits.len();
-    loop {
-        start -= 1;
-        digits[start] = b'0' + u8::try_from(number % 10).unwrap_or(0);
-        number /= 10;
-        if number == 0 {
-            break;
-        }
-    }
-    out.extend_from_slice(&digits[start..]);
+#[inline]
+fn put_number(number: u64, out: &mut BytesMut) {
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
 fn number(token: &[u8]) -> u64 {

@@ -6,7 +6,6 @@ use crate::quote::quote_into;
 use crate::types::StreamSequence;
 use bytes::Bytes;
 use serde::Serialize;
-use std::io::Write;
 
 /// What follows the sequence of an acknowledgement.
 #[derive(Clone, Copy, Debug)]
@@ -43,8 +42,7 @@ fn decimal_len(number: u64) -> usize {
 }
 
 fn put_number(out: &mut Vec<u8>, number: u64) {
-    // Writing to a vector cannot fail.
-    let _ = write!(out, "{number}");
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
 impl AckWriter {
