@@ -29,14 +29,28 @@ impl Heap {
     }
 }
 
+/// Lets threads that serve clients interrupt those that give memory back, which are busy after a large purge.
+pub fn give_way() {
+    static ONCE: std::sync::Once = std::sync::Once::new();
+    // New threads inherit the time slice of the one that starts them.
+    ONCE.call_once(|| super::scheduling::in_background(imp::restart_threads));
+}
+
 #[cfg(all(target_os = "linux", any(target_env = "musl", target_arch = "x86_64")))]
 mod imp {
     use super::Heap;
-    use tikv_jemalloc_ctl::{epoch, stats};
+    use tikv_jemalloc_ctl::{background_thread, epoch, stats};
     use tikv_jemallocator::Jemalloc;
 
     #[global_allocator]
     static ALLOCATOR: Jemalloc = Jemalloc;
+
+    pub fn restart_threads() {
+        // Without its threads, the allocator gives memory back from those that call it.
+        if background_thread::read().unwrap_or(false) && background_thread::write(false).is_ok() {
+            let _ = background_thread::write(true);
+        }
+    }
 
     pub fn read() -> Option<Heap> {
         // The figures are those of the last time that somebody did this.
@@ -51,6 +65,8 @@ mod imp {
 
 #[cfg(not(all(target_os = "linux", any(target_env = "musl", target_arch = "x86_64"))))]
 mod imp {
+    pub fn restart_threads() {}
+
     pub fn read() -> Option<super::Heap> {
         None
     }
@@ -67,6 +83,7 @@ mod tests {
     /// The C library's allocator kept 2.4 GB of connections that had gone.
     #[test]
     fn what_is_freed_goes_back_to_the_system() {
+        give_way();
         let piece = || std::hint::black_box(vec![1_u8; 4000]);
         let mut pieces: Vec<Vec<u8>> = (0..LARGE / 4000).map(|_| piece()).collect();
         let full = Heap::read().expect("figures");

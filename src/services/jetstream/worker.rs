@@ -190,6 +190,7 @@ pub(super) fn start(
     let began = Instant::now();
     server.log.noticef(format_args!("Starting JetStream"));
     announce(server, &settings);
+    crate::base::process::allocator::give_way();
     let secrets: Secrets = Arc::new(|| Box::new(SystemRandom));
     let seed = server.random_below(u64::MAX);
     let syncs = Arc::new(Histogram::new(FIRST_NANOS));
