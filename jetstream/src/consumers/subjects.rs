@@ -8,7 +8,7 @@
 //! Both forms are accepted, whichever is configured.
 
 use crate::stream::sourcing::names::short_hash;
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 
 const ACK_PREFIX: &str = "$JS.ACK.";
 const FLOW_CONTROL_PREFIX: &str = "$JS.FC.";
@@ -249,7 +249,7 @@ mod tests {
         let mut out = BytesMut::new();
         for number in [0, 9, 10, 1_234_567_890, u64::MAX] {
             put_number(number, &mut out);
-            out.put_u8(b' ');
+            out.extend_from_slice(b" ");
         }
         assert_eq!(&out[..], b"0 9 10 1234567890 18446744073709551615 ");
     }
