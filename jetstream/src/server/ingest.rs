@@ -1,9 +1,9 @@
 //! Dropping messages and requests when more arrive at once than may wait (spec 07a §A7.10, 07c §C1.3).
 //!
 //! The limits count what waited together: everything handed in to a shard at the same time, or as one backlog
-//! ([`JetStream::set_backlog`]). A stream has limits only where the operator set them, since connections whose messages wait are not read
-//! on. Requests have them always; here those within the limit are served, where the reference drops
-//! these too.
+//! ([`JetStream::set_backlog`]). A stream has limits only where the operator set them, because the shard's inbox is
+//! bounded already: it pauses clients, and refuses what routes and gateways bring. Requests always have limits; here
+//! those within the limit are served, where the reference drops these too.
 
 use super::advisory::DroppedRequests;
 use super::{Incoming, JetStream, Outside, Settings, Unit};
