@@ -78,6 +78,13 @@ impl Raft {
         Ok((before, quorum))
     }
 
+    /// Names the members that the meta layer has dropped from the assignment. They delete their logs, so an election
+    /// that needs every member's vote does not wait for theirs. The quorum stays as it is, unlike with
+    /// [`Raft::evict`]. This holds until [`Raft::assign`] names them again.
+    pub fn note_dropped(&mut self, peers: &[PeerId]) {
+        self.dropped = peers.to_vec();
+    }
+
     /// Removes members without writing a log entry, from a managed group that cannot elect a leader because of
     /// them. The meta layer must have removed them already. Returns the peers that were evicted.
     pub fn evict(
@@ -301,7 +308,9 @@ impl Raft {
             self.log.last() != Position::START && candidate.votes.granted().count() >= quorum
         });
         let majority = self.rescue.map_or_else(|| self.members.majority(), |(quorum, _)| quorum);
-        match candidate.votes.outcome(majority, members) {
+        let dropped =
+            self.members.current().peers.iter().filter(|peer| self.dropped.contains(peer));
+        match candidate.votes.outcome(majority, members, &dropped.copied().collect::<Vec<_>>()) {
             Outcome::Won => self.win(now, effects),
             _ if rescued => self.win(now, effects),
             Outcome::Lost => self.campaign(now),

@@ -72,6 +72,8 @@ pub struct Raft {
     pub(super) recovery: Option<Recovery>,
     /// The lowered quorum and when it ends.
     pub(super) rescue: Option<(usize, Time)>,
+    /// Members that the meta layer has dropped, and whose votes no election waits for.
+    pub(super) dropped: Vec<PeerId>,
     /// Removed members and the time of removal. They are not re-added automatically for a while.
     pub(super) removed: BTreeMap<PeerId, Time>,
     /// The servers that the meta group may add when they respond. Empty admits all.
@@ -145,6 +147,7 @@ impl Raft {
             waiting_candidate: None,
             recovery,
             rescue: None,
+            dropped: Vec::new(),
             removed: BTreeMap::new(),
             admitted: std::collections::BTreeSet::new(),
             overrun: false,

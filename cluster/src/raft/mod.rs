@@ -23,7 +23,8 @@
 //! they sync, so a power loss can lose entries that only they had.
 //!
 //! When a majority is damaged or permanently gone, the group waits, and [`Notice::WaitsFor`] names the missing
-//! members. An operator can remove them ([`Raft::evict`]) or rescue the meta group ([`Raft::rescue`]).
+//! members. An operator can remove them ([`Raft::note_dropped`], [`Raft::evict`]) or rescue the meta group
+//! ([`Raft::rescue`]).
 //!
 //! `_meta_` has no layer above that names its members, so it relies on the operator in two ways. New
 //! servers that reach only each other, and are as many as their routes say, found a second group:

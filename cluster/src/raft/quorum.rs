@@ -34,11 +34,13 @@ impl Tally {
     }
 
     /// Full votes decide by majority. Otherwise every member must have said yes: then the best log
-    /// of all wins, whatever else is lost.
-    pub(super) fn outcome(&self, majority: usize, members: usize) -> Outcome {
+    /// of all wins, whatever else is lost. The `dropped` members need not answer, as long as a majority does.
+    pub(super) fn outcome(&self, majority: usize, members: usize, dropped: &[PeerId]) -> Outcome {
         let count = |vote| self.0.values().filter(|cast| **cast == vote).count();
         let (full, empty, refused) = (count(Vote::Full), count(Vote::Empty), count(Vote::Refused));
-        if full >= majority || full + empty >= members {
+        let silent = dropped.iter().filter(|peer| !self.0.contains_key(peer)).count();
+        let needed = members.saturating_sub(silent).max(majority).min(members);
+        if full >= majority || full + empty >= needed {
             return Outcome::Won;
         }
         let open = members.saturating_sub(full + empty + refused);
@@ -86,7 +88,27 @@ mod tests {
             for (voter, vote) in votes.iter().enumerate() {
                 tally.take(PeerId([voter as u8; 8]), *vote);
             }
-            assert_eq!(tally.outcome(*majority, *members), *outcome, "{votes:?} of {members}");
+            assert_eq!(tally.outcome(*majority, *members, &[]), *outcome, "{votes:?} of {members}");
+        }
+    }
+
+    #[test]
+    fn dropped_members_need_not_vote_while_a_majority_does() {
+        use Outcome::{Lost, Open, Won};
+        use Vote::{Empty, Full, Refused};
+        let table: &[(&[Vote], &[u8], Outcome)] = &[
+            (&[Full, Full, Empty, Empty], &[4], Won),
+            (&[Full, Empty, Empty], &[3, 4], Won),
+            (&[Full, Full, Empty], &[4], Open),
+            (&[Full, Full, Empty, Empty], &[3], Open),
+            (&[Full, Full], &[2, 3, 4], Open),
+            (&[Full, Full, Empty, Empty, Refused], &[4], Lost),
+        ];
+        for (votes, dropped, outcome) in table {
+            let mut tally = Tally::default();
+            (0..).zip(*votes).for_each(|(voter, vote)| tally.take(PeerId([voter; 8]), *vote));
+            let dropped: Vec<PeerId> = dropped.iter().map(|peer| PeerId([*peer; 8])).collect();
+            assert_eq!(tally.outcome(3, 5, &dropped), *outcome, "{votes:?} without {dropped:?}");
         }
     }
 

@@ -581,6 +581,42 @@ fn a_damaged_member_stops_waiting_for_the_entries_of_a_removed_one() {
     assert_eq!(group.wait_for_leader(), other);
 }
 
+/// Eviction is refused here, because the four that remain are a majority; but two of them cast empty votes.
+#[test]
+fn an_election_with_damaged_voters_does_not_wait_for_a_dropped_member() {
+    let mut group = Group::new(5);
+    let gone = group.leader().unwrap();
+    let rest = group.followers();
+    group.propose(gone, "a");
+    group.run(SECOND);
+    group.stop(gone);
+    for damaged in &rest[..2] {
+        cut_log(&mut group, *damaged, 1, &rest);
+    }
+    let drop_it = |group: &mut Group| {
+        rest.iter().for_each(|at| group.with(*at, |raft, _, _| raft.note_dropped(&[id(gone)])));
+    };
+    let assign = |group: &mut Group, assigned: &[usize]| {
+        for at in &rest {
+            group.with(*at, |raft, now, effects| {
+                raft.assign(assigned.iter().copied().map(id).collect(), now, effects);
+            });
+        }
+    };
+    // It is dropped and assigned again, and then only missing from the assignment.
+    drop_it(&mut group);
+    assign(&mut group, &[0, 1, 2, 3, 4]);
+    assign(&mut group, &rest);
+    group.run(60 * SECOND);
+    assert_eq!(group.leader(), None);
+    let evicted = group.with(rest[2], |raft, now, effects| raft.evict(&[id(gone)], now, effects));
+    assert_eq!(evicted, Err(Refused::QuorumPossible));
+
+    drop_it(&mut group);
+    group.wait_for("all have the entry", |group| rest.iter().all(|at| group.applied(*at) == "a"));
+    assert!(rest[2..].contains(&group.wait_for_leader()));
+}
+
 #[test]
 fn a_log_that_is_opened_again_is_damaged_only_if_it_lacks_what_was_durable() {
     let mut group = Group::new(3);

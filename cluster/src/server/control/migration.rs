@@ -373,6 +373,7 @@ impl Cluster {
         let time = turn.time;
         if self.shards.view.leader.is_some()
             && let Some(Ok(evicted)) = self.groups.call(id, time, turn.out, |raft, effects| {
+                raft.note_dropped(removed);
                 raft.evict(removed, time, effects).inspect(|_| raft.campaign(time))
             })
         {
