@@ -5,9 +5,10 @@
 //! [`Message::Mqtt`](crate::connections::worker::Message::Mqtt) brings the outcome. That bounds the queue to one
 //! order per connection.
 
+use super::api::delete_message;
 use super::connection::Event;
 use super::message::Extra;
-use super::names::{IdHash, RETAINED_PREFIX, request_info};
+use super::names::{IdHash, RETAINED, RETAINED_PREFIX, request_info};
 use super::receiver::Receiver;
 use super::record::ConsumerSettings;
 use super::releases::Releases;
@@ -401,7 +402,7 @@ impl Driver {
         let number = std::str::from_utf8(last).ok().and_then(|digits| digits.parse().ok());
         let is_own = server == self.hub.server_hash.as_bytes();
         if kind == b"RM" {
-            remove_marker(&mut self.context, entry, message.body);
+            entry.sessions.marker_stored(message.body, now);
         } else if is_own {
             // Responses for session records arrive on both subscriptions; the engine ignores the duplicate.
             if let Some(number) = number {
@@ -471,6 +472,11 @@ impl Driver {
                     let subject = format!("{RETAINED_PREFIX}{subject}");
                     publish(&mut self.context, entry, &subject, &reply, &header, b"");
                 }
+                Effect::DeleteMarker(sequence) => {
+                    let request = delete_message(RETAINED, sequence);
+                    let subject = format!("{}{}", entry.names.api, request.subject);
+                    publish(&mut self.context, entry, &subject, "", &entry.info, &request.body);
+                }
                 Effect::Publish(messages) => {
                     for Prepared { subject, header, payload } in messages {
                         publish(&mut self.context, entry, &subject, "", &header, &payload);
@@ -505,13 +511,4 @@ fn publish(
     };
     let message = Outgoing { subject, reply: reply.as_bytes(), header, body };
     context.publisher.publish(&entry.client, &message)
-}
-
-/// Deletes the removal marker of a retained message once it is stored; this server no longer needs it.
-fn remove_marker(context: &mut Context, entry: &Entry, answer: &[u8]) {
-    let answer = super::api::Answer::read(answer);
-    let Some(sequence) = answer.ok().and_then(|answer| answer.seq) else { return };
-    let request = super::api::delete_message(super::names::RETAINED, sequence);
-    let subject = format!("{}{}", entry.names.api, request.subject);
-    publish(context, entry, &subject, "", &entry.info, &request.body);
 }

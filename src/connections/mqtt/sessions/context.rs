@@ -7,6 +7,12 @@ use std::collections::{HashMap, VecDeque};
 /// The most requests in flight. JetStream drops requests that overflow its own queue.
 pub const MAX_ASKED: usize = 256;
 
+/// How long the marker of a removed retained message stays. Streams that source the retained messages must copy it
+/// first, or they keep the message for good.
+pub(super) const MARKER_MS: u64 = 1_000;
+/// The most markers that wait for their deletion. Beyond that, the oldest goes early.
+pub(super) const MAX_MARKERS: usize = 65_536;
+
 /// What a request is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -55,6 +61,8 @@ pub(super) struct SessionContext {
     patient_until: u64,
     /// Requests that wait for their turn.
     backlog: VecDeque<(u64, Request)>,
+    /// When each removal marker is to be deleted, and its sequence; oldest first.
+    markers: VecDeque<(u64, u64)>,
     sent: usize,
     last_id: u64,
     random: u64,
@@ -70,6 +78,7 @@ impl SessionContext {
             deadlines: VecDeque::new(),
             patient_until: 0,
             backlog: VecDeque::new(),
+            markers: VecDeque::new(),
             sent: 0,
             last_id: 0,
             random: seed,
@@ -140,7 +149,28 @@ impl SessionContext {
     }
 
     pub fn next_deadline(&self) -> Option<u64> {
-        self.deadlines.front().map(|(at, _)| self.patient_until.max(*at))
+        let late = self.deadlines.front().map(|(at, _)| self.patient_until.max(*at));
+        late.into_iter().chain(self.markers.front().map(|(at, _)| *at)).min()
+    }
+
+    /// Has a removal marker deleted after [`MARKER_MS`].
+    pub fn delete_marker_later(&mut self, sequence: u64) {
+        self.markers.push_back((self.now + MARKER_MS, sequence));
+        self.delete_due_markers();
+    }
+
+    pub fn delete_due_markers(&mut self) {
+        while let Some((at, sequence)) = self.markers.front().copied()
+            && (at <= self.now || self.markers.len() > MAX_MARKERS)
+        {
+            self.markers.pop_front();
+            self.effect(Effect::DeleteMarker(sequence));
+        }
+    }
+
+    /// Gives up the pending deletions: in a stream that is created again, their sequences belong to other messages.
+    pub fn forget_markers(&mut self) {
+        self.markers.clear();
     }
 
     /// Removes and returns the next request that has timed out.

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::connections::mqtt::api::{self, code};
 use crate::connections::mqtt::names::{
-    MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED, level_above, staging_prefix,
+    MESSAGES, RELEASES, SESSIONS, STAGED, level_above, staging_prefix,
 };
 use crate::connections::mqtt::record::{
     ConsumerSettings, MAX_ACK_PENDING_TOTAL, Mqtt5, Record, subscription_key,
@@ -660,10 +660,6 @@ impl Flow {
             // The connection has lost the session or is about to, so stop loading retained messages.
             self.retaining = Retaining::default();
             return if self.open == 0 { Step::Done } else { Step::Goes };
-        }
-        while let Some(marker) = self.retaining.next_marker() {
-            let request = api::delete_message(RETAINED, marker);
-            self.ask(hash, context, Purpose::Nothing, request);
         }
         while let Some((purpose, request)) = self.retaining.next_request(self.open) {
             self.ask(hash, context, purpose, request);

@@ -263,6 +263,8 @@ pub enum Effect {
     },
     /// Remove the retained message of a subject.
     Forget(String),
+    /// Delete the removal marker with that sequence from the retained messages. No answer is needed.
+    DeleteMarker(u64),
     /// Publish a will that is due.
     Publish(Vec<Prepared>),
     /// Write to the log.
@@ -476,6 +478,14 @@ impl Sessions {
         }
     }
 
+    /// Handles JetStream's response to a removal marker that this server has published.
+    pub fn marker_stored(&mut self, json: &[u8], now: u64) {
+        self.context.now = now;
+        if let Some(sequence) = Answer::read(json).ok().and_then(|answer| answer.seq) {
+            self.context.delete_marker_later(sequence);
+        }
+    }
+
     /// Fails a request that had no responders.
     pub fn unheard(&mut self, id: u64, now: u64) {
         self.context.now = now;
@@ -501,6 +511,7 @@ impl Sessions {
                 if answer.as_ref().is_err_and(|failure| failure.is(code::STREAM_NOT_FOUND)) {
                     // The stream was deleted: recreate it before the next job.
                     self.streams = Streams::Unknown;
+                    self.context.forget_markers();
                 }
                 let session = self.sessions.get_mut(&hash);
                 if let Some(flow) = session.and_then(|session| session.flow.as_mut()) {
@@ -546,6 +557,7 @@ impl Sessions {
             self.due.remove(&(at, due));
             self.come_due(due);
         }
+        self.context.delete_due_markers();
         self.flappers.retain(|_, at| now.saturating_sub(*at) < JAIL_MS);
     }
 

@@ -42,8 +42,6 @@ pub(super) struct Retaining {
     ready_bytes: usize,
     /// The number of batches that the connection has not taken yet.
     batches: usize,
-    /// The sequences of this server's leftover removal markers, to be deleted.
-    markers: Vec<u64>,
 }
 
 impl Retaining {
@@ -102,7 +100,7 @@ impl Retaining {
         &mut self,
         at: usize,
         answer: Result<Answer, Failure>,
-        context: &SessionContext,
+        context: &mut SessionContext,
     ) -> Option<String> {
         let stored = match answer {
             Ok(answer) => answer.message?,
@@ -114,7 +112,7 @@ impl Retaining {
             Ok(retained) if retained.payload.is_empty() => {
                 // A removal marker that was copied from another stream, or whose server stopped before deleting it.
                 if retained.origin == context.settings.server {
-                    self.markers.push(stored.seq);
+                    context.delete_marker_later(stored.seq);
                 }
                 None
             }
@@ -133,11 +131,6 @@ impl Retaining {
                 Some(format!("failed to load retained message for subject {subject:?}: {error}"))
             }
         }
-    }
-
-    /// The next marker that is to be removed.
-    pub fn next_marker(&mut self) -> Option<u64> {
-        self.markers.pop()
     }
 
     /// Records that the connection has taken a batch.

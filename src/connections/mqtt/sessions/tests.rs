@@ -175,6 +175,7 @@ struct World {
     expelled: Vec<u64>,
     published: Vec<Prepared>,
     forgotten: Vec<String>,
+    deleted_markers: Vec<u64>,
     log: Vec<String>,
 }
 
@@ -188,6 +189,7 @@ impl World {
             expelled: Vec::new(),
             published: Vec::new(),
             forgotten: Vec::new(),
+            deleted_markers: Vec::new(),
             log: Vec::new(),
         }
     }
@@ -212,6 +214,7 @@ impl World {
                 Effect::Expel(connection, _) => self.expelled.push(connection),
                 Effect::TellReplaced { .. } => {}
                 Effect::Forget(subject) => self.forgotten.push(subject),
+                Effect::DeleteMarker(sequence) => self.deleted_markers.push(sequence),
                 Effect::Publish(messages) => self.published.extend(messages),
                 Effect::Log(_, text) => self.log.push(text),
             }
@@ -401,6 +404,33 @@ fn retained_messages_come_in_parts_until_the_last() {
     assert_eq!(got, [&subjects[..], &[(1, "x".to_owned())]].concat());
     assert!(ended && parts > 2);
     assert!(world.log.iter().any(|line| line.contains("invalid retained message flags")));
+}
+
+/// A marker was deleted as soon as it was stored or read, sometimes before a sourcing stream had copied it.
+#[test]
+fn removal_markers_stay_long_enough_to_be_copied() {
+    let mut world = World::new();
+    world.connect(1, "sub", false);
+    world.sessions.marker_stored(br#"{"seq":77}"#, world.now);
+    world.pass(1);
+    let header = b"NATS/1.0\r\nNmqtt-RFlags:-1\r\nNmqtt-ROrigin:SERVER00\r\n\r\n";
+    let left_over = world.streams.store("$MQTT.rmsgs.a", header, b"");
+    world.subscribe(1, "sub", &[("a", 0)]);
+    world.pass(context::MARKER_MS - 2);
+    assert!(world.deleted_markers.is_empty());
+    assert_eq!(world.sessions.next_deadline(), Some(world.now + 1));
+    world.pass(2);
+    assert_eq!(json!(world.deleted_markers), json!([77, left_over["seq"]]));
+}
+
+#[test]
+fn the_oldest_of_too_many_removal_markers_is_deleted_early() {
+    let mut world = World::new();
+    for sequence in 1..=context::MAX_MARKERS + 1 {
+        world.sessions.marker_stored(format!(r#"{{"seq":{sequence}}}"#).as_bytes(), world.now);
+    }
+    world.run();
+    assert_eq!(world.deleted_markers, [1]);
 }
 
 #[test]
