@@ -290,7 +290,8 @@ fn retained_messages_can_be_copied_from_another_account() {
     assert!(updated["error"].is_null(), "{updated}");
     let kept = |user: &str| {
         let hello = Hello::clean("reader").user(user, "x");
-        let messages = Device::connect(&server, &hello).retained("#");
+        // Not `#`, which would also get the requests and deliveries of the source.
+        let messages = Device::connect(&server, &hello).retained("+/x");
         messages.into_iter().map(|m| (m.topic, m.payload)).collect::<Vec<_>>()
     };
     let is = |user: &str, what: &[(&str, &str)]| {
