@@ -179,7 +179,19 @@ type StoreWork = Box<dyn FnOnce(&mut dyn Store) -> Done + Send>;
 
 enum Asked {
     Read(Box<dyn FnOnce() -> Read + Send>),
-    Store(u64, StoreWork),
+    /// Work on the store of a stream.
+    Store(u64, StoreWork, Cost),
+}
+
+/// What work on a store costs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cost {
+    /// Next to nothing.
+    Trivial,
+    /// It may wait for the disk, but computes little.
+    Waits,
+    /// It grows with the stream.
+    Grows,
 }
 
 impl Beside {
@@ -348,19 +360,18 @@ impl JetStream {
         id: u64,
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
     ) -> Outcome<T> {
-        self.on_store_if(true, request, id, work)
+        self.on_store_at(self.cost_on(id, true, false), request, id, work)
     }
 
-    /// The same, but runs `work` at once, whatever the stream's size, unless `may_take_long` is set.
-    pub(super) fn on_store_if<T: Send + 'static>(
-        &mut self,
-        may_take_long: bool,
-        request: &Request<'_>,
-        id: u64,
-        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
-    ) -> Outcome<T> {
-        let lends = may_take_long && self.streams.get(&id).is_some_and(Unit::is_large);
-        self.on_store_lent_if(lends, request, id, work)
+    /// The cost of work on a stream's store that `grows` with it, or `waits` for the disk.
+    pub(super) fn cost_on(&self, id: u64, grows: bool, waits: bool) -> Cost {
+        if grows && self.streams.get(&id).is_some_and(Unit::is_large) {
+            Cost::Grows
+        } else if waits {
+            Cost::Waits
+        } else {
+            Cost::Trivial
+        }
     }
 
     /// Like [`JetStream::on_store`], for work that may sync files: a store in files is lent whatever its size.
@@ -370,13 +381,14 @@ impl JetStream {
         id: u64,
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
     ) -> Outcome<T> {
-        let lends = self.streams.get(&id).is_some_and(Unit::changes_slowly);
-        self.on_store_lent_if(lends, request, id, work)
+        let waits = self.streams.get(&id).is_some_and(Unit::changes_slowly);
+        self.on_store_at(self.cost_on(id, true, waits), request, id, work)
     }
 
-    fn on_store_lent_if<T: Send + 'static>(
+    /// Like [`JetStream::on_store`], for work of a known cost.
+    pub(super) fn on_store_at<T: Send + 'static>(
         &mut self,
-        lends: bool,
+        cost: Cost,
         request: &Request<'_>,
         id: u64,
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
@@ -386,20 +398,20 @@ impl JetStream {
             return done.map_err(|_| ErrorKind::StreamGeneral.with("the stream has changed"));
         }
         let entry = self.streams.get_mut(&id).ok_or(ErrorKind::StreamNotFound)?;
-        if !lends {
+        if cost == Cost::Trivial {
             return Ok(work(entry.stream.store()));
         }
         let work: StoreWork = Box::new(move |store| Box::new(work(store)));
-        *request.beside.asked.borrow_mut() = Some(Asked::Store(id, work));
+        *request.beside.asked.borrow_mut() = Some(Asked::Store(id, work, cost));
         Err(ErrorKind::StreamGeneral.into())
     }
 
     /// Starts the task that a request has asked for.
     pub(super) fn go_beside(&mut self, request: &Request<'_>, message: &Incoming) {
         let Some(asked) = request.beside.asked.take() else { return };
-        let (task, lent, reads) = match asked {
-            Asked::Read(read) => (Task::new(read), None, true),
-            Asked::Store(id, work) => {
+        let (task, lent, is_short) = match asked {
+            Asked::Read(read) => (Task::new(read), None, false),
+            Asked::Store(id, work, cost) => {
                 let Some(lent) = self.lend(id) else {
                     let message = message.clone();
                     return self.keep_waiting(
@@ -411,14 +423,27 @@ impl JetStream {
                     );
                 };
                 let store = lent.clone();
-                (Task::new(move || store.with(work)), Some((id, lent)), false)
+                (Task::new(move || store.with(work)), Some((id, lent)), cost == Cost::Waits)
             }
         };
         self.waiting_bytes += size(message);
         let requester = request.requester.info();
         let (message, read) = (message.clone(), request.beside.read.clone());
-        let then = Then::Request { message, requester, read, reads };
-        self.start_task(request.account.to_owned(), task, lent, then);
+        let then = Then::Request { message, requester, read, reads: lent.is_none() };
+        let account = request.account.to_owned();
+        self.queue_task(LongWork { account, task, lent, then, is_short });
+    }
+
+    /// Starts a task that waits for the disk and needs no store; `then` follows it.
+    pub(super) fn start_short_task(
+        &mut self,
+        account: &str,
+        task: Arc<Task>,
+        then: impl FnOnce(&mut JetStream, Timestamp, &mut dyn Outside) + Send + 'static,
+    ) {
+        let then = Then::Call(Box::new(|engine, _, now, out| then(engine, now, out)));
+        let account = account.to_owned();
+        self.queue_task(LongWork { account, task, lent: None, then, is_short: true });
     }
 
     fn start_task(
@@ -1067,13 +1092,14 @@ impl JetStream {
         let waiting = std::mem::take(&mut entry.meanwhile.as_mut()?.waiting);
         let name = (entry.account.clone(), entry.name.clone());
         (!waiting.is_empty()).then(|| {
-            self.behind_deletions.entry(name.clone()).or_default().extend(waiting);
+            self.waiting_by_name.entry(name.clone()).or_default().extend(waiting);
             name
         })
     }
 
-    /// Queues a request behind those that waited for a deleted stream of the same name. Returns it if there are none.
-    pub(super) fn queue_behind_deletion(
+    /// Queues a request about a stream that is being created, or behind those that waited for a deleted stream of that
+    /// name. Returns it if it need not wait.
+    pub(super) fn queue_by_name(
         &mut self,
         account: &str,
         message: Incoming,
@@ -1081,7 +1107,7 @@ impl JetStream {
     ) -> Option<Incoming> {
         let name =
             stream_of_request(&message.subject).map(|name| (account.to_owned(), name.to_owned()));
-        let Some(queue) = name.and_then(|name| self.behind_deletions.get_mut(&name)) else {
+        let Some(queue) = name.and_then(|name| self.waiting_by_name.get_mut(&name)) else {
             return Some(message);
         };
         self.waiting_bytes += size(&message);
@@ -1097,8 +1123,8 @@ impl JetStream {
         None
     }
 
-    /// Answers the requests that waited for a stream that is deleted now. If one creates it again, the rest wait for
-    /// the new stream, before any message for it.
+    /// Answers the requests that are queued under a stream's name. Once that stream exists, the rest wait for it, before
+    /// any message for it.
     pub(super) fn hand_in_requests(
         &mut self,
         name: (String, String),
@@ -1106,10 +1132,19 @@ impl JetStream {
         out: &mut dyn Outside,
     ) {
         let part = move |engine: &mut JetStream, now, out: &mut dyn Outside| {
-            let Some(mut queue) = engine.behind_deletions.remove(&name) else {
+            let Some(mut queue) = engine.waiting_by_name.remove(&name) else {
                 return Progress::Done(());
             };
             for handed_in in 0.. {
+                if engine.creations.contains_key(&name) {
+                    // The end of the creation goes on with them.
+                    queue.extend(engine.waiting_by_name.remove(&name).unwrap_or_default());
+                    engine.waiting_by_name.insert(name.clone(), queue);
+                    return Progress::Done(());
+                }
+                if queue.is_empty() {
+                    return Progress::Done(());
+                }
                 if let Some(id) = engine.stream_id(&name.0, &name.1) {
                     engine.lag(id);
                     let entry = engine.streams.get_mut(&id);
@@ -1126,7 +1161,7 @@ impl JetStream {
                 // A result of a task is about the old stream. Messages for that find nothing.
                 engine.hand_in(Waiting { read: None, done: None, ..waiting }, now, out);
             }
-            engine.behind_deletions.insert(name.clone(), queue);
+            engine.waiting_by_name.insert(name.clone(), queue);
             Progress::More
         };
         self.in_parts(part, |_, (), _, _| {}, now, out);

@@ -2,7 +2,7 @@
 
 use super::api::Request;
 use super::beside::Phase;
-use super::files::{Files, open_consumer};
+use super::files::{Files, has_files, open_consumer};
 use super::held::{Awaited, HeldAnswer};
 use super::planning::{complete_consumer, is_wanted_as_it_is};
 use super::pump::Listeners;
@@ -160,7 +160,8 @@ impl JetStream {
         // Without a filter, most consumers know their start and their pending count without a search.
         let policy = config.deliver_policy;
         let searches = config.filters().next().is_some() || policy == DeliverPolicy::ByStartTime;
-        let made = self.on_store_if(searches, request, stream_id, move |store| {
+        let cost = self.cost_on(stream_id, searches, has_files(storage, &config));
+        let made = self.on_store_at(cost, request, stream_id, move |store| {
             // Remove the leftovers of an interrupted creation.
             let left = directory.path.join(&found.name);
             remove_dir_if_exists(disk.as_ref(), &left)

@@ -417,6 +417,11 @@ fn expected_sum(dir: &Path, content: &[u8]) -> String {
     NamedHash::new(&hashed).sum(content).iter().map(|b| format!("{b:02x}")).collect()
 }
 
+/// Whether a consumer keeps its state in files; `storage` is that of its stream.
+pub(super) fn has_files(storage: StorageType, config: &ConsumerConfig) -> bool {
+    !config.direct && !config.mem_storage && storage == StorageType::File
+}
+
 /// Opens the store of a consumer; `storage` is that of its stream.
 pub(super) fn open_consumer(
     directory: &Arc<ConsumerDirectory>,
@@ -425,7 +430,7 @@ pub(super) fn open_consumer(
     created: DateTime,
     config: ConsumerConfig,
 ) -> StoreResult<ConsumerStore> {
-    if config.direct || config.mem_storage || storage == StorageType::Memory {
+    if !has_files(storage, &config) {
         return ConsumerStore::in_memory(name, config);
     }
     ConsumerStore::in_files(directory.clone(), name, created, config)

@@ -108,6 +108,10 @@ impl JetStream {
     ) -> Option<Closing> {
         self.accounts.get_mut(name)?.enabled = false;
         let mut closing = Closing::default();
+        if let Some(stream) = self.first_creation(name) {
+            self.end_creation(stream, now, out);
+            return Some(closing);
+        }
         while let Some(&stream) = self.accounts.get(name)?.streams.values().next() {
             if !self.unload_part(stream, &mut closing, now, out) || closing.is_full() {
                 return Some(closing);

@@ -30,6 +30,7 @@ mod consumer_api;
 mod consumer_replicas;
 mod consumers;
 mod control;
+mod creating;
 mod ending;
 mod files;
 mod held;
@@ -99,6 +100,7 @@ use api::Delayed;
 use beside::{LongWork, Meanwhile, Tasks, Upkeep, Waiting};
 use consumer_replicas::Unsent;
 use control::Control;
+use creating::Creation;
 use files::{Files, Opened};
 use held::{HeldAnswer, Removal};
 use ingest::{Burst, Requests};
@@ -266,8 +268,10 @@ pub struct JetStream {
     direct_gets: ById<(u64, DirectGet)>,
     /// The subjects of deleted streams: account, subjects, and how many of the first ones are still indexed.
     gone_subjects: ById<(String, Arc<[String]>, usize)>,
-    /// Requests that waited for streams which are deleted now, by account and name.
-    behind_deletions: BTreeMap<(String, String), VecDeque<Waiting>>,
+    /// Streams whose files a task creates, by account and name.
+    creations: BTreeMap<(String, String), Creation>,
+    /// Requests that wait for such a stream, or waited for one that is deleted now.
+    waiting_by_name: BTreeMap<(String, String), VecDeque<Waiting>>,
     /// The number of streams whose messages may have to wait.
     busy: usize,
     /// Bytes of messages that wait for tasks.
@@ -404,7 +408,8 @@ impl JetStream {
             unfinished: ById::default(),
             direct_gets: ById::default(),
             gone_subjects: ById::default(),
-            behind_deletions: BTreeMap::new(),
+            creations: BTreeMap::new(),
+            waiting_by_name: BTreeMap::new(),
             busy: 0,
             waiting_bytes: 0,
             vacated: BTreeMap::new(),
@@ -489,8 +494,8 @@ impl JetStream {
         if self.failed.is_some() {
             return;
         }
-        let message = if target == Target::Api && !self.behind_deletions.is_empty() {
-            let Some(message) = self.queue_behind_deletion(account, message, requester) else {
+        let message = if target == Target::Api && !self.waiting_by_name.is_empty() {
+            let Some(message) = self.queue_by_name(account, message, requester) else {
                 return;
             };
             message
@@ -683,6 +688,7 @@ impl JetStream {
         self.stream_id(account, name).is_some()
             || self.is_offline(account, name)
             || self.is_being_placed(account, name)
+            || self.creations.contains_key(&(account.to_owned(), name.to_owned()))
     }
 
     /// The consumer that a request asks to reset, if it is such a request.

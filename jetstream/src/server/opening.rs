@@ -24,7 +24,7 @@ pub struct AccountOpener {
 }
 
 /// What another thread needs to open files while the server runs.
-struct OwnedFiles {
+pub(super) struct OwnedFiles {
     disk: SharedDisk,
     settings: Settings,
     secrets: Secrets,
@@ -32,7 +32,7 @@ struct OwnedFiles {
 }
 
 impl OwnedFiles {
-    fn of(engine: &JetStream) -> OwnedFiles {
+    pub fn of(engine: &JetStream) -> OwnedFiles {
         OwnedFiles {
             disk: engine.disk.clone(),
             settings: engine.settings.clone(),
@@ -41,7 +41,7 @@ impl OwnedFiles {
         }
     }
 
-    fn as_files(&self) -> Files<'_> {
+    pub fn as_files(&self) -> Files<'_> {
         let OwnedFiles { disk, settings, secrets, spread } = self;
         Files { disk, settings, secrets, spread, is_serving: true }
     }

@@ -60,9 +60,8 @@ impl JetStream {
     ) -> Option<Answer> {
         Some(match what {
             StreamCall::Create => {
-                let outcome = self.create_request(name, request, now, out);
-                let awaited = self.stream_id(request.account, name).map(Awaited::Stream);
-                answer_or_error(call, outcome).once_durable(awaited)
+                let created = self.create_request(name, request, now, out).transpose()?;
+                self.creation_answer(created, now)
             }
             StreamCall::Update => {
                 let outcome = self.update_request(name, request, now, out);
@@ -138,7 +137,7 @@ impl JetStream {
         request: &Request<'_>,
         now: Timestamp,
         out: &mut dyn Outside,
-    ) -> Outcome<impl serde::Serialize + use<>> {
+    ) -> Outcome<Option<u64>> {
         self.admit(request)?;
         let asked: StreamConfigRequest = self.read(request, &shapes::STREAM_CONFIG_REQUEST, out)?;
         if asked.config.name != name {
@@ -147,9 +146,7 @@ impl JetStream {
         if name.contains(['/', '\\']) {
             return Err(ErrorKind::StreamNameContainsPathSeparators.into());
         }
-        let id = self.create_stream(request.account, &asked.config, asked.pedantic, now, out)?;
-        let shown = Shown { versions: true, did_create: true, ..Shown::default() };
-        self.stream_info(id, shown, now).ok_or_else(|| ErrorKind::StreamNotFound.into())
+        self.create_stream(request, &asked.config, asked.pedantic, now, out)
     }
 
     fn update_request(

@@ -1,4 +1,4 @@
-//! Creating and updating streams (spec 07a §A3.1, §A4).
+//! Planning, adding and updating streams (spec 07a §A3.1, §A4).
 
 use super::api::Request;
 use super::control::{Assignments, check_overlap_with};
@@ -6,7 +6,7 @@ use super::ingest::Burst;
 use super::planning::{Planned, Scope};
 use super::usage::StreamResources;
 use super::{
-    ById, ClientId, Closing, Incoming, JetStream, Level, NoRequester, Outside, Target, Unit, layout,
+    ById, ClientId, Closing, Incoming, JetStream, NoRequester, Outside, Target, Unit, layout,
 };
 use crate::api_error::{ApiError, ErrorKind};
 use crate::api_level;
@@ -22,7 +22,7 @@ use crate::stream::config::{
     ConfigContext, StreamLookup, check_consumer_limits, check_lengths, check_update, validate,
 };
 use crate::stream::context::{MemoryStaging, StagingArea};
-use crate::stream::{Action, DirectGet, Inbound, Origin, RecentIds, Stream, StreamContext, Traced};
+use crate::stream::{DirectGet, Inbound, Origin, RecentIds, Stream, StreamContext, Traced};
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
@@ -227,83 +227,6 @@ impl JetStream {
         check_origin_filters(&config)?;
         check_overlap_in(scope, account, &config)?;
         Ok(Planned::New(config))
-    }
-
-    /// Creates a stream, or finds an identical existing one.
-    pub(super) fn create_stream(
-        &mut self,
-        account: &str,
-        requested: &StreamConfig,
-        pedantic: bool,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> Result<u64, ApiError> {
-        let mut assignments = self.control.assignments();
-        let scope = Scope::Server(&assignments);
-        let config = match self.plan_stream(scope, account, requested, pedantic)? {
-            Planned::New(config) => config,
-            Planned::There(config) => {
-                let found = self.stream_id(account, &config.name);
-                return found.ok_or_else(|| ErrorKind::StreamNotFound.into());
-            }
-        };
-        assignments.assign(account, &config);
-        drop(assignments);
-        self.open_new_stream(account, config, now, false, now, out)
-    }
-
-    /// Creates a stream that control has recorded, with the creation time `created`. A failure removes the record.
-    pub(super) fn open_new_stream(
-        &mut self,
-        account: &str,
-        config: StreamConfig,
-        created: Timestamp,
-        is_copy: bool,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> Result<u64, ApiError> {
-        if config.storage == StorageType::File {
-            self.control.await_directory_removal();
-        }
-        let dir = layout::stream(&self.settings.store_dir, account, &config.name);
-        let has_leftovers = config.storage == StorageType::File && self.disk.exists(&dir);
-        let siblings =
-            self.accounts.get(account).into_iter().flat_map(|state| state.streams.values());
-        let has_durable_sibling = siblings
-            .filter_map(|id| self.streams.get(id))
-            .any(|entry| !entry.is_new && entry.stream.config().storage == StorageType::File);
-        let mut store = self.files().create_store(
-            account,
-            &config,
-            created.to_date_time(),
-            has_durable_sibling,
-            now,
-        );
-        if has_leftovers {
-            // The leftovers of another stream, or of an interrupted creation, have a different configuration or none.
-            store = store.and_then(|mut store| {
-                store.update_config(config.clone(), now)?;
-                Ok(store)
-            });
-        }
-        let store = store.map_err(|error| {
-            let text =
-                format!("Error creating store for stream '{account} > {}': {error}", config.name);
-            out.log(Level::Error, &text);
-            self.control.assignments().unassign(account, &config.name);
-            ErrorKind::StreamCreate.with("error creating store for stream")
-        })?;
-        let id = self.add_copy(account, config, created, (store, None), is_copy, now, out);
-        if let Some(entry) = self.streams.get_mut(&id) {
-            entry.is_new = entry.stream.config().storage == StorageType::File;
-            if !is_copy {
-                entry.stream.advise(Action::Create, now);
-                entry.stream.start(now);
-            }
-        }
-        self.mark_dirty(id);
-        self.pump_stream(id, now, out);
-        Ok(id)
     }
 
     /// The final checks of a new stream (spec 07a §A3.1).

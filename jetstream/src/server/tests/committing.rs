@@ -1,11 +1,21 @@
 //! Commits whose disk work is done while the engine goes on.
 
 use super::*;
+use crate::server::commit::Owner;
 
 impl Bench {
     pub(super) fn start_commit(&mut self) -> Vec<Job> {
         self.engine.start_commit(self.now, &mut self.world);
         std::iter::from_fn(|| self.engine.next_job()).collect()
+    }
+
+    /// Runs the tasks that create files, and none of the syncs that follow.
+    pub(super) fn create_files(&mut self) {
+        let is_task = |job: &Job| matches!(job.owner, Owner::LongWork(_));
+        while let Some(at) = self.engine.jobs.iter().position(is_task) {
+            let task = self.engine.jobs.remove(at).expect("found");
+            self.finish(&[task]);
+        }
     }
 
     pub(super) fn finish(&mut self, jobs: &[Job]) {
@@ -94,6 +104,7 @@ fn a_consumer_delivers_once_its_creation_was_answered() {
     let config = r#"{"durable_name":"c","ack_policy":"explicit","deliver_subject":"d"}"#;
     let body = format!(r#"{{"stream_name":"S","config":{config}}}"#);
     bench.publish_in("$G", "$JS.API.CONSUMER.CREATE.S.c", "made", "", body);
+    bench.create_files();
     let jobs = bench.start_commit();
     bench.work();
     assert_eq!((bench.got("made").len(), bench.got("d").len()), (0, 0));

@@ -108,6 +108,7 @@ fn no_publish_overtakes_the_requests_behind_a_creation_that_ends_a_turn() {
     while bench.engine.streams.consumer_count() > 0 {
         bench.engine.work(bench.now, &mut bench.world);
     }
+    bench.create_files();
     assert!(bench.engine.has_streams("$G") && bench.sent_to("PURGE").is_empty());
     assert_eq!(bench.request("s", "x"), r#"{"stream":"s","seq":1}"#);
     assert_eq!(bench.json_to("PURGE")[0]["purged"], 0);
@@ -143,6 +144,7 @@ fn a_stream_is_deleted_again_before_its_old_files_are_gone() {
     let mut bench = Bench::on(disk.clone());
     for _ in 0..3 {
         bench.publish_in("$G", "$JS.API.STREAM.CREATE.s", "", "", r#"{"name":"s"}"#);
+        bench.create_files();
         bench.publish_in("$G", "$JS.API.STREAM.DELETE.s", "deleted", "", "");
     }
     let streams = layout::streams(&settings().store_dir, "$G");

@@ -391,6 +391,12 @@ fn a_stream_that_is_created_while_its_account_is_purged_keeps_its_files() {
     server.deliver_from(asked);
     assert!(!server.shards[0].0.has_streams("$G"), "the first shard has deleted its stream");
     server.send(&format!("STREAM.CREATE.{new}"), &stream(&new, ""));
+    // The purge ends while a task has created the files, and the stream does not run yet.
+    let jobs: Vec<Job> = std::iter::from_fn(|| server.shards[0].0.next_job()).collect();
+    jobs.iter().for_each(Job::run);
+    while (0..SHARDS).any(|shard| server.deliver_from(shard)) {}
+    let (engine, world) = &mut server.shards[0];
+    jobs.iter().for_each(|job| engine.finish(job, server.now, world));
     let published = server.send_in("$G", &new, "x");
     assert_eq!(server.answer(&purge)["initiated"], true);
     assert_eq!(server.answer(&published)["seq"], 1);

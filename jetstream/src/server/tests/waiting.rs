@@ -357,3 +357,61 @@ fn snapshots_beyond_the_limit_are_refused_before_they_make_files() {
         16
     );
 }
+
+#[test]
+fn jobs_create_the_files_of_streams_and_consumers() {
+    let mut watched = Watched::new();
+    let consumer = r#"{"stream_name":"S","config":{"durable_name":"c"}}"#;
+    for (call, body) in [("STREAM.CREATE.S", r#"{"name":"S"}"#), ("CONSUMER.CREATE.S.c", consumer)]
+    {
+        let work = watched.under_lock(|watched| watched.ask(call, body));
+        assert_eq!(work.calls, 0, "{call}");
+    }
+    assert!(!watched.bench.got("answer").concat().contains("error"));
+    assert!(watched.disk.exists("/js/$G/streams/S/obs/c/meta.inf".as_ref()));
+}
+
+#[test]
+fn requests_about_a_stream_wait_in_order_while_its_files_are_created() {
+    let mut watched = Watched::new();
+    let long = format!(r#"{{"name":"S"{}}}"#, " ".repeat(crate::server::beside::LONG_BODY));
+    let requests = [
+        ("STREAM.CREATE.S", long.as_str(), 0),
+        ("STREAM.CREATE.S", long.as_str(), 0),
+        ("STREAM.CREATE.T", r#"{"name":"T"}"#, 0),
+        ("STREAM.CREATE.U", r#"{"name":"U","subjects":["T"]}"#, 10065),
+        ("STREAM.CREATE.T", r#"{"name":"T"}"#, 0),
+        ("STREAM.CREATE.T", r#"{"name":"T","max_msgs":1}"#, 10058),
+        ("STREAM.DELETE.T", "", 0),
+        ("STREAM.INFO.T", "", 10059),
+        ("STREAM.CREATE.T", r#"{"name":"T","max_msgs":2}"#, 0),
+        ("STREAM.UPDATE.T", r#"{"name":"T","max_msgs":3}"#, 0),
+    ];
+    for (n, (call, body, _)) in requests.iter().enumerate() {
+        watched.bench.publish_in("$G", &format!("$JS.API.{call}"), &format!("r{n}"), "", body);
+    }
+    watched.settle();
+    for (n, (call, _, expected)) in requests.iter().enumerate() {
+        let answers = watched.bench.got(&format!("r{n}"));
+        let codes = answers.iter().map(|json| code(&serde_json::from_str(json).expect("JSON")));
+        assert_eq!(codes.collect::<Vec<_>>(), [*expected], "{n}: {call}");
+    }
+    assert_eq!(watched.bench.api("STREAM.INFO.T", "")["config"]["max_msgs"], 3);
+    assert_eq!(watched.bench.engine.waiting_bytes, 0);
+    assert!(watched.bench.engine.waiting_by_name.is_empty());
+}
+
+#[test]
+fn an_account_that_leaves_takes_the_stream_whose_files_are_being_created() {
+    let mut watched = Watched::new();
+    watched.ask("STREAM.CREATE.S", r#"{"name":"S"}"#);
+    watched.ask("STREAM.CREATE.S", r#"{"name":"S"}"#);
+    let jobs = watched.bench.start_commit();
+    let Bench { engine, world, now, .. } = &mut watched.bench;
+    engine.remove_account("$G", *now, world);
+    watched.bench.finish(&jobs);
+    watched.settle();
+    let engine = &watched.bench.engine;
+    assert!(engine.streams.values().next().is_none() && !engine.control.is_assigned("$G", "S"));
+    assert_eq!(engine.waiting_bytes, 0);
+}
