@@ -7,36 +7,86 @@
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
+/// The most custom inboxes whose literal subscriptions are counted.
+const MOST_CUSTOM: usize = 1_024;
+
 /// The inbox of a reply subject: everything but its last token, without the dot.
-///
-/// Only subjects that begin with `_` have one, as the default inboxes of all client libraries do. So other literal
-/// subscriptions, which may be millions, need not be counted by inbox.
 #[inline]
 pub fn inbox_of(subject: &[u8]) -> Option<&[u8]> {
-    if subject.first() != Some(&b'_') {
-        return None;
-    }
     let dot = subject.iter().rposition(|byte| *byte == b'.')?;
     subject.get(..dot).filter(|_| dot + 1 < subject.len())
 }
 
-/// The number of literal subscriptions in each inbox, by the hash of the inbox.
+/// Which inboxes have literal subscriptions.
+///
+/// The default inboxes of all client libraries begin with `_`, and are always known. Any other subject may be in a custom
+/// inbox, but there may be millions of those subjects. So past [`MOST_CUSTOM`] inboxes all of them count as having literal
+/// subscriptions, until none is left.
 #[derive(Debug, Default)]
-pub(crate) struct LiteralInboxes(HashTable<(u64, u64)>);
+pub(crate) struct LiteralInboxes {
+    default: Counts,
+    /// Empty while there are too many.
+    custom: Counts,
+    custom_subscriptions: u64,
+}
 
 impl LiteralInboxes {
-    pub(crate) fn contains(&self, hash: u64) -> bool {
+    fn is_overfull(&self) -> bool {
+        self.custom_subscriptions > 0 && self.custom.0.is_empty()
+    }
+
+    pub(crate) fn may_contain(&self, inbox: &[u8], hash: impl Fn(&[u8]) -> u64) -> bool {
+        if inbox.starts_with(b"_") {
+            self.default.contains(hash(inbox))
+        } else {
+            self.is_overfull() || self.custom.contains(hash(inbox))
+        }
+    }
+
+    /// Counts a subscription to the literal `subject`.
+    pub(crate) fn add(&mut self, subject: &[u8], hash: impl Fn(&[u8]) -> u64) {
+        let Some(inbox) = inbox_of(subject) else { return };
+        if inbox.starts_with(b"_") {
+            return self.default.add(hash(inbox));
+        }
+        if !self.is_overfull() {
+            self.custom.add(hash(inbox));
+            if self.custom.0.len() > MOST_CUSTOM {
+                self.custom = Counts::default();
+            }
+        }
+        self.custom_subscriptions += 1;
+    }
+
+    pub(crate) fn remove(&mut self, subject: &[u8], hash: impl Fn(&[u8]) -> u64) {
+        let Some(inbox) = inbox_of(subject) else { return };
+        if inbox.starts_with(b"_") {
+            return self.default.remove(hash(inbox));
+        }
+        if !self.is_overfull() {
+            self.custom.remove(hash(inbox));
+        }
+        self.custom_subscriptions = self.custom_subscriptions.saturating_sub(1);
+    }
+}
+
+/// The number of literal subscriptions in each inbox, by the hash of the inbox.
+#[derive(Debug, Default)]
+struct Counts(HashTable<(u64, u64)>);
+
+impl Counts {
+    fn contains(&self, hash: u64) -> bool {
         self.0.find(hash, |(known, _)| *known == hash).is_some()
     }
 
-    pub(crate) fn add(&mut self, hash: u64) {
+    fn add(&mut self, hash: u64) {
         match self.0.entry(hash, |(known, _)| *known == hash, |(known, _)| *known) {
             Entry::Occupied(mut entry) => entry.get_mut().1 += 1,
             Entry::Vacant(entry) => _ = entry.insert((hash, 1)),
         }
     }
 
-    pub(crate) fn remove(&mut self, hash: u64) {
+    fn remove(&mut self, hash: u64) {
         let Ok(mut entry) = self.0.find_entry(hash, |(known, _)| *known == hash) else { return };
         entry.get_mut().1 -= 1;
         if entry.get().1 == 0 {
@@ -56,7 +106,11 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
     use std::sync::{Arc, Weak};
 
-    struct Plain(&'static str);
+    struct Plain(String);
+
+    fn plain(subject: &str) -> Arc<Plain> {
+        Arc::new(Plain(subject.to_owned()))
+    }
 
     impl Subscription for Plain {
         fn subject(&self) -> &[u8] {
@@ -69,9 +123,10 @@ mod tests {
     }
 
     #[test]
-    fn only_subjects_with_an_underscore_and_a_last_token_have_an_inbox() {
+    fn only_subjects_with_a_last_token_have_an_inbox() {
         assert_eq!(inbox_of(b"_INBOX.a.1"), Some(&b"_INBOX.a"[..]));
-        for subject in ["", "_INBOX", "_INBOX.a.", "orders.1"] {
+        assert_eq!(inbox_of(b"custom.1"), Some(&b"custom"[..]));
+        for subject in ["", "_INBOX", "_INBOX.a."] {
             assert_eq!(inbox_of(subject.as_bytes()), None, "{subject}");
         }
     }
@@ -90,14 +145,32 @@ mod tests {
         let listener = Arc::new(Listener(Arc::downgrade(&list), AtomicU64::new(0)));
         list.register_notification(b"_I.a.1", listener.clone()).expect("literal");
         let before = list.generation();
-        list.insert(Arc::new(Plain("_I.a.1"))).expect("valid");
+        list.insert(plain("_I.a.1")).expect("valid");
         assert!(listener.1.load(Ordering::Relaxed) > before);
+    }
+
+    #[test]
+    fn custom_inboxes_are_known_until_too_many_have_literal_subscriptions() {
+        let list = Sublist::with_cache();
+        let is_uniform = |subject: &str| list.match_inbox(subject.as_bytes(), &mut Matches::new());
+        let all: Vec<_> = (0..=MOST_CUSTOM).map(|n| plain(&format!("c{n}.x"))).collect();
+        for subscription in &all {
+            assert!(is_uniform(&subscription.0));
+            list.insert(subscription.clone()).expect("valid");
+            assert!(!is_uniform(&subscription.0.replace('x', "y")));
+        }
+        assert!(!is_uniform("other.1") && is_uniform("_I.1"));
+        for subscription in &all {
+            assert!(!is_uniform(&subscription.0));
+            list.remove(subscription).expect("there");
+        }
+        assert!(is_uniform("c0.x"));
     }
 
     #[test]
     fn a_match_holds_for_an_inbox_unless_a_subscription_names_a_last_token() {
         let list = Sublist::with_cache();
-        list.insert(Arc::new(Plain("_I.a.*"))).expect("valid");
+        list.insert(plain("_I.a.*")).expect("valid");
         let matched = || {
             let mut matches = Matches::new();
             list.match_inbox(b"_I.a.1", &mut matches).then_some(matches.plain().len())
@@ -116,7 +189,7 @@ mod tests {
             ("_I.*.2", None),
             ("*.*.2", None),
         ] {
-            let twins = [Arc::new(Plain(subject)), Arc::new(Plain(subject))];
+            let twins = [plain(subject), plain(subject)];
             list.insert(twins[0].clone()).expect("valid");
             list.insert(twins[1].clone()).expect("valid");
             list.remove(&twins[0]).expect("there");

@@ -268,7 +268,7 @@ impl<S: Subscriber> Sublist<S> {
         matches.clear();
         let Some(inbox) = inbox_of(subject) else { return false };
         let index = self.index.read();
-        if index.literal_inboxes.contains(self.hash(inbox))
+        if index.literal_inboxes.may_contain(inbox, |inbox| self.hash(inbox))
             || index.trie.has_literal_after(&self.hasher, inbox)
         {
             return false;
@@ -515,8 +515,8 @@ impl<S: Subscriber> Sublist<S> {
         if added != Added::Duplicate {
             index.count = index.count.saturating_add(1);
             self.cache.add(hash, subscriber, literal);
-            if literal && let Some(inbox) = inbox_of(subscriber.subject()) {
-                index.literal_inboxes.add(self.hash(inbox));
+            if literal {
+                index.literal_inboxes.add(subscriber.subject(), |inbox| self.hash(inbox));
             }
             if literal && added == Added::First {
                 // A listener may make another thread send at once, which must not use a result from before.
@@ -542,8 +542,8 @@ impl<S: Subscriber> Sublist<S> {
         if removed == Removed::NotFound {
             return Err(SublistError::NotFound);
         }
-        if literal && let Some(inbox) = inbox_of(subscriber.subject()) {
-            index.literal_inboxes.remove(self.hash(inbox));
+        if literal {
+            index.literal_inboxes.remove(subscriber.subject(), |inbox| self.hash(inbox));
         }
         index.count = index.count.saturating_sub(1);
         index.removes = index.removes.wrapping_add(1);
