@@ -1,0 +1,148 @@
+//! How storing scales with processors: 1, 2 and 8 threads each publish to a memory stream of their own, and wait for
+//! the acknowledgements.
+//!
+//! The speed of a shared machine drifts by more than what is to be measured. So three servers take short turns in one
+//! process: one on the first processor, one on the second, and one on both. A round divides the rate on both by the mean
+//! of the other two. It then runs those two at the same time, which shows what the machine allows when nothing is shared.
+
+use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, start};
+use jetstream::server::shard_of_stream;
+use nats_server::server::Server;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// A server whose threads, and those of its publishers, run on certain processors.
+struct Confined {
+    processors: Vec<usize>,
+    server: Arc<Server>,
+    publishers: Vec<Publisher>,
+    _store: tempfile::TempDir,
+}
+
+#[cfg(target_os = "linux")]
+mod affinity {
+    use super::Fallible;
+    use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
+    use nix::unistd::Pid;
+
+    /// The processors that this thread may use.
+    pub fn allowed() -> Fallible<Vec<usize>> {
+        let set = sched_getaffinity(Pid::from_raw(0))?;
+        Ok((0..CpuSet::count()).filter(|processor| set.is_set(*processor) == Ok(true)).collect())
+    }
+
+    /// Confines this thread, and those that it starts.
+    pub fn confine(processors: &[usize]) -> Fallible<()> {
+        let mut set = CpuSet::new();
+        processors.iter().try_for_each(|processor| set.set(*processor))?;
+        Ok(sched_setaffinity(Pid::from_raw(0), &set)?)
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+mod affinity {
+    pub fn allowed() -> super::Fallible<Vec<usize>> {
+        Ok(Vec::new())
+    }
+
+    pub fn confine(_: &[usize]) -> super::Fallible<()> {
+        Err("only Linux confines threads to processors".into())
+    }
+}
+
+impl Publisher {
+    fn publish(&mut self, messages: usize) -> Fallible<()> {
+        let (subject, mut sent, mut acknowledged) = (self.name.clone(), 0, 0);
+        while acknowledged < messages {
+            while sent < messages && sent - acknowledged + BURST <= WINDOW {
+                (0..BURST).try_for_each(|_| self.send(&subject, &PAYLOAD))?;
+                self.context.publisher.hand_over();
+                sent += BURST;
+            }
+            acknowledged += self.receive()?;
+        }
+        Ok(())
+    }
+}
+
+impl Confined {
+    fn start(processors: &[usize], streams: usize) -> Fallible<Confined> {
+        let (store, before) = (tempfile::tempdir()?, affinity::allowed()?);
+        affinity::confine(processors)?;
+        let server = start(store.path(), "")?;
+        affinity::confine(&before)?;
+        let shards = server.jetstream().ok_or("JetStream does not run")?.shard_count();
+        let account = server.global_account();
+        let publisher = |stream: usize| {
+            // Few streams could all hash to one shard; these take the shards in turn.
+            let is_fit =
+                |name: &String| shard_of_stream(&account.name, name, shards) == stream % shards;
+            let name = (0..).map(|n| format!("B{stream}-{n}")).find(is_fit).ok_or("no name")?;
+            let mut publisher = Publisher::new(&server, account, &name)?;
+            let config = format!(r#"{{"name":"{name}","storage":"memory","max_msgs":10000}}"#);
+            publisher.request("CREATE", &config).map(|()| publisher)
+        };
+        let publishers = (0..streams).map(publisher).collect::<Fallible<_>>()?;
+        Ok(Confined { processors: processors.to_vec(), server, publishers, _store: store })
+    }
+}
+
+/// Has the servers store `messages` for each of their processors, at the same time. Returns messages a second.
+fn rate(servers: &mut [Confined], messages: usize) -> Fallible<f64> {
+    let (began, mut total) = (Instant::now(), 0);
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for Confined { processors, publishers, .. } in servers {
+            let (processors, each) = (&*processors, messages * processors.len() / publishers.len());
+            for publisher in publishers {
+                total += each;
+                threads.push(scope.spawn(move || {
+                    affinity::confine(processors).and_then(|()| publisher.publish(each))
+                }));
+            }
+        }
+        threads.into_iter().try_for_each(|one| one.join().map_err(|_| "a publisher panicked")?)
+    })?;
+    Ok(total as f64 / began.elapsed().as_secs_f64())
+}
+
+/// The median, and the quartiles in brackets.
+fn summary(values: impl Iterator<Item = f64>) -> String {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    let [low, median, high] = [1, 2, 3].map(|quarter| values[values.len() * quarter / 4]);
+    format!("{median:.2} ({low:.2}–{high:.2})")
+}
+
+fn compare(pair: [usize; 2], streams: usize, rounds: usize, messages: usize) -> Fallible<()> {
+    let mut singles =
+        [Confined::start(&pair[..1], streams)?, Confined::start(&pair[1..], streams)?];
+    let mut double = [Confined::start(&pair, streams)?];
+    let mut round = || -> Fallible<[f64; 3]> {
+        let first = rate(&mut singles[..1], messages)?;
+        let (both, apart) = (rate(&mut double, messages)?, rate(&mut singles, messages)?);
+        Ok([f64::midpoint(first, rate(&mut singles[1..], messages)?), both, apart])
+    };
+    // The first round fills the streams.
+    round()?;
+    let rounds = (0..rounds).map(|_| round()).collect::<Fallible<Vec<_>>>()?;
+    let of = |figure: fn(&[f64; 3]) -> f64| summary(rounds.iter().map(figure));
+    println!(
+        "scaling/streams={streams}: one processor {} M/s, two {} M/s, ratio {}; two servers {}",
+        of(|[one, ..]| one / 1e6),
+        of(|[_, both, _]| both / 1e6),
+        of(|[one, both, _]| both / one),
+        of(|[one, _, apart]| apart / one),
+    );
+    singles.iter().chain(&double).for_each(|confined| confined.server.shutdown());
+    Ok(())
+}
+
+pub fn run(is_test: bool) -> Fallible<()> {
+    let Some(pair) = affinity::allowed()?.first_chunk().copied() else {
+        println!("scaling: not measured, it needs two processors and Linux");
+        return Ok(());
+    };
+    let (rounds, messages) = if is_test { (1, 8 * BURST) } else { (21, 400 * BURST) };
+    [1, 2, 8].into_iter().try_for_each(|streams| compare(pair, streams, rounds, messages))
+}
