@@ -9,7 +9,7 @@ use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, start};
 use jetstream::server::shard_of_stream;
 use nats_server::server::Server;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// A server whose threads, and those of its publishers, run on certain processors.
 struct Confined {
@@ -51,17 +51,20 @@ mod affinity {
 }
 
 impl Publisher {
-    fn publish(&mut self, messages: usize) -> Fallible<()> {
+    /// Publishes until `end`, and waits for the last acknowledgement. Returns the number of messages.
+    fn publish_until(&mut self, end: Instant) -> Fallible<usize> {
         let (subject, mut sent, mut acknowledged) = (self.name.clone(), 0, 0);
-        while acknowledged < messages {
-            while sent < messages && sent - acknowledged + BURST <= WINDOW {
+        loop {
+            while sent == 0 || (sent - acknowledged + BURST <= WINDOW && Instant::now() < end) {
                 (0..BURST).try_for_each(|_| self.send(&subject, &PAYLOAD))?;
                 self.context.publisher.hand_over();
                 sent += BURST;
             }
+            if acknowledged == sent {
+                return Ok(sent);
+            }
             acknowledged += self.receive()?;
         }
-        Ok(())
     }
 }
 
@@ -87,23 +90,25 @@ impl Confined {
     }
 }
 
-/// Has the servers store `messages` for each of their processors, at the same time. Returns messages a second.
-fn rate(servers: &mut [Confined], messages: usize) -> Fallible<f64> {
-    let (began, mut total) = (Instant::now(), 0);
-    std::thread::scope(|scope| {
+/// Publishes to these servers at the same time, for one turn. Returns messages a second.
+fn rate(servers: &mut [Confined], turn: Duration) -> Fallible<f64> {
+    let began = Instant::now();
+    let messages = std::thread::scope(|scope| {
         let mut threads = Vec::new();
         for Confined { processors, publishers, .. } in servers {
-            let (processors, each) = (&*processors, messages * processors.len() / publishers.len());
-            for publisher in publishers {
-                total += each;
-                threads.push(scope.spawn(move || {
-                    affinity::confine(processors).and_then(|()| publisher.publish(each))
-                }));
-            }
+            let processors = &*processors;
+            threads.extend(publishers.iter_mut().map(|publisher| {
+                scope.spawn(move || {
+                    affinity::confine(processors)?;
+                    publisher.publish_until(began + turn)
+                })
+            }));
         }
-        threads.into_iter().try_for_each(|one| one.join().map_err(|_| "a publisher panicked")?)
+        let counts =
+            threads.into_iter().map(|one| one.join().map_err(|_| "a publisher panicked")?);
+        counts.sum::<Fallible<usize>>()
     })?;
-    Ok(total as f64 / began.elapsed().as_secs_f64())
+    Ok(messages as f64 / began.elapsed().as_secs_f64())
 }
 
 /// The median, and the quartiles in brackets.
@@ -114,14 +119,14 @@ fn summary(values: impl Iterator<Item = f64>) -> String {
     format!("{median:.2} ({low:.2}–{high:.2})")
 }
 
-fn compare(pair: [usize; 2], streams: usize, rounds: usize, messages: usize) -> Fallible<()> {
+fn compare(pair: [usize; 2], streams: usize, rounds: usize, turn: Duration) -> Fallible<()> {
     let mut singles =
         [Confined::start(&pair[..1], streams)?, Confined::start(&pair[1..], streams)?];
     let mut double = [Confined::start(&pair, streams)?];
     let mut round = || -> Fallible<[f64; 3]> {
-        let first = rate(&mut singles[..1], messages)?;
-        let (both, apart) = (rate(&mut double, messages)?, rate(&mut singles, messages)?);
-        Ok([f64::midpoint(first, rate(&mut singles[1..], messages)?), both, apart])
+        let first = rate(&mut singles[..1], turn)?;
+        let (both, apart) = (rate(&mut double, turn)?, rate(&mut singles, turn)?);
+        Ok([f64::midpoint(first, rate(&mut singles[1..], turn)?), both, apart])
     };
     // The first round fills the streams.
     round()?;
@@ -143,6 +148,7 @@ pub fn run(is_test: bool) -> Fallible<()> {
         println!("scaling: not measured, it needs two processors and Linux");
         return Ok(());
     };
-    let (rounds, messages) = if is_test { (1, 8 * BURST) } else { (21, 400 * BURST) };
-    [1, 2, 8].into_iter().try_for_each(|streams| compare(pair, streams, rounds, messages))
+    let (rounds, turn) =
+        if is_test { (1, Duration::ZERO) } else { (41, Duration::from_millis(150)) };
+    [1, 2, 8].into_iter().try_for_each(|streams| compare(pair, streams, rounds, turn))
 }

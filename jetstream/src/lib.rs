@@ -27,6 +27,7 @@ pub mod memstore;
 pub mod message;
 pub mod metadata;
 mod overlaps;
+pub mod pacing;
 pub mod positions;
 pub mod quote;
 pub mod random;

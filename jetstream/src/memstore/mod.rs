@@ -857,10 +857,13 @@ impl MemoryStore {
 
     /// Removes messages without reporting each one. Returns their count and bytes.
     fn take_out_all(&mut self, sequences: &[u64]) -> (u64, u64) {
-        sequences
-            .iter()
-            .filter_map(|sequence| self.take_out(*sequence))
-            .fold((0, 0), |(messages, bytes), removed| (messages + 1, bytes + removed.bytes))
+        sequences.iter().filter_map(|sequence| self.take_out(*sequence)).fold(
+            (0, 0),
+            |(messages, bytes), removed| {
+                crate::pacing::offer_in_round(messages);
+                (messages + 1, bytes + removed.bytes)
+            },
+        )
     }
 
     /// Removes matching messages, oldest first, below a sequence and down to a number to keep.

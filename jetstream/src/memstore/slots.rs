@@ -8,6 +8,7 @@
 //! Invariants: chunk numbers strictly ascend; each chunk has as many slots as bits; the first and
 //! last chunk are not empty; `holes` counts the empty ones between.
 
+use crate::pacing;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -47,6 +48,13 @@ pub(super) struct Slots {
     /// The number of empty chunks still in the ring.
     holes: usize,
     len: u64,
+}
+
+impl Drop for Slots {
+    /// Millions of messages take a while to free.
+    fn drop(&mut self) {
+        self.chunks.drain(..).for_each(|_| pacing::offer_processor());
+    }
 }
 
 fn split(sequence: u64) -> (u64, u32) {

@@ -246,7 +246,7 @@ impl Filling {
     }
 
     fn unpack(&mut self, plan: &mut Plan, now: Timestamp) -> Result<bool, ApiError> {
-        let (mut bytes, mut consumers) = (0, 0);
+        let (mut bytes, mut messages, mut consumers) = (0, 0, 0);
         let mut more = true;
         while more && bytes < BYTES_AT_A_TIME && consumers < CONSUMERS_AT_A_TIME {
             match self.reader.next_item().map_err(failed)? {
@@ -262,6 +262,8 @@ impl Filling {
                 Some(BackupItem::Message(message)) => {
                     bytes += message.header.len() + message.payload.len() + OVERHEAD;
                     self.add_message(plan, &message, now)?;
+                    messages += 1;
+                    crate::pacing::offer_in_round(messages);
                 }
                 Some(BackupItem::End) => self
                     .skip_to(self.last.next(), now)

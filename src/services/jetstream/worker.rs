@@ -40,6 +40,7 @@ use eventloop::{Egress, HOLD_UNTIL_BYTES};
 use jetstream::api_level::API_LEVEL;
 use jetstream::clock::WallClock;
 use jetstream::disk::SharedDisk;
+use jetstream::pacing::paced;
 use jetstream::server::{Commit, Incoming, JetStream, Secrets, Settings, Target};
 use jetstream::store::RandomSource;
 use jetstream::time::Timestamp;
@@ -361,7 +362,7 @@ impl WorkerPool {
                 drop(worker);
                 self.inbox.pass_on(more);
                 if job.computes() {
-                    in_background(|| job.run());
+                    in_background(|| paced(|| job.run()));
                 } else {
                     job.run();
                 }
