@@ -29,9 +29,46 @@ struct Bench<'a> {
     probes: Vec<Publisher>,
 }
 
+/// What was observed during some work, or several repetitions of it.
+#[derive(Default)]
+struct Figures {
+    took: Duration,
+    longest_step: Duration,
+    longest_stall: Duration,
+    /// Of each probe.
+    latencies: [Vec<Duration>; 2],
+}
+
+impl Figures {
+    fn print(self, name: &str) {
+        let Figures { took, longest_step, longest_stall, latencies } = self;
+        print!(
+            "beside/{name}: {took:.0?}, longest step {longest_step:.1?}, witness {longest_stall:.1?}"
+        );
+        for (shard, mut latencies) in ["same", "next"].into_iter().zip(latencies) {
+            latencies.sort_unstable();
+            let at = |percent: usize| latencies[(latencies.len() - 1) * percent / 100].as_micros();
+            print!("; {shard} shard p50 {} p99 {} max {} µs", at(50), at(99), at(100));
+        }
+        println!();
+    }
+}
+
 impl Bench<'_> {
     /// Runs `work` while the probes publish, and prints their latencies.
     fn measure<T>(&mut self, name: &str, work: impl FnOnce() -> Fallible<T>) -> Fallible<T> {
+        let mut figures = Figures::default();
+        let outcome = self.observe(&mut figures, work)?;
+        figures.print(name);
+        Ok(outcome)
+    }
+
+    /// Runs `work` while the probes publish, and adds to `figures`.
+    fn observe<T>(
+        &mut self,
+        figures: &mut Figures,
+        work: impl FnOnce() -> Fallible<T>,
+    ) -> Fallible<T> {
         let handle = self.server.jetstream().ok_or("JetStream does not run")?;
         handle.take_longest_step();
         let (began, is_over) = (Instant::now(), AtomicBool::new(false));
@@ -47,19 +84,13 @@ impl Bench<'_> {
                 probes.into_iter().map(|probe| probe.join()).collect::<Vec<_>>(),
             )
         });
-        print!(
-            "beside/{name}: {:.0?}, longest step {:.1?}, witness {:.1?}",
-            began.elapsed(),
-            handle.take_longest_step(),
-            stalled.map_err(|_| "the witness panicked")?,
-        );
-        for (shard, latencies) in ["same", "next"].into_iter().zip(latencies) {
-            let mut latencies = latencies.map_err(|_| "a probe panicked")??;
-            latencies.sort_unstable();
-            let at = |percent: usize| latencies[(latencies.len() - 1) * percent / 100].as_micros();
-            print!("; {shard} shard p50 {} p99 {} max {} µs", at(50), at(99), at(100));
+        figures.took += began.elapsed();
+        figures.longest_step = figures.longest_step.max(handle.take_longest_step());
+        let stalled = stalled.map_err(|_| "the witness panicked")?;
+        figures.longest_stall = figures.longest_stall.max(stalled);
+        for (all, latencies) in figures.latencies.iter_mut().zip(latencies) {
+            all.extend(latencies.map_err(|_| "a probe panicked")??);
         }
-        println!();
         outcome
     }
 }
@@ -299,8 +330,13 @@ fn in_files(
 fn in_memory(bench: &mut Bench<'_>, bulk: &mut Publisher, messages: usize) -> Fallible<()> {
     bulk.request("CREATE", &config("memory"))?;
     bench.measure("memory/fill", || bulk.fill(messages))?;
-    bench.measure("memory/purge", || bulk.request("PURGE", ""))?;
-    bulk.fill(messages)?;
+    // One purge is over after some 200 probes, too few for a 99th percentile.
+    let mut purges = Figures::default();
+    for _ in 0..5 {
+        bench.observe(&mut purges, || bulk.request("PURGE", ""))?;
+        bulk.fill(messages)?;
+    }
+    purges.print("memory/five_purges");
     bench.measure("memory/delete", || bulk.request("DELETE", ""))
 }
 

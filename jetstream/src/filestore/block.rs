@@ -687,6 +687,7 @@ impl Loaded {
             steps::count(places.offsets.len());
             let mut index = SubjectIndex::with_slots(places.offsets.len());
             for slot in 0..places.offsets.len() as u32 {
+                crate::pacing::offer_in_round(slot.into());
                 if let Some(offset) = places.offset(slot)
                     && let Some(subject) = places.subject(offset)
                 {
@@ -872,6 +873,7 @@ impl Block {
             while at < bytes.len() {
                 let run_start = at;
                 for (offset, record) in run.read(bytes, at, &self.hash) {
+                    crate::pacing::offer_in_round(record.seq);
                     at = offset + record.len;
                     if record.kind != RecordKind::Message || record.seq <= previous {
                         continue;

@@ -197,6 +197,7 @@ impl FileStore {
     /// Returns `None` if the message is absent or damaged.
     pub(super) fn take_out(&mut self, seq: u64, why: Removal) -> StoreResult<Option<TakenOut>> {
         steps::count(1);
+        crate::pacing::offer_in_round(self.totals.messages);
         if self.position_of(seq).is_none() {
             return Ok(None);
         }

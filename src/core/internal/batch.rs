@@ -48,6 +48,8 @@ pub struct Batch {
     shared: Vec<Bytes>,
     /// Subscriptions with the number of messages for each; the same one may come several times.
     subscriptions: Vec<(Arc<Subscription>, i64)>,
+    /// See [`Batch::account`].
+    account: Option<u32>,
     clients: Vec<Arc<ClientShared>>,
     shared_bytes: usize,
     /// See [`Batch::unpaused_bytes`].
@@ -91,10 +93,7 @@ impl<'a> Received<'a> {
     }
 
     fn endpoint(&self) -> Option<&'a Endpoint> {
-        match &self.subscription.to {
-            Destination::Internal(endpoint) => Some(endpoint),
-            _ => None,
-        }
+        endpoint_of(self.subscription)
     }
 
     /// The subject as a slice that outlives the batch. Nothing is copied.
@@ -120,6 +119,13 @@ impl<'a> Received<'a> {
     /// The requestor's details, if the message came through a service import: the JSON of spec 03 §18.
     pub fn request_info(&self) -> Option<&'a [u8]> {
         if self.header.is_empty() { None } else { headers::get(self.header, REQUEST_INFO) }
+    }
+}
+
+fn endpoint_of(subscription: &Subscription) -> Option<&Endpoint> {
+    match &subscription.to {
+        Destination::Internal(endpoint) => Some(endpoint),
+        _ => None,
     }
 }
 
@@ -184,7 +190,12 @@ impl Batch {
     fn subscription_index(&mut self, subscription: &Arc<Subscription>) -> u32 {
         match self.subscriptions.last_mut() {
             Some((last, count)) if Arc::ptr_eq(last, subscription) => *count += 1,
-            _ => self.subscriptions.push((subscription.clone(), 1)),
+            _ => {
+                let account = endpoint_of(subscription).map(|to| to.client.account().id);
+                let is_only = self.subscriptions.is_empty() || self.account == account;
+                self.account = account.filter(|_| is_only);
+                self.subscriptions.push((subscription.clone(), 1));
+            }
         }
         length(self.subscriptions.len() - 1)
     }
@@ -206,6 +217,11 @@ impl Batch {
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()
+    }
+
+    /// The id of the account in which all its messages were delivered; `None` if there are several.
+    pub fn account(&self) -> Option<u32> {
+        self.account
     }
 
     /// Its memory use, for the bounds of queues.
@@ -274,6 +290,7 @@ impl Batch {
         self.items.clear();
         self.shared.clear();
         self.subscriptions.clear();
+        self.account = None;
         self.clients.clear();
         self.traces.clear();
         (self.shared_bytes, self.unpaused_bytes) = (0, 0);

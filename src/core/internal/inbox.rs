@@ -6,13 +6,18 @@ use crate::core::delivery::Kind;
 use ::sublist::{InterestListener, SublistError};
 use eventloop::{Intake, Parcel, Waiter};
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 /// Connections that fill an inbox beyond this size are paused.
 pub const INBOX_HOLD_BYTES: usize = 8 * 1024 * 1024;
+/// Accounts take turns at a shard, so its full inbox does not pause one that has no more than this in it.
+const LIGHT_ACCOUNT_BYTES: usize = 256 * 1024;
+/// Beyond this size it pauses all, because there may be many such accounts.
+const INBOX_HOLD_ALL_BYTES: usize = 4 * INBOX_HOLD_BYTES;
 /// All paused connections resume when the inbox has drained to this size.
 const INBOX_RESUME_BYTES: usize = 4 * 1024 * 1024;
 /// When senders that are not paused have queued this much, an inbox refuses messages for streams from routes and
@@ -29,6 +34,8 @@ struct State {
     batches: VecDeque<Box<Batch>>,
     /// The bytes that are queued, or taken but not yet settled.
     pending_bytes: usize,
+    /// In the inbox of a shard: those bytes by the id of the account, for batches that have only one.
+    pending_by_account: HashMap<u32, usize, ahash::RandomState>,
     /// The bytes of all batches that were ever settled.
     settled_bytes: u64,
     /// The paused connections, each with the value of `settled_bytes` at which its own messages are done. It resumes
@@ -302,6 +309,14 @@ impl Inbox {
             state.pending_bytes = state.pending_bytes.saturating_sub(bytes);
             self.pending_bytes.store(state.pending_bytes, Ordering::Relaxed);
             state.settled_bytes += bytes as u64;
+            if let Some(account) = batch.account()
+                && let Entry::Occupied(mut pending) = state.pending_by_account.entry(account)
+            {
+                *pending.get_mut() = pending.get().saturating_sub(bytes);
+                if *pending.get() == 0 {
+                    pending.remove();
+                }
+            }
             let resumed = if state.pending_bytes <= INBOX_RESUME_BYTES {
                 state.waiters.len()
             } else {
@@ -441,10 +456,16 @@ impl Intake for Inbox {
             return false;
         }
         self.unpaused_bytes.fetch_add(batch.unpaused_bytes(), Ordering::Relaxed);
+        let is_light = batch.account().filter(|_| self.priority.is_some()).is_some_and(|account| {
+            let pending = state.pending_by_account.entry(account).or_default();
+            *pending += bytes;
+            *pending <= LIGHT_ACCOUNT_BYTES
+        });
         state.batches.push_back(batch);
         state.pending_bytes += bytes;
         self.pending_bytes.store(state.pending_bytes, Ordering::Relaxed);
-        let full = state.pending_bytes > INBOX_HOLD_BYTES;
+        let full =
+            state.pending_bytes > if is_light { INBOX_HOLD_ALL_BYTES } else { INBOX_HOLD_BYTES };
         self.notify(state);
         if let Some(main) = self.main.upgrade() {
             main.wake();

@@ -156,7 +156,7 @@ struct Worker {
     /// Traffic between servers, and everything else.
     priority: Backlog,
     backlog: Backlog,
-    /// Questions that came with the backlog, and are answered after it.
+    /// Questions that came with the backlog's round, and are answered after it.
     questions: Vec<Question>,
     /// The inbox was not read because the engine was congested.
     is_deferring: bool,
@@ -219,7 +219,7 @@ pub(super) fn start(
             publisher: Publisher::new(server.core().clone()),
             handle: handle.clone(),
             priority: Backlog::new(inbox.priority().clone()),
-            backlog: Backlog::new(inbox.clone()),
+            backlog: Backlog::fair(inbox.clone(), system.as_ref().map(|found| found.account().id)),
             questions: Vec::new(),
             is_deferring: false,
             slow: Vec::new(),
@@ -453,7 +453,7 @@ impl Worker {
             let heavy = self.publisher.take_heavy();
             self.slow.extend(heavy.into_iter().map(|egress| (egress, since)));
         }
-        if self.backlog.is_empty() {
+        if self.backlog.is_round_over() {
             let Worker { engine, subscriptions, publisher, questions, .. } = self;
             for question in questions.drain(..) {
                 question(&mut *engine, time, &mut Driver::new(subscriptions, publisher));
@@ -469,7 +469,8 @@ impl Worker {
         let ends = self.subscriptions.end_some();
         let delivers = self.engine.has_work() && self.slow.is_empty();
         let is_due = self.engine.next_deadline().is_some_and(|deadline| deadline <= time);
-        let has_messages = !self.backlog.is_empty()
+        let has_messages = !self.backlog.is_round_over()
+            || (!self.backlog.is_empty() && !self.is_deferring)
             || !self.priority.is_empty()
             || inbox.priority().pending_bytes() > 0
             || (self.is_deferring && !self.engine.is_congested());
@@ -485,12 +486,16 @@ impl Worker {
     /// Hands messages to the engine: a slice of the traffic between servers, then a slice of the rest. Returns the
     /// engine's time.
     fn hand_in(&mut self, inbox: &Arc<Inbox>) -> Timestamp {
-        let is_new = self.backlog.is_empty();
+        let is_new = self.backlog.is_round_over();
         if is_new {
             // Before the inbox: an answer then counts every message that was handed over before the question was asked.
             self.questions = self.handle.shards[self.shard].questions.take();
-            self.is_deferring = self.engine.is_congested();
-            if self.is_deferring { inbox.defer() } else { self.backlog.refill() }
+        }
+        self.is_deferring = self.engine.is_congested();
+        if self.is_deferring {
+            inbox.defer();
+        } else {
+            self.backlog.refill();
         }
         // After the inbox, whose wake-up covers both.
         if self.priority.is_empty() && inbox.priority().pending_bytes() > 0 {
@@ -518,13 +523,13 @@ impl Worker {
             engine.carry_out(order, time, &mut out);
         }
         for messages in
-            [priority, &mut *backlog].into_iter().filter(|messages| !messages.is_empty())
+            [priority, &mut *backlog].into_iter().filter(|messages| !messages.is_round_over())
         {
             let end = Instant::now() + SLICE;
             let hand_in = |message: Received<'_>| receive(engine, message, traces, time, &mut out);
             messages.serve(|| Instant::now() >= end, hand_in);
         }
-        if backlog.is_empty() {
+        if backlog.is_round_over() {
             engine.set_backlog(None);
         }
         time
