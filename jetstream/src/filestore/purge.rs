@@ -245,6 +245,7 @@ impl FileStore {
         let from = self.blocks[position].first.seq;
         if let Some(loaded) = &mut self.blocks[position].loaded {
             loaded.visit_from(from, |seq, subject| {
+                crate::pacing::offer_in_round(seq);
                 if below > 0 && seq >= below {
                     return false;
                 }

@@ -28,6 +28,7 @@ pub(super) fn scan_verified(data: &[u8], hash: &NamedHash, visit: &mut dyn FnMut
             if record.kind != RecordKind::Tombstone {
                 previous = previous.max(record.seq);
             }
+            crate::pacing::offer_in_round(record.seq);
             visit(ScanItem::Record(*offset, record));
             at = offset + record.len;
         }

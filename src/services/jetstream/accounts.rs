@@ -10,6 +10,7 @@ use super::worker::now;
 use crate::base::process::scheduling::in_background;
 use crate::core::internal::Wake;
 use cluster::server::Member;
+use jetstream::pacing::paced;
 use jetstream::server::{AccountFacts, Level, OpenedAccount, Outside};
 use jetstream::time::Timestamp;
 use parking_lot::Mutex;
@@ -138,7 +139,7 @@ impl Handle {
         })?;
         for (shard, openers) in openers.into_iter().enumerate() {
             for (position, opener) in openers.into_iter().enumerate() {
-                let found = opener.map(|opener| in_background(|| opener.open(now())));
+                let found = opener.map(|opener| in_background(|| paced(|| opener.open(now()))));
                 opened.extend(found.map(|found| ((shard, position), found)));
             }
         }
