@@ -150,6 +150,9 @@ pub enum Notice {
     },
     /// This member's log is damaged. It waits for a leader, and for each of these members.
     WaitsFor(Vec<PeerId>),
+    /// This member was elected with the votes of damaged members, and without these dropped ones. Entries that only
+    /// those still had are lost.
+    ElectedWithout(Vec<PeerId>),
     /// The member has recovered from the damage.
     Sound,
     /// The leader hears from too few members.

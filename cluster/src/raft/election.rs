@@ -79,8 +79,9 @@ impl Raft {
     }
 
     /// Names the members that the meta layer has dropped from the assignment. They delete their logs, so an election
-    /// that needs every member's vote does not wait for theirs. The quorum stays as it is, unlike with
-    /// [`Raft::evict`]. This holds until [`Raft::assign`] names them again.
+    /// that needs every member's vote does not wait for theirs: an entry that the damaged members have lost, and
+    /// only a dropped one had, is lost for good. The quorum stays as it is, unlike with [`Raft::evict`]. This holds until
+    /// [`Raft::assign`] names them again.
     pub fn note_dropped(&mut self, peers: &[PeerId]) {
         self.dropped = peers.to_vec();
     }
@@ -308,10 +309,15 @@ impl Raft {
             self.log.last() != Position::START && candidate.votes.granted().count() >= quorum
         });
         let majority = self.rescue.map_or_else(|| self.members.majority(), |(quorum, _)| quorum);
-        let dropped =
-            self.members.current().peers.iter().filter(|peer| self.dropped.contains(peer));
-        match candidate.votes.outcome(majority, members, &dropped.copied().collect::<Vec<_>>()) {
-            Outcome::Won => self.win(now, effects),
+        let mut dropped = self.dropped.clone();
+        dropped.retain(|peer| self.members.contains(*peer));
+        match candidate.votes.outcome(majority, members, &dropped) {
+            Outcome::Won => {
+                if candidate.votes.outcome(majority, members, &[]) != Outcome::Won {
+                    effects.notice(Notice::ElectedWithout(dropped));
+                }
+                self.win(now, effects);
+            }
             _ if rescued => self.win(now, effects),
             Outcome::Lost => self.campaign(now),
             Outcome::Open => {}

@@ -922,6 +922,13 @@ fn tell(group: &str, notice: &Notice, out: &mut dyn Outside) {
             );
             (Level::Error, text)
         }
+        Notice::ElectedWithout(peers) => {
+            let text = format!(
+                "elected with damaged logs and without the removed {}; what only they still had is lost",
+                names(peers)
+            );
+            (Level::Warn, text)
+        }
         Notice::WaitsFor(peers) if peers.is_empty() => {
             (Level::Info, "waits for the other servers of the cluster".to_owned())
         }

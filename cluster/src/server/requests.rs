@@ -327,7 +327,7 @@ impl Cluster {
         let Some(call) = call else { return };
         if self.meta.is_leaderless(turn.time) {
             self.refuse(&call, &request, ErrorKind::ClusterNotAvail.into(), turn);
-        } else if self.meta.leads.is_some() && turn.engine.takes_request(&call, turn.now) {
+        } else if self.meta.leads.is_some() && turn.engine.takes_request(account, &call, turn.now) {
             self.serve_as_meta_leader(&call, &request, turn);
         }
     }

@@ -216,7 +216,8 @@ impl JetStream {
         purge.outcome = purge.outcome.and(is_settled);
         let names =
             state.into_iter().flat_map(|state| state.streams.keys().chain(state.offline.keys()));
-        let mut names: Vec<String> = names.cloned().collect();
+        let mut names: Vec<String> =
+            names.chain(self.being_created(&purge.account)).cloned().collect();
         names.reverse();
         self.purge_streams(purge, names, now, out);
     }
@@ -244,6 +245,7 @@ impl JetStream {
                 out,
             );
         };
+        self.end_creation((purge.account.clone(), name.clone()), now, out);
         let (id, offline) =
             (self.stream_id(&purge.account, &name), self.delete_offline(&purge.account, &name));
         let next = move |engine: &mut JetStream, deleted: Outcome<_>, _, _: &mut dyn Outside| {

@@ -182,7 +182,7 @@ impl JetStream {
     ) {
         let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
         let Some(call) = self.call(account, subject) else { return };
-        if self.takes_request(&call, now) {
+        if self.takes_request(account, &call, now) {
             self.answer_request(account, message, requester, Beside::default(), now, out);
         }
     }

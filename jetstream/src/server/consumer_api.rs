@@ -2,7 +2,7 @@
 
 use super::api::{Answer, Outcome, Request, answer, answer_or_error, check_level};
 use super::held::Awaited;
-use super::{Commit, JetStream, Outside, layout};
+use super::{Commit, JetStream, Level, Outside, layout};
 use crate::api::decode::is_empty;
 use crate::api::requests::{CreateConsumerRequest, PauseRequest, UnpinRequest};
 use crate::api::responses::{Nothing, Paused, Success};
@@ -10,9 +10,11 @@ use crate::api::shapes;
 use crate::api::subjects::{Call, ConsumerCall};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::ConsumerConfig;
+use crate::consumers::Consumer;
 use crate::consumers::ConsumerInfo;
 use crate::consumers::config::request;
 use crate::consumers::config::validate::is_valid_group;
+use crate::error::StoreResult;
 use crate::headers;
 use crate::time::{DateTime, Timestamp};
 
@@ -54,7 +56,16 @@ impl JetStream {
                     None => answer,
                 })
             }
-            Err(error) => Some(answer(call, Err(error?), Nothing {})),
+            Err(error) => {
+                // Limits may have changed while a task created the files.
+                if let Some(Ok(mut made)) = request.beside.take_result::<StoreResult<Consumer>>()
+                    && let Err(error) = made.delete(now)
+                {
+                    let text = format!("Could not remove consumer '{}': {error}", made.name());
+                    out.log(Level::Warn, &text);
+                }
+                Some(answer(call, Err(error?), Nothing {}))
+            }
         }
     }
 

@@ -106,10 +106,13 @@ impl JetStream {
         self.hand_in_requests(name, now, out);
     }
 
-    /// The first stream of an account whose files are being created.
-    pub(super) fn first_creation(&self, account: &str) -> Option<(String, String)> {
-        let (name, _) = self.creations.range((account.to_owned(), String::new())..).next()?;
-        (name.0 == account).then(|| name.clone())
+    /// The streams of an account whose files are being created.
+    pub(super) fn being_created<'a>(
+        &'a self,
+        account: &'a str,
+    ) -> impl Iterator<Item = &'a String> {
+        let later = self.creations.range((account.to_owned(), String::new())..);
+        later.map_while(move |((owner, name), _)| (owner == account).then_some(name))
     }
 
     /// The answer to a stream's creation, which is sent when that is durable.

@@ -57,9 +57,10 @@ impl JetStream {
         self.accounts.iter().flat_map(of_account).collect()
     }
 
-    /// Whether streams of an account run here.
+    /// Whether streams of an account run here, or their files are being created.
     pub fn has_streams(&self, account: &str) -> bool {
         self.accounts.get(account).is_some_and(|state| !state.streams.is_empty())
+            || self.being_created(account).next().is_some()
     }
 
     /// When a consumer was created.

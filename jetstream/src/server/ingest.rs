@@ -10,6 +10,7 @@ use super::{Incoming, JetStream, Outside, Settings, Unit};
 use crate::api::subjects::{Call, ConsumerCall, StreamCall};
 use crate::clock::ClockStep;
 use crate::time::Timestamp;
+use std::collections::BTreeMap;
 
 /// The input that arrived at one time.
 #[derive(Debug, Default)]
@@ -42,13 +43,37 @@ impl Burst {
     }
 }
 
+/// The requests that arrived at one time.
+#[derive(Debug, Default)]
+struct RequestBurst {
+    all: Burst,
+    /// How many of them each account has sent.
+    by_account: BTreeMap<String, u64>,
+}
+
+/// Requests of an account that are served although other accounts have filled the queue.
+const SPARED_REQUESTS: u64 = 64;
+
+impl RequestBurst {
+    /// Counts one more request; false if it exceeds `limit`.
+    fn takes(&mut self, account: &str, limit: u64, now: Timestamp) -> bool {
+        if self.all.at != now {
+            self.by_account.clear();
+        }
+        let own = self.by_account.entry(account.to_owned()).or_default();
+        *own += 1;
+        self.all.takes(0, Most { count: limit, bytes: 0 }, now)
+            || *own <= SPARED_REQUESTS.min(limit)
+    }
+}
+
 /// The current bursts of requests, and how many requests were dropped.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     /// When the driver took the messages that it is handing in, if it needs several turns for them.
     backlog: Option<Timestamp>,
-    changes: Burst,
-    questions: Burst,
+    changes: RequestBurst,
+    questions: RequestBurst,
     dropped_changes: u64,
     dropped_questions: u64,
 }
@@ -56,7 +81,7 @@ pub(super) struct Requests {
 impl Requests {
     /// Follows a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift([&mut self.changes.at, &mut self.questions.at]);
+        step.shift([&mut self.changes.all.at, &mut self.questions.all.at]);
         step.shift(self.backlog.iter_mut());
     }
 
@@ -86,19 +111,18 @@ impl JetStream {
     }
 
     /// Counts a request against the queue limits. Returns whether to serve it.
-    pub fn takes_request(&mut self, call: &Call<'_>, now: Timestamp) -> bool {
+    pub fn takes_request(&mut self, account: &str, call: &Call<'_>, now: Timestamp) -> bool {
         let now = self.requests.arrival(now);
         let requests = &mut self.requests;
-        let most = |count| Most { count, bytes: 0 };
         let (burst, most, dropped) = if is_question(call) {
-            let most = most(self.settings.info_queue_limit);
+            let most = self.settings.info_queue_limit;
             (&mut requests.questions, most, &mut requests.dropped_questions)
         } else {
-            let most = most(self.settings.request_queue_limit);
+            let most = self.settings.request_queue_limit;
             (&mut requests.changes, most, &mut requests.dropped_changes)
         };
         let spans_shards = matches!(call, Call::AccountInfo | Call::StreamNames | Call::StreamList);
-        let takes = burst.takes(0, most, now) && !(spans_shards && self.exchange.is_full());
+        let takes = burst.takes(account, most, now) && !(spans_shards && self.exchange.is_full());
         *dropped += u64::from(!takes);
         takes
     }
@@ -106,8 +130,8 @@ impl JetStream {
     /// When dropped requests must be reported.
     pub(super) fn drops_deadline(&self) -> Option<Timestamp> {
         let requests = &self.requests;
-        let changes = (requests.dropped_changes > 0).then_some(requests.changes.at);
-        let questions = (requests.dropped_questions > 0).then_some(requests.questions.at);
+        let changes = (requests.dropped_changes > 0).then_some(requests.changes.all.at);
+        let questions = (requests.dropped_questions > 0).then_some(requests.questions.all.at);
         // One advisory tells of a whole backlog.
         changes.into_iter().chain(questions).min().filter(|_| requests.backlog.is_none())
     }

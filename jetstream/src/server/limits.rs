@@ -61,6 +61,7 @@ impl JetStream {
         out: &mut dyn Outside,
     ) {
         let name = &facts.name;
+        let has_streams = self.has_streams(name);
         let Some(account) = self.accounts.get_mut(name) else {
             if is_admitted {
                 self.insert_account(facts, opened, now, out);
@@ -76,7 +77,7 @@ impl JetStream {
         let enabled = facts.limits.is_some();
         let limits = facts.limits.unwrap_or_default();
         let same_tiers = account.limits.keys().eq(limits.keys());
-        let recovers = enabled && !account.enabled && account.streams.is_empty();
+        let recovers = enabled && !account.enabled && !has_streams;
         account.enabled = enabled;
         account.owns_cluster_traffic = facts.owns_cluster_traffic;
         self.accounts_changed = true;
@@ -108,8 +109,9 @@ impl JetStream {
     ) -> Option<Closing> {
         self.accounts.get_mut(name)?.enabled = false;
         let mut closing = Closing::default();
-        if let Some(stream) = self.first_creation(name) {
-            self.end_creation(stream, now, out);
+        let unfinished = self.being_created(name).next().cloned();
+        if let Some(stream) = unfinished {
+            self.end_creation((name.to_owned(), stream), now, out);
             return Some(closing);
         }
         while let Some(&stream) = self.accounts.get(name)?.streams.values().next() {

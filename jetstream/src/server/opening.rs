@@ -176,7 +176,7 @@ impl JetStream {
     pub fn account_opener(&self, facts: &AccountFacts) -> Option<AccountOpener> {
         let (name, limits) = (&facts.name, facts.limits.as_ref()?);
         let recovers =
-            self.accounts.get(name).is_none_or(|known| !known.enabled && known.streams.is_empty());
+            self.accounts.get(name).is_none_or(|known| !known.enabled && !self.has_streams(name));
         let opens = recovers
             && self.settings.clustered.is_none()
             && self.check_promise(name, limits).is_ok()

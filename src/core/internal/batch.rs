@@ -236,6 +236,7 @@ impl Batch {
 
     /// Freezes the batch and counts the deliveries on their subscriptions. Call it once, before reading any message.
     pub(super) fn seal(&mut self) {
+        debug_assert!(self.frozen.is_empty(), "sealing again would drop the messages");
         self.frozen = Bytes::from(std::mem::take(&mut self.data));
         for (subscription, messages) in &self.subscriptions {
             subscription.count_many(*messages);

@@ -227,15 +227,16 @@ impl Inbox {
         self.state.lock().asleep.len()
     }
 
-    /// Takes all queued batches and makes the caller the attending owner.
+    /// Appends all queued batches to `into`, and makes the caller the attending owner.
     pub fn take(&self, into: &mut VecDeque<Box<Batch>>) {
         let mut state = self.state.lock();
         state.attended = true;
         state.woken = false;
         state.deferred = false;
+        let sealed = into.len();
         into.append(&mut state.batches);
         drop(state);
-        into.iter_mut().for_each(|batch| batch.seal());
+        into.range_mut(sealed..).for_each(|batch| batch.seal());
     }
 
     /// Like [`Inbox::take`], for an owner that cannot take messages now. They stay queued, and count as work again

@@ -249,6 +249,7 @@ mod tests {
             let mut rig = Rig::new();
             rig.send(&["a1 a2 a3 a4", middle, "b2"]);
             assert_eq!(rig.passes(), ["a1 a2", "a3 a4", middle, "b2"]);
+            assert_eq!(rig.inbox.pending_bytes(), 0);
         }
     }
 

@@ -614,7 +614,9 @@ fn an_election_with_damaged_voters_does_not_wait_for_a_dropped_member() {
 
     drop_it(&mut group);
     group.wait_for("all have the entry", |group| rest.iter().all(|at| group.applied(*at) == "a"));
-    assert!(rest[2..].contains(&group.wait_for_leader()));
+    let leader = group.wait_for_leader();
+    assert!(rest[2..].contains(&leader));
+    assert!(group.members[leader].notices.contains(&Notice::ElectedWithout(vec![id(gone)])));
 }
 
 #[test]

@@ -12,7 +12,7 @@ struct Server {
     requests: u64,
 }
 
-fn facts(name: &str, limits: Option<Tiers>) -> AccountFacts {
+pub(super) fn facts(name: &str, limits: Option<Tiers>) -> AccountFacts {
     AccountFacts {
         name: name.to_owned(),
         limits,

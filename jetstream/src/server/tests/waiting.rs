@@ -1,5 +1,6 @@
 //! The engine leaves waiting for the disk, and file work that grows with a stream, to its jobs.
 
+use super::sharding::facts;
 use super::*;
 
 /// What was asked of the disk.
@@ -414,4 +415,40 @@ fn an_account_that_leaves_takes_the_stream_whose_files_are_being_created() {
     let engine = &watched.bench.engine;
     assert!(engine.streams.values().next().is_none() && !engine.control.is_assigned("$G", "S"));
     assert_eq!(engine.waiting_bytes, 0);
+}
+
+#[test]
+fn a_purge_of_the_account_takes_the_stream_whose_files_are_being_created() {
+    let disk = Arc::new(SimDisk::new(1));
+    let accounts = [("$G", tiers(AccountLimits::UNLIMITED)), ("$SYS", None)];
+    let mut bench = Bench::with(disk.clone(), settings(), &accounts);
+    bench.publish_in("$G", "$JS.API.STREAM.CREATE.S", "", "", r#"{"name":"S"}"#);
+    let purged = bench.request_in("$SYS", "$JS.API.ACCOUNT.PURGE.$G", "", "");
+    assert!(purged.concat().contains(r#""initiated":true"#), "{purged:?}");
+    assert!(!bench.engine.has_streams("$G") && !disk.exists("/js/$G".as_ref()));
+}
+
+#[test]
+fn a_consumer_that_is_refused_after_its_files_were_created_leaves_none() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", "");
+    watched.bench.consumer("S", "first", "");
+    watched.ask("CONSUMER.CREATE.S.c", r#"{"stream_name":"S","config":{"durable_name":"c"}}"#);
+    let limits = AccountLimits { max_consumers: 1, ..AccountLimits::UNLIMITED };
+    let Bench { engine, world, now, .. } = &mut watched.bench;
+    engine.set_account(facts("$G", tiers(limits)), *now, world).expect("admitted");
+    watched.settle();
+    assert!(watched.bench.got("answer").concat().contains("10026"));
+    assert!(!watched.disk.exists("/js/$G/streams/S/obs/c".as_ref()));
+}
+
+#[test]
+fn requests_of_an_account_are_served_although_another_one_has_filled_the_queue() {
+    let settings = Settings { info_queue_limit: 3, ..settings() };
+    let accounts = ["A", "B"].map(|name| (name, tiers(AccountLimits::UNLIMITED)));
+    let mut bench = Bench::with(Arc::new(SimDisk::new(1)), settings, &accounts);
+    for account in ["A", "B"] {
+        (0..5).for_each(|_| bench.publish_in(account, "$JS.API.INFO", account, "", ""));
+    }
+    assert_eq!((bench.got("A").len(), bench.got("B").len()), (3, 3));
 }

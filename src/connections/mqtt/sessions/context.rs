@@ -2,7 +2,7 @@
 
 use super::{Effect, Failure, IdHash, Outcome, Request, Settings};
 use ahash::RandomState;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 
 /// The most requests in flight. JetStream drops requests that overflow its own queue.
 pub const MAX_ASKED: usize = 256;
@@ -63,6 +63,8 @@ pub(super) struct SessionContext {
     backlog: VecDeque<(u64, Request)>,
     /// When each removal marker is to be deleted, and its sequence; oldest first.
     markers: VecDeque<(u64, u64)>,
+    /// Their sequences. Every new subscription that matches a marker finds it again.
+    marked: HashSet<u64, RandomState>,
     sent: usize,
     last_id: u64,
     random: u64,
@@ -79,6 +81,7 @@ impl SessionContext {
             patient_until: 0,
             backlog: VecDeque::new(),
             markers: VecDeque::new(),
+            marked: HashSet::default(),
             sent: 0,
             last_id: 0,
             random: seed,
@@ -155,8 +158,10 @@ impl SessionContext {
 
     /// Has a removal marker deleted after [`MARKER_MS`].
     pub fn delete_marker_later(&mut self, sequence: u64) {
-        self.markers.push_back((self.now + MARKER_MS, sequence));
-        self.delete_due_markers();
+        if self.marked.insert(sequence) {
+            self.markers.push_back((self.now + MARKER_MS, sequence));
+            self.delete_due_markers();
+        }
     }
 
     pub fn delete_due_markers(&mut self) {
@@ -164,6 +169,7 @@ impl SessionContext {
             && (at <= self.now || self.markers.len() > MAX_MARKERS)
         {
             self.markers.pop_front();
+            self.marked.remove(&sequence);
             self.effect(Effect::DeleteMarker(sequence));
         }
     }
@@ -171,6 +177,7 @@ impl SessionContext {
     /// Gives up the pending deletions: in a stream that is created again, their sequences belong to other messages.
     pub fn forget_markers(&mut self) {
         self.markers.clear();
+        self.marked.clear();
     }
 
     /// Removes and returns the next request that has timed out.

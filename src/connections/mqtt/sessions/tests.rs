@@ -415,7 +415,7 @@ fn removal_markers_stay_long_enough_to_be_copied() {
     world.pass(1);
     let header = b"NATS/1.0\r\nNmqtt-RFlags:-1\r\nNmqtt-ROrigin:SERVER00\r\n\r\n";
     let left_over = world.streams.store("$MQTT.rmsgs.a", header, b"");
-    world.subscribe(1, "sub", &[("a", 0)]);
+    world.subscribe(1, "sub", &[("a", 0), ("*", 0)]);
     world.pass(context::MARKER_MS - 2);
     assert!(world.deleted_markers.is_empty());
     assert_eq!(world.sessions.next_deadline(), Some(world.now + 1));
