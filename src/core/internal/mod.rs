@@ -8,7 +8,8 @@
 //! handed over before the thread waits again.
 //!
 //! All queues are bounded. A full inbox pauses the clients and leafnodes that filled it until its owner has caught up
-//! ([`INBOX_HOLD_BYTES`]). The server's own threads cannot wait, since they might deadlock: their messages are
+//! ([`INBOX_HOLD_BYTES`]); that of a JetStream shard spares the accounts that have little in it.
+//! The server's own threads cannot wait, since they might deadlock: their messages are
 //! accepted up to [`INBOX_REFUSE_BYTES`] and dropped beyond that, as if there were no subscription. The protocols
 //! between them retry unanswered requests. Routes and gateways carry all accounts and RAFT, so only a priority
 //! inbox pauses them; other inboxes treat them like those threads, but refuse messages for streams from
