@@ -234,9 +234,12 @@ impl Batch {
         self.unpaused_bytes
     }
 
-    /// Freezes the batch and counts the deliveries on their subscriptions. Call it once, before reading any message.
+    /// Freezes the batch and counts the deliveries on their subscriptions. Call it before reading any message;
+    /// later calls do nothing.
     pub(super) fn seal(&mut self) {
-        debug_assert!(self.frozen.is_empty(), "sealing again would drop the messages");
+        if !self.frozen.is_empty() {
+            return;
+        }
         self.frozen = Bytes::from(std::mem::take(&mut self.data));
         for (subscription, messages) in &self.subscriptions {
             subscription.count_many(*messages);
