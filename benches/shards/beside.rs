@@ -6,7 +6,7 @@
 //! waiting for a processor: `spinning`, a thread that only computes, shows what the scheduler alone does. A witness that
 //! only sleeps, and shares nothing with the server, shows how long the machine itself stalled.
 //!
-//! The arguments `file`, `memory`, `ids` and `crowd` select groups of scenarios; without any, all run.
+//! The arguments `file`, `memory`, `reads`, `ids` and `crowd` select groups of scenarios; without any, all run.
 
 use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, has_argument, start};
 use jetstream::api::responses::AccountLimits;
@@ -172,6 +172,15 @@ impl Publisher {
         Ok(serde_json::from_slice(&answer)?)
     }
 
+    /// Sends a request, and waits for so many answers.
+    fn ask_for(&mut self, subject: &str, body: &str, mut answers: usize) -> Fallible<()> {
+        self.send(subject, body.as_bytes())?;
+        while answers > 0 {
+            answers = answers.saturating_sub(self.receive()?);
+        }
+        Ok(())
+    }
+
     /// Sends requests, 16 at a time.
     fn request_all(&mut self, requests: impl Iterator<Item = (String, String)>) -> Fallible<()> {
         let mut waiting = 0;
@@ -282,13 +291,16 @@ fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> 
         Ok(())
     })?;
     let mut bulk = Publisher::new(server, &account("BULK")?, LARGE)?;
-    let groups = ["file", "memory", "ids", "crowd"];
+    let groups = ["file", "memory", "reads", "ids", "crowd"];
     let is_wanted = |group| has_argument(group) || !groups.into_iter().any(has_argument);
     if is_wanted("file") {
         in_files(&mut bench, &mut bulk, store, messages)?;
     }
     if is_wanted("memory") {
         in_memory(&mut bench, &mut bulk, messages)?;
+    }
+    if is_wanted("reads") {
+        reads(&mut bench, &mut bulk, store, messages)?;
     }
     if is_wanted("ids") {
         with_ids(&mut bench, &mut bulk, messages, idle)?;
@@ -338,6 +350,62 @@ fn in_memory(bench: &mut Bench<'_>, bulk: &mut Publisher, messages: usize) -> Fa
     }
     purges.print("memory/five_purges");
     bench.measure("memory/delete", || bulk.request("DELETE", ""))
+}
+
+/// Starts the large stream anew, so that nothing of its blocks is in the server's memory or in the page cache.
+fn make_cold(server: &Server, store: &Path) -> Fallible<()> {
+    stop_account(server)?;
+    start_account(server)?;
+    #[cfg(target_os = "linux")]
+    for entry in std::fs::read_dir(store.join("jetstream/BULK/streams/LARGE/msgs"))? {
+        use nix::fcntl::{PosixFadviseAdvice::POSIX_FADV_DONTNEED, posix_fadvise};
+        posix_fadvise(std::fs::File::open(entry?.path())?, 0, 0, POSIX_FADV_DONTNEED)?;
+    }
+    Ok(())
+}
+
+/// Lookups and publishes in a bucket with five values for each key.
+fn reads(
+    bench: &mut Bench<'_>,
+    bulk: &mut Publisher,
+    store: &Path,
+    messages: usize,
+) -> Fallible<()> {
+    let keys = messages / 5;
+    let key = |n: usize| format!("large.{}.{}", n % keys, n % keys % 1000);
+    let scattered = |count: usize| (1..=count).map(move |n| n * 611_953 % messages);
+    for storage in ["file", "memory"] {
+        let mut config: serde_json::Value = serde_json::from_str(&config(storage))?;
+        (config["allow_direct"], config["max_msgs_per_subject"]) = (true.into(), 5.into());
+        bulk.request("CREATE", &config.to_string())?;
+        bulk.flood(messages, |publisher, n| publisher.send(&key(n), &PAYLOAD[..16]))?;
+        let mut measure = |name: &str, requests: Vec<(String, String)>, answers: usize| {
+            if storage == "file" {
+                make_cold(bench.server, store)?;
+            }
+            bench.measure(&format!("reads/{storage}/{name}"), || {
+                requests.iter().try_for_each(|(subject, body)| bulk.ask_for(subject, body, answers))
+            })
+        };
+        let gets = |count: usize, body: &dyn Fn(usize) -> String| {
+            scattered(count).map(|n| (format!("$JS.API.DIRECT.GET.{LARGE}"), body(n))).collect()
+        };
+        measure("by_sequence", gets(300, &|n| format!(r#"{{"seq":{}}}"#, n + 1)), 1)?;
+        measure("by_key", gets(300, &|n| format!(r#"{{"last_by_subj":"{}"}}"#, key(n))), 1)?;
+        let batch = |n| format!(r#"{{"seq":{},"batch":2,"next_by_subj":"large.*.7"}}"#, n / 2);
+        measure("wildcard_batch", gets(3, &batch), 3)?;
+        let earlier = |_| format!(r#"{{"multi_last":["*.7.*"],"up_to_seq":{}}}"#, messages / 2);
+        measure("earlier_values", gets(3, &earlier), 2)?;
+        let filter = r#""ack_policy":"none","filter_subject":"*.7.*""#;
+        let body =
+            format!(r#"{{"stream_name":"{LARGE}","config":{{"durable_name":"c",{filter}}}}}"#);
+        let create = (format!("$JS.API.CONSUMER.CREATE.{LARGE}.c"), body);
+        let pull = (format!("$JS.API.CONSUMER.MSG.NEXT.{LARGE}.c"), "1".to_owned());
+        measure("sparse_consumer", [vec![create], vec![pull; 5]].concat(), 1)?;
+        measure("put", scattered(300).map(|n| (key(n), "new".to_owned())).collect(), 1)?;
+        bulk.request("DELETE", "")?;
+    }
+    Ok(())
 }
 
 /// The duplicate window and the index of subjects grow with every message. Then all ids expire at once.

@@ -36,6 +36,8 @@ pub enum StoreError {
     SequencesExhausted,
     /// More subjects match than were allowed for.
     TooManyResults,
+    /// A quick read would take long ([`crate::quick`]).
+    WouldBlock,
     /// A consumer state older than what is held.
     OldUpdate,
     /// A binary stream state broke off or contradicts itself.
@@ -136,6 +138,7 @@ impl fmt::Display for StoreError {
             StoreError::SequenceMismatch => "expected sequence does not match store",
             StoreError::SequencesExhausted => "no sequence is left to give out",
             StoreError::TooManyResults => "too many matching results for request",
+            StoreError::WouldBlock => "the read would take long",
             StoreError::OldUpdate => "old update ignored",
             StoreError::CorruptStreamState => "stream state snapshot is corrupt",
             StoreError::BadStreamStateEncoding => "bad stream state encoding",

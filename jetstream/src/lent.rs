@@ -13,6 +13,7 @@ use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;
 use crate::positions::{SourcePosition, SourcePositions};
+use crate::quick::ReadMeter;
 use crate::store::{
     DiscardNewCheck, Lookup, NewMessage, Pending, PurgeRequest, RandomSource, Restored, Scrubbed,
     Snapshot, SnapshotRequest, Store, StoreEffect, Stored,
@@ -54,6 +55,7 @@ pub(crate) fn lend(place: &mut Box<dyn Store>) -> Arc<LentStore> {
         state: place.fast_state(),
         durable: place.durable_sequence(),
         lost: place.lost(),
+        meter: ReadMeter::default(),
         store: lent.clone(),
     };
     let store = std::mem::replace(place, Box::new(stand_in));
@@ -75,6 +77,8 @@ struct StandIn {
     state: StreamState,
     durable: StreamSequence,
     lost: Option<(StreamSequence, StreamSequence)>,
+    /// Nothing is charged to it: reads wait for the store.
+    meter: ReadMeter,
     store: Arc<LentStore>,
 }
 
@@ -94,6 +98,10 @@ impl Store for StandIn {
 
     fn storage_type(&self) -> StorageType {
         self.storage
+    }
+
+    fn meter(&self) -> &ReadMeter {
+        &self.meter
     }
 
     fn durable_sequence(&self) -> StreamSequence {

@@ -29,6 +29,7 @@ pub mod metadata;
 mod overlaps;
 pub mod pacing;
 pub mod positions;
+pub mod quick;
 pub mod quote;
 pub mod random;
 pub mod rate_limit;

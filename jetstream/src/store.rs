@@ -20,9 +20,11 @@ use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;
 use crate::positions::{SourcePosition, SourcePositions};
+use crate::quick::ReadMeter;
 use crate::time::Timestamp;
 use crate::types::{MessageTtl, SimpleState, StreamSequence, StreamState};
 use bytes::Bytes;
+use std::borrow::Cow;
 use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
@@ -90,6 +92,38 @@ pub enum Lookup {
     /// Nothing up to here: the last sequence when searching forward, the first when searching
     /// backward. Clients are told [`crate::error::StoreError::Eof`].
     Exhausted(StreamSequence),
+}
+
+/// An operation that is about to read from a store.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Access<'a> {
+    /// Loading the first message at or after this sequence.
+    Read(StreamSequence),
+    /// Removing this message.
+    Remove(StreamSequence),
+    /// Storing a message, which may displace others.
+    Publish {
+        /// The subject that is stored.
+        subject: Cow<'a, [u8]>,
+        /// The size of its record.
+        bytes: u64,
+        /// A subject whose last message is loaded first.
+        last_of: Option<Cow<'a, [u8]>>,
+    },
+}
+
+impl Access<'_> {
+    /// A copy for another thread.
+    pub fn into_owned(self) -> Access<'static> {
+        let own = |subject: Cow<'_, [u8]>| Cow::Owned(subject.into_owned());
+        match self {
+            Access::Read(sequence) => Access::Read(sequence),
+            Access::Remove(sequence) => Access::Remove(sequence),
+            Access::Publish { subject, bytes, last_of } => {
+                Access::Publish { subject: own(subject), bytes, last_of: last_of.map(own) }
+            }
+        }
+    }
 }
 
 /// The result of a search that may stop early.
@@ -332,6 +366,20 @@ pub trait Store: Send {
     /// The last sequence known to survive a power loss.
     fn durable_sequence(&self) -> StreamSequence;
 
+    /// Counts the cost of a quick read; see [`crate::quick::quickly`].
+    fn meter(&self) -> &ReadMeter;
+
+    /// Whether `access` can do without loading or indexing a whole block.
+    fn is_cached(&mut self, access: &Access<'_>) -> bool {
+        let _ = access;
+        true
+    }
+
+    /// Loads the blocks that `access` needs. An error is left for the access itself to meet.
+    fn prefetch(&mut self, access: &Access<'_>) {
+        let _ = access;
+    }
+
     /// The message at `sequence` (spec 06 §15).
     fn load(&mut self, sequence: StreamSequence) -> StoreResult<StoredMessage>;
 
@@ -348,6 +396,11 @@ pub trait Store: Send {
     ) -> StoreResult<Search> {
         let _ = allowance;
         self.load_next(filter, start).map(Search::Ended)
+    }
+
+    /// The sequence of the first message at or after `start`. A file store reads nothing for it.
+    fn next_sequence_from(&mut self, start: StreamSequence) -> Option<StreamSequence> {
+        Some(self.load_next(&SubjectFilter::All, start).ok()?.found()?.sequence())
     }
 
     /// The last matching message at or before `start`.

@@ -242,7 +242,15 @@ impl Cluster {
             Role::Successor => now.saturating_since(message.timestamp) < ANSWERED_WITHIN,
             Role::Follower => false,
         };
-        let applied = match StreamOp::decode(&entry.data) {
+        let op = StreamOp::decode(&entry.data);
+        if let Ok(StreamOp::Message(Agreed { subject, header, payload, .. })) = &op
+            && let Some(access) = replica.access_of(subject, header, payload)
+            && turn.engine.awaits_prefetch(stream, access, now, turn.out)
+        {
+            return Step::Stalled;
+        }
+        let Some(replica) = turn.engine.replica(stream) else { return Step::Done };
+        let applied = match op {
             Ok(StreamOp::Message(message)) => {
                 replica.apply_agreed(&message, answers(&message), now)
             }

@@ -15,7 +15,7 @@ use jetstream::error::StoreError;
 use jetstream::filter::SubjectFilter;
 use jetstream::message::StoredMessage;
 use jetstream::server::{ClientId, Incoming, Level, Outgoing, Target};
-use jetstream::store::Lookup;
+use jetstream::store::{Access, Lookup};
 use jetstream::stream::{Agreed, Stream};
 use jetstream::types::StreamSequence;
 use serde::{Deserialize, Serialize};
@@ -436,12 +436,16 @@ impl Cluster {
             let Some(copy) = copy.filter(|copy| turn.engine.can_apply(copy.stream)) else {
                 continue;
             };
-            let Some(stream) = turn.engine.replica(copy.stream) else { continue };
             if served.next > served.last || served.under_way > window / 2 {
                 continue;
             }
             let until = served.under_way + share.min(window / 2);
             while served.next <= served.last && served.under_way <= until {
+                let next = Access::Read(served.next);
+                if turn.engine.awaits_prefetch(copy.stream, next, turn.now, turn.out) {
+                    break;
+                }
+                let Some(stream) = turn.engine.replica(copy.stream) else { break };
                 let entry = match served.next_entry(stream) {
                     Ok(entry) => entry,
                     Err(error) => {

@@ -2,13 +2,16 @@
 //!
 //! A message is counted as delivered only once it is certain to be sent, so nothing ever has to be rolled back.
 
+use super::reading::SEARCHED_AT_ONCE;
 use super::subject_order::NEVER_DELIVERED;
 use super::waiting::Served;
 use super::{Consumer, ConsumerEffect, Delivery, Mode, Turn};
 use crate::config::AckPolicy;
-use crate::error::StoreError;
+use crate::error::{StoreError, StoreResult};
+use crate::filter::SubjectFilter;
 use crate::headers;
 use crate::message::StoredMessage;
+use crate::quick::ALLOWANCE;
 use crate::store::{Lookup, Search, Store};
 use crate::time::Timestamp;
 use crate::types::{ConsumerSequence, StreamSequence};
@@ -17,8 +20,6 @@ use bytes::{Bytes, BytesMut};
 const PIN_ID: &str = "Nats-Pin-Id";
 /// Room for the reply subjects of the messages of one call: so many share one allocation.
 const REPLY_BUFFER_LEN: usize = 2048;
-/// The bytes of blocks after which one call stops searching for messages that match its filter.
-const SEARCHED_AT_ONCE: u64 = 2 << 20;
 
 /// How much may be delivered in one call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,6 +49,14 @@ pub struct Delivered {
     pub messages: usize,
     /// Bytes of subjects, headers and payloads.
     pub bytes: usize,
+}
+
+/// What the lookups of one call may still spend.
+struct Allowance {
+    /// For [`Store::search_next`].
+    search: u64,
+    /// For [`crate::quick::quickly`].
+    quick: u64,
 }
 
 /// Where a message comes from.
@@ -93,7 +102,7 @@ impl Consumer {
             return delivered;
         }
         let mut replies = BytesMut::new();
-        let mut allowance = SEARCHED_AT_ONCE;
+        let mut allowance = Allowance { search: SEARCHED_AT_ONCE, quick: ALLOWANCE };
         while delivered.messages < budget.messages && delivered.bytes < budget.bytes {
             match self.deliver_next(turn, &mut replies, &mut allowance) {
                 Ok(bytes) => {
@@ -128,7 +137,7 @@ impl Consumer {
         &mut self,
         turn: &mut Turn<'_>,
         replies: &mut BytesMut,
-        allowance: &mut u64,
+        allowance: &mut Allowance,
     ) -> Result<usize, Stall> {
         if !self.can_deliver() {
             return Err(Stall::Idle);
@@ -289,16 +298,16 @@ impl Consumer {
     fn next_candidate(
         &mut self,
         turn: &mut Turn<'_>,
-        allowance: &mut u64,
+        allowance: &mut Allowance,
     ) -> Result<Candidate, Stall> {
-        if let Some(candidate) = self.next_redelivery(turn)? {
+        if let Some(candidate) = self.next_redelivery(turn, allowance)? {
             return Ok(candidate);
         }
         if self.is_at_max_ack_pending() {
             return Err(Stall::MaxAckPending);
         }
         while let Some(sequence) = self.subject_order.as_ref().and_then(|o| o.next_released()) {
-            match turn.store.load(sequence) {
+            match self.load(turn, sequence, allowance)? {
                 Ok(message) => return Ok(Candidate { message, count: 1, origin: Origin::Held }),
                 Err(error) if is_gone(&error) => {
                     self.terminate_gone(turn, sequence, super::acks::UNACKED_DELETED);
@@ -309,7 +318,7 @@ impl Consumer {
         while let Some(sequence) =
             self.skip_list.as_ref().and_then(|list| list.sequences.front().copied())
         {
-            match turn.store.load(sequence) {
+            match self.load(turn, sequence, allowance)? {
                 Ok(message) => {
                     return Ok(Candidate { message, count: 1, origin: Origin::SkipList });
                 }
@@ -325,7 +334,11 @@ impl Consumer {
                 }
             }
         }
-        match turn.store.search_next(&self.filter, self.progress.next_stream, allowance) {
+        let (filter, start) = (&self.filter, self.progress.next_stream);
+        let search =
+            |store: &mut dyn Store| store.search_next(filter, start, &mut allowance.search);
+        let found = self.reading.look_up(turn.store, &mut allowance.quick, (filter, start), search);
+        match found.ok_or(Stall::Searching)? {
             Ok(Search::Ended(Lookup::Found(message))) => {
                 Ok(Candidate { message, count: 1, origin: Origin::Stream })
             }
@@ -343,6 +356,18 @@ impl Consumer {
         }
     }
 
+    /// Loads a message whose sequence is known.
+    fn load(
+        &mut self,
+        turn: &mut Turn<'_>,
+        sequence: StreamSequence,
+        allowance: &mut Allowance,
+    ) -> Result<StoreResult<StoredMessage>, Stall> {
+        let (wanted, left) = ((&SubjectFilter::All, sequence), &mut allowance.quick);
+        let found = self.reading.look_up(turn.store, left, wanted, |store| store.load(sequence));
+        found.ok_or(Stall::Searching)
+    }
+
     /// Passes over a message of the skip list.
     pub(super) fn skip(&mut self, sequence: StreamSequence) -> bool {
         let Some(list) = &mut self.skip_list else { return false };
@@ -356,7 +381,11 @@ impl Consumer {
     }
 
     /// The next message that is due again and may be delivered.
-    fn next_redelivery(&mut self, turn: &mut Turn<'_>) -> Result<Option<Candidate>, Stall> {
+    fn next_redelivery(
+        &mut self,
+        turn: &mut Turn<'_>,
+        allowance: &mut Allowance,
+    ) -> Result<Option<Candidate>, Stall> {
         while let Some(sequence) = self.redelivery.front() {
             if sequence > turn.visible {
                 // An earlier leader has delivered it, and this server's replica of the stream is behind.
@@ -367,7 +396,7 @@ impl Consumer {
                 self.redelivery.remove(sequence);
                 continue;
             }
-            match turn.store.load(sequence) {
+            match self.load(turn, sequence, allowance)? {
                 Ok(message) => {
                     return Ok(Some(Candidate { message, count, origin: Origin::Redelivery }));
                 }

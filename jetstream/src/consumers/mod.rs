@@ -45,6 +45,7 @@ mod priority;
 mod progress;
 mod pulling;
 mod pushing;
+mod reading;
 mod redelivery;
 mod replicated;
 pub mod reset;
@@ -74,6 +75,8 @@ use dead_letters::DeadLetters;
 use flow_control::FlowControl;
 use pacing::Pacing;
 use progress::Progress;
+use reading::Reading;
+pub use reading::SlowRead;
 use redelivery::RedeliveryQueue;
 use replicated::Agreement;
 use start::SkipList;
@@ -193,6 +196,7 @@ pub struct Consumer {
     pause_deadline: Option<Timestamp>,
     /// The next message is not durable yet.
     awaits_commit: bool,
+    reading: Reading,
     confirmations: Confirmations,
     effects: VecDeque<ConsumerEffect>,
     closed: bool,
@@ -276,6 +280,7 @@ impl Consumer {
             delete_deadline: None,
             pause_deadline: None,
             awaits_commit: false,
+            reading: Reading::Quick,
             confirmations: Confirmations::default(),
             effects: VecDeque::new(),
             closed: false,

@@ -3,6 +3,9 @@
 use super::acks::UNACKED_DELETED;
 use super::delivering::is_gone;
 use super::{Consumer, Turn};
+use crate::error::StoreError;
+use crate::quick::quickly;
+use crate::store::Store;
 use crate::types::StreamSequence;
 use sublist::subject;
 
@@ -154,7 +157,7 @@ impl Consumer {
         let mut gone: Vec<StreamSequence> = below.into_keys().collect();
         if look {
             let mut is_purged = |stream: &StreamSequence| {
-                turn.store.load(*stream).is_err_and(|error| is_gone(&error))
+                absence(turn.store, *stream).is_some_and(|error| is_gone(&error))
             };
             gone.extend(progress.pending.keys().copied().filter(&mut is_purged));
             gone.extend(progress.redelivered.keys().copied().filter(&mut is_purged));
@@ -177,10 +180,15 @@ impl Consumer {
     /// Of the last messages of each subject, those that were purged are not delivered.
     fn drop_purged_skips(&mut self, turn: &mut Turn<'_>, first: StreamSequence) {
         let Some(list) = &mut self.skip_list else { return };
-        list.sequences.retain(|stream| *stream >= first && turn.store.load(*stream).is_ok());
+        list.sequences.retain(|stream| *stream >= first && absence(turn.store, *stream).is_none());
         if list.sequences.is_empty() {
             self.progress.next_stream = self.progress.next_stream.max(list.resume.next());
             self.skip_list = None;
         }
     }
+}
+
+/// Why a message cannot be loaded; `None` if the store has it. A store knows that without reading the message.
+fn absence(store: &mut dyn Store, sequence: StreamSequence) -> Option<StoreError> {
+    quickly(store, &mut 0, |store| store.load(sequence).err()).flatten()
 }

@@ -699,6 +699,11 @@ impl Loaded {
         (index, places)
     }
 
+    /// The number of records that the next use of the index must index first.
+    pub fn unindexed(&self) -> usize {
+        if self.subjects.is_some() { 0 } else { self.offsets.len() }
+    }
+
     /// The number of different subjects.
     pub fn count_subjects(&mut self) -> usize {
         self.index().0.len()

@@ -19,6 +19,10 @@ const SPACING: u32 = 16 << 10;
 const NEAR: u64 = 64;
 /// Single reads after which a block of a stream that fits into the cache is loaded.
 const READS_BEFORE_LOADING: u32 = 32;
+/// The most bytes behind a block's last mark that are read for one record. Only a load marks them.
+const MOST_UNMARKED: u64 = 2 << 20;
+/// What a quick read pays at least for asking the disk.
+const COST_OF_SEEK: u64 = 128 << 10;
 
 /// Where some records of a block begin: offset and sequence, both ascending.
 #[derive(Debug, Default)]
@@ -48,6 +52,7 @@ impl Marks {
 
     pub fn clear(&mut self) {
         self.places.clear();
+        self.reads = 0;
     }
 
     /// The offsets between which the record of a sequence begins; the second is open at the end.
@@ -65,38 +70,63 @@ pub(super) struct ColdRecord {
     pub bytes: Bytes,
 }
 
+impl Block {
+    /// Whether all its records are only in its file, at the offsets that its marks have.
+    fn is_cold(&self) -> bool {
+        self.loaded.is_none() && !self.packed && self.pending() == 0
+    }
+}
+
 impl FileStore {
     /// Reads a live record without loading its block, if that is the cheaper way and all goes well.
     pub(super) fn read_cold(&mut self, position: usize, seq: u64) -> Option<ColdRecord> {
-        let block = self.blocks.get(position)?;
-        if block.loaded.is_some() || block.packed || block.pending() > 0 {
-            return None;
-        }
-        let index = block.index;
-        if let Some(record) = self.windows.find(index, seq, self.now) {
+        let block = self.blocks.get(position).filter(|block| block.is_cold())?;
+        if let Some(record) = self.windows.find(block.index, seq, self.now) {
             return Some(record);
         }
         // Blocks that were taken over from an index file have no marks before they are read.
         let begins = block.marks.places.is_empty() && block.next_live(0) == Some(seq);
-        let goes_on = self.windows.ends_before(index, seq, NEAR)
-            || seq.wrapping_sub(block.marks.last_read) <= NEAR;
-        if begins || goes_on {
+        if begins || self.goes_on(block, seq) {
             return self.open_window(position, seq);
         }
-        let fits = self.fits_cache();
-        let block = self.blocks.get_mut(position)?;
-        block.marks.last_read = seq;
-        block.marks.reads = block.marks.reads.saturating_add(1);
-        if fits && block.marks.reads > READS_BEFORE_LOADING {
-            block.marks.reads = 0;
-            return None;
-        }
-        let block = &self.blocks[position];
-        let (start, end) = block.marks.around(seq)?;
-        let piece = self.read_piece(block, start, end.map_or(block.raw_len, u64::from))?;
+        let (start, end) = self.span_of(block, seq)?;
+        let piece = self.read_piece(block, start, end)?;
         let (raw, at) = find(&piece, block, seq)?;
+        let marks = &mut self.blocks.get_mut(position)?.marks;
+        (marks.last_read, marks.reads) = (seq, marks.reads.saturating_add(1));
         let bytes = Bytes::from(piece).slice(at..at + raw.payload.end);
         Some(ColdRecord { raw, bytes })
+    }
+
+    /// Whether [`FileStore::read_cold`] knows where to find the record. It reads nothing.
+    pub(super) fn can_read_cold(&mut self, position: usize, seq: u64) -> bool {
+        let Some(block) = self.blocks.get(position).filter(|block| block.is_cold()) else {
+            return false;
+        };
+        self.span_of(block, seq).is_some()
+            || self.goes_on(block, seq)
+            || self.windows.find(block.index, seq, self.now).is_some()
+    }
+
+    /// Whether reading `seq` continues an earlier read.
+    fn goes_on(&self, block: &Block, seq: u64) -> bool {
+        let last_read = block.marks.last_read;
+        self.windows.ends_before(block.index, seq, NEAR)
+            || (last_read != 0 && seq.wrapping_sub(last_read) <= NEAR)
+    }
+
+    /// The offsets between which a record lies. `None` if its block is better loaded.
+    fn span_of(&self, block: &Block, seq: u64) -> Option<(u32, u64)> {
+        if block.marks.reads >= READS_BEFORE_LOADING && self.fits_cache() {
+            return None;
+        }
+        match block.marks.around(seq)? {
+            (start, Some(end)) => Some((start, end.into())),
+            (start, None) => {
+                let is_near = block.raw_len.saturating_sub(start.into()) <= MOST_UNMARKED;
+                is_near.then_some((start, block.raw_len))
+            }
+        }
     }
 
     /// Reads the piece of a block in which a reader goes on with `seq`.
@@ -122,7 +152,9 @@ impl FileStore {
     /// The bytes of a block from `start` to `end`, in the clear.
     fn read_piece(&self, block: &Block, start: u32, end: u64) -> Option<Vec<u8>> {
         let start = u64::from(start);
-        let mut piece = vec![0; usize::try_from(end.checked_sub(start)?).ok()?];
+        let len = end.checked_sub(start)?;
+        self.meter.spend(len.max(COST_OF_SEEK)).ok()?;
+        let mut piece = vec![0; usize::try_from(len).ok()?];
         let read = match &block.file {
             Some(file) => read_full_at(file.as_ref(), &mut piece, start),
             None => {

@@ -2,7 +2,7 @@
 //! state (spec 06, sections 9.2, 15 and 16).
 
 use super::FileStore;
-use super::lookup::{Candidate, last_in_block};
+use super::lookup::{Candidate, LOADED_DISCOUNT, last_in_block};
 use super::remove::LAST_BLOCK_IS_BOUND;
 use crate::deletes::{DeleteBlock, ReplicatedState};
 use crate::error::{StoreError, StoreResult};
@@ -52,7 +52,7 @@ impl FileStore {
         if filter.is_all() {
             return Ok(self.blocks.iter().map(|block| block.live_from(start)).sum());
         }
-        let mut candidates = self.candidates(filter);
+        let mut candidates = self.candidates(filter)?;
         let total: u64 = candidates.iter().map(|one| one.total).sum();
         if start <= self.totals.first.seq || total == 0 {
             return Ok(total);
@@ -117,7 +117,8 @@ impl FileStore {
             return Ok(count);
         }
         let has_reader = block.is_loaded() && block.has_reader;
-        self.load_block(position)?;
+        self.meter.spend(block.raw_len / LOADED_DISCOUNT)?;
+        self.load_for_index(position)?;
         let Some(block) = self.blocks.get_mut(position) else { return Ok(0) };
         block.has_reader = has_reader;
         block.note_counts();
@@ -182,6 +183,7 @@ impl FileStore {
         // Filters may be many, and match the same subjects.
         let Some(filter) = SubjectFilter::union_of(filters) else { return Ok(Vec::new()) };
         let allowed = if max_allowed == 0 { usize::MAX } else { max_allowed };
+        self.meter.walk(&filter, &self.subjects)?;
         let mut subjects: Vec<Box<[u8]>> = Vec::new();
         let all = filter.visit(&self.subjects, |subject, _| {
             steps::count(1);
@@ -220,7 +222,7 @@ impl FileStore {
             if block.is_empty() || block.first.seq > max || block.index > info.last_block {
                 continue;
             }
-            self.load_block(position)?;
+            self.load_for_index(position)?;
             if let Some(seq) = last_in_block(&mut self.blocks[position], subject, max) {
                 return Ok(Some(seq));
             }

@@ -15,7 +15,7 @@ use crate::types::StreamSequence;
 /// The most messages that a lowered limit removes one by one; more are removed in one scan.
 const MOST_BY_ITSELF: u64 = 1_000;
 
-fn limit(configured: i64) -> Option<u64> {
+pub(super) fn limit(configured: i64) -> Option<u64> {
     u64::try_from(configured).ok().filter(|limit| *limit > 0)
 }
 

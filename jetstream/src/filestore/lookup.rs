@@ -24,7 +24,7 @@ const FEW_ASKED: usize = 32;
 pub(super) type Found = (u64, usize);
 
 /// Searching a loaded block costs about this many times less than reading it.
-const LOADED_DISCOUNT: u64 = 8;
+pub(super) const LOADED_DISCOUNT: u64 = 8;
 
 /// Where a forward search has stopped.
 enum Stop {
@@ -196,7 +196,8 @@ impl FileStore {
     }
 
     /// The subjects that match with the blocks they may be in.
-    pub(super) fn candidates(&self, filter: &SubjectFilter) -> Vec<Candidate> {
+    pub(super) fn candidates(&self, filter: &SubjectFilter) -> StoreResult<Vec<Candidate>> {
+        self.meter.walk(filter, &self.subjects)?;
         let mut found = Vec::new();
         filter.visit(&self.subjects, |subject, info| {
             found.push(Candidate {
@@ -208,7 +209,7 @@ impl FileStore {
             });
             true
         });
-        found
+        Ok(found)
     }
 
     /// The first live match at or after `start`, with the position of its block.
@@ -241,7 +242,7 @@ impl FileStore {
         // Subjects that are not indexed need a scan.
         let unindexed = is_unindexed(filter);
         let mut candidates: Option<Vec<Candidate>> = match filter {
-            SubjectFilter::Literal(_) if !unindexed => Some(self.candidates(filter)),
+            SubjectFilter::Literal(_) if !unindexed => Some(self.candidates(filter)?),
             _ => None,
         };
         while position < self.blocks.len() {
@@ -283,22 +284,30 @@ impl FileStore {
                 *allowance = allowance.saturating_sub(len);
             }
             self.load_block(position)?;
+            let Some(block) = self.blocks.get(position) else { return Ok(Stop::End) };
+            let asked = candidates.as_deref().filter(|all| asks_index(block, filter, all.len()));
+            if block.loaded.as_ref().is_some_and(Loaded::deserves_index)
+                || asked.is_some_and(|all| all.len() > 1)
+            {
+                self.load_for_index(position)?;
+            }
             let Some(block) = self.blocks.get_mut(position) else { return Ok(Stop::End) };
-            let found = match &candidates {
-                Some(candidates) if asks_index(block, filter, candidates.len()) => {
-                    first_of_candidates(block, candidates, start)
-                }
-                _ => next_in_block(block, filter, start),
+            let found = match asked {
+                Some(candidates) => first_of_candidates(block, candidates, start),
+                None => next_in_block(block, filter, start),
             };
             if let Some(seq) = found {
                 return Ok(Stop::Match((seq, position)));
             }
             *allowance = allowance.saturating_sub(len / LOADED_DISCOUNT);
             start = start.max(self.blocks[position].last.seq.saturating_add(1));
-            if candidates.is_none() && !unindexed {
-                candidates = Some(self.candidates(filter));
-            }
             position += 1;
+            if position < self.blocks.len() {
+                self.meter.spend(len / LOADED_DISCOUNT)?;
+                if candidates.is_none() && !unindexed {
+                    candidates = Some(self.candidates(filter)?);
+                }
+            }
         }
         Ok(Stop::End)
     }
@@ -315,7 +324,7 @@ impl FileStore {
         }
         let unindexed = is_unindexed(filter);
         let mut candidates: Option<Vec<Candidate>> = match filter {
-            SubjectFilter::Literal(_) if !unindexed => Some(self.candidates(filter)),
+            SubjectFilter::Literal(_) if !unindexed => Some(self.candidates(filter)?),
             _ => None,
         };
         let mut position = self.position_at_or_after(start).min(self.blocks.len() - 1) + 1;
@@ -335,19 +344,23 @@ impl FileStore {
             if candidates.as_ref().is_some_and(|all| !all.iter().any(|one| one.may_be_in(index))) {
                 continue;
             }
-            self.load_block(position)?;
+            let asked = candidates.as_deref().filter(|all| all.len() <= MAX_ASKED);
+            self.meter.spend(block.raw_len / LOADED_DISCOUNT)?;
+            if asked.is_some() {
+                self.load_for_index(position)?;
+            } else {
+                self.load_block(position)?;
+            }
             let Some(block) = self.blocks.get_mut(position) else { return Ok(None) };
-            let found = match &candidates {
-                Some(candidates) if candidates.len() <= MAX_ASKED => {
-                    last_of_candidates(block, candidates, start)
-                }
-                _ => previous_in_block(block, filter, start),
+            let found = match asked {
+                Some(candidates) => last_of_candidates(block, candidates, start),
+                None => previous_in_block(block, filter, start),
             };
             if let Some(seq) = found {
                 return Ok(Some((seq, position)));
             }
             if candidates.is_none() && !unindexed {
-                candidates = Some(self.candidates(filter));
+                candidates = Some(self.candidates(filter)?);
             }
         }
         Ok(None)
@@ -370,7 +383,7 @@ impl FileStore {
                 break;
             }
             if !block.is_empty() && block.last.seq >= from {
-                self.load_block(position)?;
+                self.load_for_index(position)?;
                 let found = first_in_block(&mut self.blocks[position], subject, from);
                 if let Some(seq) = found {
                     if from <= self.totals.first.seq
@@ -392,10 +405,11 @@ impl FileStore {
         if info.last != 0 && info.last != LAST_BLOCK_IS_BOUND {
             return Ok(Some(info.last));
         }
-        // Most often it is in the last block that is known, and that block is loaded.
+        // Most often it is in the last block that is known, and that block is indexed.
         let position = self.blocks.binary_search_by_key(&info.last_block, |block| block.index);
         if let Some(block) = position.ok().and_then(|position| self.blocks.get_mut(position))
             && block.is_loaded()
+            && block.loaded.as_ref().is_some_and(|loaded| loaded.unindexed() == 0)
             && let Some(seq) = last_in_block(block, subject, u64::MAX)
         {
             info.last = seq;
@@ -413,7 +427,7 @@ impl FileStore {
                 continue;
             }
             let was_loaded = block.is_loaded();
-            self.load_block(position)?;
+            self.load_for_index(position)?;
             if !was_loaded && info.last == 0 && !self.fits_cache() {
                 self.learn_last(position);
             }

@@ -18,8 +18,8 @@
 //!
 //! The parts: `record`, `highway64` (checksums), `compression`, `encryption` (formats), `block`, `subject_index`,
 //! `scan`, `sketch`, `cold` (one block in memory, or one record of it), `append` (write path), `syncing`, `remove`,
-//! `purge`, `limits`, `expiry`, `upkeep`, `full_disk` (removal), `repair` (lost messages), `lookup`, `counts`
-//! (queries), `index_db`, `recovery`, `subject_totals`, `sources`, `meta` (opening), `frozen`, `snapshot`,
+//! `purge`, `limits`, `expiry`, `upkeep`, `full_disk` (removal), `repair` (lost messages), `lookup`, `counts`,
+//! `prefetch` (queries), `index_db`, `recovery`, `subject_totals`, `sources`, `meta` (opening), `frozen`, `snapshot`,
 //! `archive`, `restore` (backups), `many` (for RAFT logs).
 
 mod append;
@@ -42,6 +42,7 @@ mod limits;
 mod lookup;
 mod many;
 mod meta;
+mod prefetch;
 mod purge;
 mod rebuild;
 pub mod record;
@@ -79,6 +80,7 @@ use crate::config::{StoreCompression, StreamConfig};
 use crate::disk::{DiskFile, DiskJob, SharedDisk};
 use crate::error::{StoreError, StoreResult};
 use crate::positions::SourcePositions;
+use crate::quick::{COST_OF_VISIT, MOST_VISITED, ReadMeter};
 use crate::spread::{Spread, in_turn};
 use crate::store::{RandomSource, StoreEffect};
 use crate::time::{DateTime, Timestamp};
@@ -100,6 +102,8 @@ const MOST_TIMES: usize = 8;
 pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
 /// Buffered bytes at which the store writes to the file without waiting for a flush.
 const FLUSH_THRESHOLD: u64 = 256 << 10;
+/// What a quick read pays for a lookup in a block's index.
+const COST_OF_INDEX_LOOKUP: u64 = 256;
 
 /// How a store is opened; what belongs to the stream is in its [`StreamConfig`].
 pub struct FileStoreOptions {
@@ -214,6 +218,7 @@ pub struct FileStore {
     cache_room: usize,
     cache_expire: Duration,
     windows: windows::Windows,
+    meter: ReadMeter,
     name_hash: NamedHash,
 
     totals: Totals,
@@ -358,6 +363,7 @@ impl FileStore {
         if block.is_loaded() {
             return Ok(());
         }
+        self.meter.slow()?;
         self.settle_purge()?;
         let block = &mut self.blocks[position];
         block.has_reader = true;
@@ -394,6 +400,16 @@ impl FileStore {
         }
         self.shrink_cache(position);
         Ok(())
+    }
+
+    /// Loads a block whose subjects are then looked up in its index.
+    fn load_for_index(&mut self, position: usize) -> StoreResult<()> {
+        self.load_block(position)?;
+        let loaded = self.blocks.get(position).and_then(|block| block.loaded.as_ref());
+        match loaded.map_or(0, block::Loaded::unindexed) {
+            records if records > MOST_VISITED => self.meter.slow(),
+            records => self.meter.spend(COST_OF_INDEX_LOOKUP + records as u64 * COST_OF_VISIT),
+        }
     }
 
     /// Unloads the blocks that were not used for longest until the cache's bound is kept.

@@ -27,6 +27,7 @@ use crate::disk::{
 };
 use crate::error::{StoreError, StoreResult};
 use crate::positions::SourcePositions;
+use crate::quick::ReadMeter;
 use crate::schedules::Schedules;
 use crate::store::StoreEffect;
 use crate::time::Timestamp;
@@ -114,6 +115,7 @@ impl FileStore {
             cache_bytes: options.cache_bytes,
             cache_room: options.cache_bytes / FIRST_SHARE,
             windows: Windows::default(),
+            meter: ReadMeter::default(),
             cache_expire: options.cache_expire,
             totals: Totals::default(),
             blocks: Default::default(),

@@ -16,9 +16,10 @@ use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;
 use crate::positions::{SourcePosition, SourcePositions};
+use crate::quick::{ALLOWANCE, ReadMeter};
 use crate::store::{
-    DiscardNewCheck, Lookup, NewMessage, Pending, PurgeRequest, RandomSource, Restored, Scrubbed,
-    Search, Snapshot, SnapshotRequest, Store, StoreEffect, Stored,
+    Access, DiscardNewCheck, Lookup, NewMessage, Pending, PurgeRequest, RandomSource, Restored,
+    Scrubbed, Search, Snapshot, SnapshotRequest, Store, StoreEffect, Stored,
 };
 use crate::time::Timestamp;
 use crate::types::{SimpleState, StreamSequence, StreamState};
@@ -115,6 +116,18 @@ impl Store for FileStore {
         StreamSequence::new(self.durable)
     }
 
+    fn meter(&self) -> &ReadMeter {
+        &self.meter
+    }
+
+    fn is_cached(&mut self, access: &Access<'_>) -> bool {
+        ReadMeter::run(self, &mut { ALLOWANCE }, |store| store.prefetch(access)).is_some()
+    }
+
+    fn prefetch(&mut self, access: &Access<'_>) {
+        let _ = self.open_check().and_then(|()| self.load_for(access));
+    }
+
     fn load(&mut self, sequence: StreamSequence) -> StoreResult<StoredMessage> {
         self.load_message(sequence.get())
     }
@@ -130,6 +143,11 @@ impl Store for FileStore {
         allowance: &mut u64,
     ) -> StoreResult<Search> {
         self.search_message(filter, start.get(), allowance)
+    }
+
+    fn next_sequence_from(&mut self, start: StreamSequence) -> Option<StreamSequence> {
+        let (seq, _) = self.find_next(&SubjectFilter::All, start.get()).ok()??;
+        Some(seq.into())
     }
 
     fn load_previous(

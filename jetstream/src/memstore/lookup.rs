@@ -7,6 +7,7 @@ use super::{MemoryStore, Slot};
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;
+use crate::quick::COST_OF_VISIT;
 use crate::steps;
 use crate::store::Lookup;
 use crate::time::Timestamp;
@@ -79,11 +80,18 @@ impl MemoryStore {
             self.slots
                 .from(from)
                 .take(limit)
+                .take_while(|_| self.meter.spend(COST_OF_VISIT).is_ok())
                 .find(|(_, slot)| filter.matches(subject(slot)))
                 .map(|(sequence, _)| sequence)
         };
         if let Some(found) = scan(start, SCAN_FIRST) {
             return Some(found);
+        }
+        if self.last.saturating_sub(start) < SCAN_FIRST as u64 {
+            return None;
+        }
+        if !self.meter.can_walk(filter, &self.subjects) {
+            return scan(start, usize::MAX);
         }
         // Use the tree to find each matching subject's next message, if any.
         let (mut firsts, mut asked, mut steps) = (Vec::new(), 0, 0);
@@ -99,6 +107,9 @@ impl MemoryStore {
         if !complete {
             return scan(start, usize::MAX);
         }
+        if self.meter.is_exceeded() {
+            return None;
+        }
         let found = firsts.iter().copied().min();
         self.cursor = Some(MatchCursor::new(filter, start, self.last, firsts));
         found
@@ -111,6 +122,7 @@ impl MemoryStore {
         if start.saturating_sub(state.first) < state.last - start {
             let mut sequence = state.first;
             while sequence < start
+                && self.meter.spend(COST_OF_VISIT).is_ok()
                 && let Some(slot) = self.slots.get(sequence)
             {
                 sequence = slot.next;
@@ -121,6 +133,7 @@ impl MemoryStore {
         let mut sequence = state.last;
         while let Some(slot) = self.slots.get(sequence)
             && slot.previous >= start
+            && self.meter.spend(COST_OF_VISIT).is_ok()
         {
             sequence = slot.previous;
             steps += 1;
@@ -155,6 +168,7 @@ impl MemoryStore {
         let sequence = match filter {
             SubjectFilter::All => self.last,
             filter => {
+                self.meter.walk(filter, &self.subjects).ok()?;
                 let mut last = None;
                 filter.visit(&self.subjects, |_, state| {
                     last = last.max(Some(state.last));
@@ -194,6 +208,9 @@ impl MemoryStore {
             return self.whole_state_from(start);
         }
         let mut total = SimpleState::default();
+        if self.meter.walk(filter, &self.subjects).is_err() {
+            return total;
+        }
         filter.visit(&self.subjects, |_, state| {
             if let Some((first, messages)) = self.subject_from(state, start) {
                 total.messages += messages;
@@ -270,10 +287,11 @@ impl MemoryStore {
         let mut found: Vec<StreamSequence> = Vec::new();
         // There may be many filters, and they may overlap.
         let Some(filter) = SubjectFilter::union_of(filters) else { return Ok(found) };
+        self.meter.walk(&filter, &self.subjects)?;
         let all = filter.visit(&self.subjects, |_, state| {
             steps::count(1);
             let mut last = state.last;
-            while last > max_sequence {
+            while last > max_sequence && self.meter.spend(COST_OF_VISIT).is_ok() {
                 steps::count(1);
                 last = self.slots.get(last).map_or(0, |slot| slot.previous);
             }

@@ -27,6 +27,7 @@ use crate::headers;
 use crate::markers::MarkerProposals;
 use crate::message::StoredMessage;
 use crate::positions::{SourcePosition, SourcePositions};
+use crate::quick::ReadMeter;
 use crate::schedules::Schedules;
 use crate::seqset::SequenceSet;
 use crate::store::{
@@ -76,6 +77,7 @@ pub struct MemoryStore {
     scratch: Vec<u8>,
     /// The position of the last search with a filter that matches few subjects.
     cursor: Option<MatchCursor>,
+    meter: ReadMeter,
     closed: bool,
     /// The messages of a deleted store. Freeing millions takes long, so that is left to whoever drops the store.
     discarded: Option<Box<(Slots, SubjectTree<SubjectState>)>>,
@@ -119,6 +121,7 @@ impl MemoryStore {
             effects: VecDeque::new(),
             scratch: Vec::new(),
             cursor: None,
+            meter: ReadMeter::default(),
             closed: false,
             discarded: None,
             config,
@@ -459,6 +462,10 @@ impl Store for MemoryStore {
 
     fn durable_sequence(&self) -> StreamSequence {
         self.last.into()
+    }
+
+    fn meter(&self) -> &ReadMeter {
+        &self.meter
     }
 
     fn load(&mut self, sequence: StreamSequence) -> StoreResult<StoredMessage> {

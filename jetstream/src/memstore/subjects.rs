@@ -2,6 +2,7 @@
 
 use super::MemoryStore;
 use super::record::Record;
+use crate::quick::COST_OF_VISIT;
 
 /// The messages of one subject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,6 +78,7 @@ impl MemoryStore {
             if low >= start {
                 return Some((low, state.messages - below));
             }
+            self.meter.spend(2 * COST_OF_VISIT).ok()?;
             below += 1;
             low = self.slots.get(low)?.next;
             let before = self.slots.get(high)?.previous;

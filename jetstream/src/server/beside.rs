@@ -14,7 +14,7 @@ use super::parts::{CONSUMERS_AT_ONCE, Progress};
 use super::releasing::Release;
 use super::schedule::Asset;
 use super::shards::stream_of_request;
-use super::{Incoming, JetStream, Level, Outside, Requester, Target, Unit};
+use super::{Incoming, JetStream, Level, NoRequester, Outside, Requester, Target, Unit};
 use crate::api_error::ErrorKind;
 use crate::config::{ConsumerConfig, StorageType};
 use crate::consumers::reset::sequence_of;
@@ -524,31 +524,37 @@ impl JetStream {
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
         then: impl FnOnce(&mut JetStream, T, Timestamp, &mut dyn Outside) + Send + 'static,
     ) {
+        self.with_lent_store_at(self.cost_on(id, true, true), id, work, then);
+    }
+
+    /// Like [`JetStream::with_lent_store`], for work of a known cost. False while the stream rests.
+    pub(super) fn with_lent_store_at<T: Send + 'static>(
+        &mut self,
+        cost: Cost,
+        id: u64,
+        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
+        then: impl FnOnce(&mut JetStream, T, Timestamp, &mut dyn Outside) + Send + 'static,
+    ) -> bool {
         let Some(account) = self.streams.get(&id).map(|entry| entry.account.clone()) else {
-            return;
+            return false;
         };
-        let Some(lent) = self.lend(id) else { return };
+        let Some(lent) = self.lend(id) else { return false };
         let store = lent.clone();
         let then = Then::Call(Box::new(move |engine, task, now, out| {
             if let Some(done) = task.take::<Option<T>>().flatten() {
                 then(engine, done, now, out);
             }
         }));
-        self.start_task(account, Task::new(move || store.with(work)), Some((id, lent)), then);
+        let (task, lent) = (Task::new(move || store.with(work)), Some((id, lent)));
+        self.queue_task(LongWork { account, task, lent, then, is_short: cost != Cost::Grows });
+        true
     }
 
     /// Starts a task that does the syncs which the next removal from a stream needs. Does nothing while the stream
     /// rests.
     pub(super) fn prepare_removal_beside(&mut self, id: u64) {
-        let Some(account) = self.streams.get(&id).map(|entry| entry.account.clone()) else {
-            return;
-        };
-        let Some(lent) = self.lend(id) else { return };
-        let store = lent.clone();
         // The removal meets the same error again, and reports it.
-        let task = Task::new(move || drop(store.with(|store| store.prepare_removal())));
-        let (lent, then) = (Some((id, lent)), Then::Call(Box::new(|_, _, _, _| {})));
-        self.queue_task(LongWork { account, task, lent, then, is_short: true });
+        self.with_lent_store_at(Cost::Waits, id, |store| store.prepare_removal(), |_, _, _, _| {});
     }
 
     fn lend(&mut self, id: u64) -> Option<Arc<LentStore>> {
@@ -1001,6 +1007,15 @@ impl JetStream {
         match self.streams.get_mut(&stream).and_then(|entry| entry.meanwhile.as_mut()) {
             Some(meanwhile) => meanwhile.waiting.push_front(waiting),
             None => self.hand_in(Waiting { read: None, ..waiting }, now, out),
+        }
+    }
+
+    /// Keeps a message for which a stream's store was just lent. It goes before those that already wait.
+    pub(super) fn keep_first(&mut self, stream: u64, target: Target, message: Incoming) {
+        self.keep_waiting(stream, target, "", message, &NoRequester);
+        let entry = self.streams.get_mut(&stream);
+        if let Some(meanwhile) = entry.and_then(|entry| entry.meanwhile.as_mut()) {
+            meanwhile.waiting.rotate_right(1);
         }
     }
 

@@ -47,6 +47,7 @@ mod outside;
 mod parts;
 mod planning;
 mod pump;
+mod reading;
 mod recovery;
 mod releasing;
 mod replicas;
@@ -189,6 +190,8 @@ struct Unit {
     failed_update: Option<StoreError>,
     /// What a task has removed from its replica, until the cluster asks.
     removed: Option<Box<replicas::Removed>>,
+    /// A task has just loaded the blocks for the next operation.
+    is_prefetched: bool,
 }
 
 impl Unit {

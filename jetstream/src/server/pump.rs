@@ -439,18 +439,22 @@ impl JetStream {
                     continue;
                 }
             }
-            let mut waits_for = None;
+            let (mut waits_for, mut slow_read) = (None, None);
             self.with_consumer(id, now, out, |entry, turn| {
                 let is_replica = entry.consumer.is_replica();
                 let budget = if is_replica { Budget::REPLICATED } else { Budget::default() };
                 entry.consumer.deliver(turn, budget);
-                entry.queued = entry.consumer.awaits_commit();
+                slow_read = entry.consumer.take_slow_read();
+                entry.queued = entry.consumer.awaits_commit() || slow_read.is_some();
                 waits_for = entry.queued.then_some(entry.stream);
             });
             if let Some(stream) = waits_for
                 && let Some(entry) = self.streams.get_mut(&stream)
             {
                 entry.waiting.push(id);
+                if let Some(read) = slow_read {
+                    self.look_up_beside(stream, id, read);
+                }
             }
         }
     }

@@ -2,13 +2,14 @@
 //!
 //! A large range takes several turns, and messages for the stream wait until it is done.
 
+use super::beside::Cost;
 use super::{JetStream, Level, Outside, Unit};
 use crate::config::RetentionPolicy;
 use crate::consumers::index::filters as filters_of;
 use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
 use crate::steps;
-use crate::store::{Lookup, Store};
+use crate::store::{Access, Store};
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use sublist::gsl::SimpleSublist;
@@ -23,8 +24,17 @@ pub(super) enum Release {
     Range(Range),
     /// Those whose subjects no consumer takes. A task finds them.
     Unwanted,
-    /// No messages: a task does the syncs that the next removal needs.
-    Preparation,
+    /// No messages, but a task.
+    Preparation(Preparation),
+}
+
+/// What a task does before a range goes on.
+#[derive(Clone, Copy)]
+pub(super) enum Preparation {
+    /// The syncs that the next removal needs.
+    Sync,
+    /// Loading the block of this message.
+    Load(StreamSequence),
 }
 
 /// Sequences from `first` to `last`.
@@ -34,8 +44,8 @@ pub(super) struct Range {
     last: StreamSequence,
     /// Messages that match no consumer stay: in a work queue, one may be added later.
     keeps_unwanted: bool,
-    /// A task has prepared the removal of the first message. If the task failed, a second one would fail too.
-    is_prepared: bool,
+    /// The task that has prepared the first message. If it failed, a second one would fail too.
+    prepared: Option<Preparation>,
 }
 
 /// The first message whose subject matches none of the filters.
@@ -69,7 +79,7 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        let range = Range { first, last, keeps_unwanted: false, is_prepared: false };
+        let range = Range { first, last, keeps_unwanted: false, prepared: None };
         self.release_range(stream, range, now, out);
     }
 
@@ -112,7 +122,7 @@ impl JetStream {
             first: StreamSequence::ZERO,
             last,
             keeps_unwanted: !is_interest,
-            is_prepared: false,
+            prepared: None,
         };
         self.release_range(id, range, now, out);
         if searches {
@@ -130,7 +140,11 @@ impl JetStream {
     ) {
         match release {
             Release::Range(range) => self.release_range(id, range, now, out),
-            Release::Preparation => self.prepare_removal_beside(id),
+            Release::Preparation(Preparation::Sync) => self.prepare_removal_beside(id),
+            Release::Preparation(Preparation::Load(sequence)) => {
+                let load = move |store: &mut dyn Store| store.prefetch(&Access::Remove(sequence));
+                self.with_lent_store_at(Cost::Waits, id, load, |_, (), _, _| {});
+            }
             Release::Unwanted => {
                 let configs = self.consumer_configs(id).map(|(_, config)| config);
                 let filters: Vec<String> =
@@ -154,8 +168,8 @@ impl JetStream {
             return self.release_later(id, Release::Range(range));
         }
         if let Some(rest) = self.release_part(id, range, now, out) {
-            if rest.is_prepared {
-                self.release_later(id, Release::Preparation);
+            if let Some(preparation) = rest.prepared {
+                self.release_later(id, Release::Preparation(preparation));
             }
             self.release_later(id, Release::Range(rest));
         }
@@ -171,15 +185,24 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Option<Range> {
-        let Range { first, last, keeps_unwanted, is_prepared } = range;
+        let Range { first, last, keeps_unwanted, prepared } = range;
         let Unit { account, name, stream, consumers, filters, last_needed_by, .. } =
             self.streams.get_mut(&id)?;
+        if !stream.removes_acknowledged() {
+            return None;
+        }
         let mut sequence = first.max(stream.state().first_seq);
         // A replica only proposes removals here.
-        let waits = !is_prepared && !stream.is_replicated() && stream.store().removal_waits();
-        for _ in 0..RELEASED_AT_ONCE {
+        let is_synced = matches!(prepared, Some(Preparation::Sync));
+        let waits = !is_synced && !stream.is_replicated() && stream.store().removal_waits();
+        for round in 0..RELEASED_AT_ONCE {
             if sequence > last {
                 return None;
+            }
+            let is_loaded = round == 0 && prepared.is_some();
+            if !is_loaded && !stream.store().is_cached(&Access::Remove(sequence)) {
+                let prepared = Some(Preparation::Load(sequence));
+                return Some(Range { first: sequence, prepared, ..range });
             }
             steps::count(1);
             let needs = |consumer: u64, subject: &[u8]| {
@@ -214,16 +237,12 @@ impl JetStream {
                 return None;
             }
             if is_put_off {
-                return Some(Range { first: sequence, is_prepared: true, ..range });
+                return Some(Range { first: sequence, prepared: Some(Preparation::Sync), ..range });
             }
             sequence = sequence.next();
         }
         // There may be a wide gap.
-        match stream.store().load_next(&SubjectFilter::All, sequence) {
-            Ok(Lookup::Found(next)) if next.sequence() <= last => {
-                Some(Range { first: next.sequence(), is_prepared: false, ..range })
-            }
-            _ => None,
-        }
+        let first = stream.store().next_sequence_from(sequence).filter(|next| *next <= last)?;
+        Some(Range { first, prepared: None, ..range })
     }
 }

@@ -10,7 +10,7 @@ use crate::api_error::{ApiError, ErrorKind};
 use crate::config::StorageType;
 use crate::deletes::ReplicatedState;
 use crate::error::{StoreError, StoreResult};
-use crate::store::{PurgeRequest, Scrubbed, Store};
+use crate::store::{Access, PurgeRequest, Scrubbed, Store};
 use crate::stream::{Demand, NotApplied, PurgedStore, QueueLimits, Standing, Stream};
 use crate::time::Timestamp;
 use crate::types::{StreamSequence, StreamState};
@@ -208,6 +208,9 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<Option<Result<(), ApiError>>, NotApplied> {
+        if !erase && self.awaits_prefetch(id, Access::Remove(sequence), now, out) {
+            return Ok(None);
+        }
         let Some(entry) = self.streams.get_mut(&id) else {
             return Ok(Some(Err(ErrorKind::StreamNotFound.into())));
         };
@@ -387,6 +390,10 @@ impl JetStream {
     /// Runs one step of an interest or work-queue stream's review. Returns whether the next step can follow at once.
     pub fn review_part(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) -> bool {
         if !self.can_apply(id) {
+            return false;
+        }
+        let next = self.stream(id).and_then(Stream::review_position);
+        if next.is_some_and(|next| self.awaits_prefetch(id, Access::Read(next), now, out)) {
             return false;
         }
         let Some(Unit { stream, filters, consumers, .. }) = self.streams.get_mut(&id) else {

@@ -17,6 +17,7 @@ use crate::api::shapes;
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::headers;
+use crate::quick::{ALLOWANCE, quickly};
 use crate::store;
 use crate::stream::sourcing::StreamSourceInfo;
 use crate::stream::{GetRequest, PurgedStore};
@@ -293,9 +294,22 @@ impl JetStream {
         let asked: GetRequest = self.read(request, &shapes::MSG_GET_REQUEST, out)?;
         // A contradictory request fails as such, whether or not the stream exists.
         asked.check_single()?;
-        let (_, entry) = self.named_stream(request, name)?;
-        let found = entry.stream.get_message(&asked)?;
-        let hdrs = if asked.no_headers { String::new() } else { BASE64.encode(found.header()) };
+        let (id, entry) = self.named_stream(request, name)?;
+        let (store, no_headers) = (entry.stream.store(), asked.no_headers);
+        let quick = if request.beside.has_result() {
+            None
+        } else {
+            quickly(store, &mut { ALLOWANCE }, |store| asked.find(store))
+        };
+        let found = match quick {
+            Some(found) => found,
+            None => {
+                let cost = self.cost_on(id, asked.searches(), true);
+                self.on_store_at(cost, request, id, move |store| asked.find(store))?
+            }
+        };
+        let found = found.ok_or(ErrorKind::NoMessageFound)?;
+        let hdrs = if no_headers { String::new() } else { BASE64.encode(found.header()) };
         Ok(MessageGet {
             message: Some(StoredMessageJson {
                 subject: String::from_utf8_lossy(found.subject()).into_owned(),

@@ -22,7 +22,7 @@ use crate::stream::config::{
     ConfigContext, StreamLookup, check_consumer_limits, check_lengths, check_update, validate,
 };
 use crate::stream::context::{MemoryStaging, StagingArea};
-use crate::stream::{DirectGet, Inbound, Origin, RecentIds, Stream, StreamContext, Traced};
+use crate::stream::{Inbound, Origin, RecentIds, Stream, StreamContext, Traced};
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
@@ -36,10 +36,6 @@ const DIRECT_QUEUE: &str = "_sys_";
 const TRACE_DESTINATION: &[u8] = b"Nats-Trace-Dest";
 const TRACE_DISABLED: &[u8] = b"trace disabled";
 
-/// Bytes of an answer to a direct get that are sent in one turn.
-const SENT_AT_ONCE: usize = 256 << 10;
-/// The cost in bytes of reading and sending a message, in addition to its size.
-const COST_OF_SENDING: usize = 1 << 10;
 /// The most subjects that are subscribed or unsubscribed in one turn.
 const SUBSCRIBED_AT_ONCE: usize = 100;
 /// The cost of a subscription, in subject comparisons.
@@ -335,6 +331,7 @@ impl JetStream {
             closing: Closing::default(),
             failed_update: None,
             removed: None,
+            is_prefetched: false,
         };
         self.streams.insert(id, entry);
         if let Some(state) = self.accounts.get_mut(account) {
@@ -594,6 +591,9 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
+        let Some(message) = self.unless_prefetching(id, Target::Publish(id), message) else {
+            return;
+        };
         let Some(entry) = self.streams.get_mut(&id) else { return };
         if entry.takes(&message, &self.settings, self.requests.arrival(now)) {
             entry.stream.start_publish(inbound(message, Origin::Client), now);
@@ -648,66 +648,14 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
+        let Some(message) = self.unless_prefetching(id, Target::Source(id, source), message) else {
+            return;
+        };
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let Some(source) = entry.sources.get(&source).copied() else { return };
         entry.stream.received(source, inbound(message, Origin::Source), now);
         self.mark_dirty(id);
         self.pump_stream(id, now, out);
-    }
-
-    /// A direct get; `subject` is the one at the end of the request's.
-    pub(super) fn direct_get(
-        &mut self,
-        id: u64,
-        message: &Incoming,
-        subject: Option<&[u8]>,
-        out: &mut dyn Outside,
-    ) {
-        let Some(entry) = self.streams.get_mut(&id) else { return };
-        let (reply, header, body) = (message.reply.clone(), &message.header, &message.payload);
-        let stream = &mut entry.stream;
-        let get = match subject {
-            None => stream.direct_get(reply, header, body),
-            Some(subject) => stream.direct_get_last(subject, reply, header, body),
-        };
-        if let Some(get) = get {
-            self.send_direct(id, get, out);
-        }
-    }
-
-    /// Sends the answer to a direct get, a bounded part at a time.
-    pub(super) fn send_direct(&mut self, id: u64, mut get: DirectGet, out: &mut dyn Outside) {
-        let Some(entry) = self.streams.get_mut(&id) else { return };
-        let mut left = SENT_AT_ONCE;
-        while !entry.rests()
-            && let Some(answer) = entry.stream.next_direct(&mut get)
-        {
-            let message = super::Outgoing {
-                to: &answer.subject,
-                subject: &answer.subject,
-                reply: &answer.reply,
-                header: &answer.header,
-                payload: &answer.payload,
-            };
-            out.send(&entry.account, ClientId(id), message);
-            let sent = answer.header.len() + answer.payload.len() + COST_OF_SENDING;
-            match left.checked_sub(sent) {
-                Some(less) => left = less,
-                None => {
-                    let rest = self.next_id();
-                    self.direct_gets.insert(rest, (id, get));
-                    return self.ready.push_back(rest);
-                }
-            }
-        }
-        if self.streams.get(&id).is_some_and(|entry| entry.rests()) {
-            // The answer continues when the store returns.
-            let rest = self.next_id();
-            self.direct_gets.insert(rest, (id, get));
-            if let Some(entry) = self.streams.get_mut(&id) {
-                entry.waiting.push(rest);
-            }
-        }
     }
 }
 

@@ -12,11 +12,12 @@ use crate::error::StoreError;
 use crate::filter::SubjectFilter;
 use crate::headers;
 use crate::message::StoredMessage;
-use crate::store::Lookup;
+use crate::store::{Lookup, Store};
 use crate::time::DateTime;
 use crate::types::StreamSequence;
 use bytes::Bytes;
 use serde::Deserialize;
+use std::collections::VecDeque;
 
 /// Most subjects that a request for the last messages of several may match.
 const MAX_SUBJECTS: usize = 1024;
@@ -132,7 +133,8 @@ impl GetRequest {
     }
 }
 
-/// A direct get response in progress. Call [`Stream::next_direct`] until it returns `None`.
+/// A direct get response in progress. Until it is done, pass what [`DirectGet::read`] finds to
+/// [`Stream::advance_direct`].
 #[derive(Debug)]
 pub struct DirectGet {
     reply: Bytes,
@@ -144,6 +146,8 @@ pub struct DirectGet {
 
 #[derive(Debug)]
 enum Step {
+    /// The request needs the store to tell which messages it is about.
+    Start(Box<GetRequest>),
     /// One message.
     Single(Target),
     /// Messages one after the other.
@@ -153,6 +157,19 @@ enum Step {
     /// A status ends the answer.
     Status(Vec<u8>),
     Done,
+}
+
+/// What the store had for the next step of a [`DirectGet`].
+#[derive(Debug)]
+pub struct Reading(Found);
+
+#[derive(Debug)]
+enum Found {
+    /// Nothing to send; the answer goes on with this.
+    Step(Step),
+    Message(StoredMessage),
+    /// The header of the last message.
+    End(Vec<u8>),
 }
 
 #[derive(Debug)]
@@ -177,7 +194,7 @@ struct Batch {
 
 #[derive(Debug)]
 struct Multi {
-    sequences: std::vec::IntoIter<StreamSequence>,
+    sequences: VecDeque<StreamSequence>,
     /// Messages wanted, if bounded.
     left: Option<u64>,
     pending: u64,
@@ -193,11 +210,51 @@ impl DirectGet {
     fn ended_by(reply: Bytes, text: &str) -> Self {
         DirectGet { reply, no_headers: false, bytes_left: 0, step: Step::Status(status(text)) }
     }
+
+    /// Whether the answer is complete.
+    pub fn is_done(&self) -> bool {
+        matches!(self.step, Step::Done)
+    }
+
+    /// Whether the next [`DirectGet::read`] may search the whole stream.
+    pub fn searches(&self) -> bool {
+        match &self.step {
+            Step::Start(request) => {
+                !(request.next_for.is_empty() && request.multi_last_for.is_empty())
+            }
+            Step::Single(target) => target.searches(),
+            Step::Batch(batch) => !batch.filter.is_all(),
+            Step::Multi(_) | Step::Status(_) | Step::Done => false,
+        }
+    }
+
+    /// Looks up what the next step needs. It changes nothing, so it can be repeated on another thread.
+    pub fn read(&self, store: &mut dyn Store) -> Reading {
+        let or_not_found = |message: Option<StoredMessage>| {
+            message.map_or_else(|| Found::End(status(NOT_FOUND)), Found::Message)
+        };
+        Reading(match &self.step {
+            Step::Start(request) if request.multi_last_for.is_empty() => {
+                Found::Step(request.start_sequential(store))
+            }
+            Step::Start(request) => {
+                Found::Step(request.start_multi(store).map_or_else(Step::Status, Step::Multi))
+            }
+            Step::Single(target) => or_not_found(target.load(store)),
+            Step::Batch(batch) => batch.read(store),
+            Step::Multi(multi) => match multi.sequences.front().filter(|_| multi.left != Some(0)) {
+                Some(sequence) => or_not_found(store.load(*sequence).ok()),
+                None => Found::End(end_of_batch(multi.pending, multi.last, Some(multi.up_to))),
+            },
+            Step::Status(header) => Found::End(header.clone()),
+            Step::Done => Found::Step(Step::Done),
+        })
+    }
 }
 
 impl Stream {
     /// Handles a request to `$JS.API.DIRECT.GET.<stream>`. `None` if it has no reply subject.
-    pub fn direct_get(&mut self, reply: Bytes, header: &[u8], body: &[u8]) -> Option<DirectGet> {
+    pub fn direct_get(&self, reply: Bytes, header: &[u8], body: &[u8]) -> Option<DirectGet> {
         if reply.is_empty() {
             return None;
         }
@@ -209,14 +266,14 @@ impl Stream {
             GetRequest::parse(body).and_then(|request| request.check().map(|()| request))
         };
         Some(match request {
-            Ok(request) => self.start_direct(&request, reply),
+            Ok(request) => self.start_direct(request, reply),
             Err(text) => DirectGet::ended_by(reply, text),
         })
     }
 
     /// Handles a request to `$JS.API.DIRECT.GET.<stream>.<subject>`, for the last message of that subject.
     pub fn direct_get_last(
-        &mut self,
+        &self,
         subject: &[u8],
         reply: Bytes,
         header: &[u8],
@@ -247,163 +304,75 @@ impl Stream {
     }
 
     /// Starts the answer to a request without contradictions.
-    fn start_direct(&mut self, request: &GetRequest, reply: Bytes) -> DirectGet {
+    fn start_direct(&self, request: GetRequest, reply: Bytes) -> DirectGet {
         let bytes_left = match u64::try_from(request.max_bytes) {
             Ok(0) => self.context.max_pending,
             Ok(bytes) => bytes,
             Err(_) => 0,
         };
-        let mut get =
-            DirectGet { reply, no_headers: request.no_headers, bytes_left, step: Step::Done };
-        get.step = if request.multi_last_for.is_empty() {
-            self.start_sequential(request)
+        let no_headers = request.no_headers;
+        let is_single = request.batch == 0 && request.multi_last_for.is_empty();
+        let step = if is_single && request.start_time.is_none() {
+            Step::Single(request.target(StreamSequence::new(request.seq)))
         } else {
-            self.start_multi(request).map_or_else(Step::Status, Step::Multi)
+            Step::Start(Box::new(request))
         };
-        get
+        DirectGet { reply, no_headers, bytes_left, step }
     }
 
-    fn start_sequential(&mut self, request: &GetRequest) -> Step {
-        let start = match request.start_time {
-            Some(time) => self.store.sequence_from_time(time.to_timestamp()),
-            None => StreamSequence::new(request.seq),
-        };
-        let filter = SubjectFilter::new(&request.next_for);
-        let left = match u64::try_from(request.batch) {
-            Ok(0) => {
-                return Step::Single(if !request.next_for.is_empty() {
-                    Target::Next(filter, start)
-                } else if start.is_zero() {
-                    Target::Last(SubjectFilter::new(&request.last_for))
-                } else {
-                    Target::Sequence(start)
-                });
+    /// Goes on with what [`DirectGet::read`] has found. Returns the next message of the answer, if that follows.
+    pub fn advance_direct(&self, get: &mut DirectGet, reading: Reading) -> Option<Outbound> {
+        match (reading.0, std::mem::replace(&mut get.step, Step::Done)) {
+            (Found::Step(step), _) => {
+                get.step = step;
+                None
             }
-            Ok(left) => left,
-            // A negative number of messages is answered by none.
-            Err(_) => 0,
-        };
-        match self.store.num_pending(start, &filter, false) {
-            Ok(pending) => Step::Batch(Batch {
-                filter,
-                next: start,
-                left,
-                is_first: true,
-                pending: pending.total,
-                valid_through: pending.valid_through,
-                last: StreamSequence::default(),
-            }),
-            Err(_) => Step::Done,
+            (Found::End(header), _) => Some(Outbound::status(get.reply.clone(), header)),
+            (Found::Message(message), Step::Batch(batch)) => {
+                Some(self.next_of_batch(get, batch, &message))
+            }
+            (Found::Message(message), Step::Multi(multi)) => {
+                Some(self.next_of_multi(get, multi, &message))
+            }
+            (Found::Message(message), _) => Some(self.answer(get, &message, None)),
         }
     }
 
-    fn start_multi(&mut self, request: &GetRequest) -> Result<Multi, Vec<u8>> {
-        let mut up_to = StreamSequence::new(request.up_to_seq);
-        if let Some(time) = request.up_to_time {
-            let ceiling = self.store.sequence_from_time(time.to_timestamp());
-            if ceiling <= self.store.fast_state().first_seq {
-                return Err(status(NO_RESULTS));
-            }
-            up_to = ceiling.previous();
-        }
-        if up_to.is_zero() {
-            up_to = self.store.fast_state().last_seq;
-        }
-        let filters: Vec<SubjectFilter> =
-            request.multi_last_for.iter().map(SubjectFilter::new).collect();
-        let sequences = match self.store.multi_last_sequences(&filters, up_to, MAX_SUBJECTS) {
-            Ok(sequences) => sequences,
-            Err(StoreError::TooManyResults) => return Err(status(TOO_MANY)),
-            Err(error) => return Err(status(&format!("500 {error}"))),
-        };
-        if sequences.is_empty() {
-            return Err(status(NO_RESULTS));
-        }
-        let wanted: Vec<StreamSequence> =
-            sequences.into_iter().filter(|sequence| sequence.get() >= request.seq).collect();
-        Ok(Multi {
-            left: u64::try_from(request.batch).ok().filter(|batch| *batch > 0),
-            pending: wanted.len() as u64,
-            sequences: wanted.into_iter(),
-            up_to,
-            last: StreamSequence::default(),
-        })
-    }
-
-    /// The next message of an answer; `None` when it is complete.
-    pub fn next_direct(&mut self, get: &mut DirectGet) -> Option<Outbound> {
-        match std::mem::replace(&mut get.step, Step::Done) {
-            Step::Done => None,
-            Step::Status(header) => Some(Outbound::status(get.reply.clone(), header)),
-            Step::Single(target) => Some(self.single(get, target)),
-            Step::Batch(batch) => self.next_of_batch(get, batch),
-            Step::Multi(multi) => Some(self.next_of_multi(get, multi)),
-        }
-    }
-
-    fn single(&mut self, get: &DirectGet, target: Target) -> Outbound {
-        let message = match target {
-            Target::Sequence(sequence) => self.store.load(sequence).ok(),
-            Target::Last(filter) => self.store.load_last(&filter).ok(),
-            Target::Next(filter, start) => {
-                self.store.load_next(&filter, start).ok().and_then(Lookup::found)
-            }
-        };
-        match message {
-            Some(message) => self.answer(get, &message, None),
-            None => Outbound::status(get.reply.clone(), status(NOT_FOUND)),
-        }
-    }
-
-    fn next_of_batch(&mut self, get: &mut DirectGet, mut batch: Batch) -> Option<Outbound> {
-        let message = if batch.left == 0 {
-            None
-        } else {
-            self.store.load_next(&batch.filter, batch.next).ok().and_then(Lookup::found)
-        };
-        let Some(message) = message else {
-            if batch.is_first && batch.left > 0 {
-                return Some(Outbound::status(get.reply.clone(), status(NOT_FOUND)));
-            }
-            // Messages stored meanwhile are pending too.
-            if self.last_sequence > batch.valid_through {
-                let pending = self.store.num_pending(batch.next, &batch.filter, false).ok()?;
-                batch.pending = pending.total;
-            }
-            let end = end_of_batch(batch.pending, batch.last, None);
-            return Some(Outbound::status(get.reply.clone(), end));
-        };
+    fn next_of_batch(
+        &self,
+        get: &mut DirectGet,
+        mut batch: Batch,
+        message: &StoredMessage,
+    ) -> Outbound {
         if !get.no_headers {
             batch.pending = batch.pending.saturating_sub(1);
         }
-        let answer = self.answer(get, &message, Some((batch.pending, batch.last)));
+        let answer = self.answer(get, message, Some((batch.pending, batch.last)));
         batch.is_first = false;
         batch.last = message.sequence();
         batch.next = message.sequence().next();
         batch.left -= 1;
-        if !get.spend(&message) {
+        if !get.spend(message) {
             batch.left = 0;
         }
         get.step = Step::Batch(batch);
-        Some(answer)
+        answer
     }
 
-    fn next_of_multi(&mut self, get: &mut DirectGet, mut multi: Multi) -> Outbound {
-        let sequence = if multi.left == Some(0) { None } else { multi.sequences.next() };
-        let Some(sequence) = sequence else {
-            let end = end_of_batch(multi.pending, multi.last, Some(multi.up_to));
-            return Outbound::status(get.reply.clone(), end);
-        };
-        let Ok(message) = self.store.load(sequence) else {
-            return Outbound::status(get.reply.clone(), status(NOT_FOUND));
-        };
+    fn next_of_multi(
+        &self,
+        get: &mut DirectGet,
+        mut multi: Multi,
+        message: &StoredMessage,
+    ) -> Outbound {
+        multi.sequences.pop_front();
         multi.pending = multi.pending.saturating_sub(1);
         let no_headers = std::mem::replace(&mut get.no_headers, false);
-        let answer = self.answer(get, &message, Some((multi.pending, multi.last)));
+        let answer = self.answer(get, message, Some((multi.pending, multi.last)));
         get.no_headers = no_headers;
         multi.last = message.sequence();
         multi.left = multi.left.map(|left| left - 1);
-        if !get.spend(&message) {
+        if !get.spend(message) {
             multi.left = Some(0);
         }
         get.step = Step::Multi(multi);
@@ -456,26 +425,128 @@ fn end_of_batch(pending: u64, last: StreamSequence, up_to: Option<StreamSequence
     header
 }
 
-impl Stream {
-    /// The message a request to `$JS.API.STREAM.MSG.GET.<stream>` asks for (spec 07c §C3.3).
-    ///
-    /// # Errors
-    /// `10003` when the request contradicts itself or asks for more than one message, `10037` when
-    /// there is no such message.
-    pub fn get_message(&mut self, request: &GetRequest) -> Result<StoredMessage, ApiError> {
-        request.check_single()?;
-        let sequence = match request.start_time {
-            Some(time) => self.store.sequence_from_time(time.to_timestamp()),
-            None => StreamSequence::new(request.seq),
-        };
-        let message = if !request.next_for.is_empty() {
-            let filter = SubjectFilter::new(&request.next_for);
-            self.store.load_next(&filter, sequence).ok().and_then(Lookup::found)
-        } else if !request.last_for.is_empty() {
-            self.store.load_last(&SubjectFilter::new(&request.last_for)).ok()
+impl Batch {
+    fn read(&self, store: &mut dyn Store) -> Found {
+        if self.left > 0 {
+            match store.load_next(&self.filter, self.next).ok().and_then(Lookup::found) {
+                Some(message) => return Found::Message(message),
+                None if self.is_first => return Found::End(status(NOT_FOUND)),
+                None => {}
+            }
+        }
+        let mut pending = self.pending;
+        // Messages stored meanwhile are pending too.
+        if store.fast_state().last_seq > self.valid_through {
+            let Ok(counted) = store.num_pending(self.next, &self.filter, false) else {
+                return Found::Step(Step::Done);
+            };
+            pending = counted.total;
+        }
+        Found::End(end_of_batch(pending, self.last, None))
+    }
+}
+
+impl Target {
+    fn searches(&self) -> bool {
+        match self {
+            Target::Sequence(_) => false,
+            Target::Last(filter) => !matches!(filter, SubjectFilter::Literal(_)),
+            Target::Next(filter, _) => !filter.is_all(),
+        }
+    }
+
+    fn load(&self, store: &mut dyn Store) -> Option<StoredMessage> {
+        match self {
+            Target::Sequence(sequence) => store.load(*sequence).ok(),
+            Target::Last(filter) => store.load_last(filter).ok(),
+            Target::Next(filter, start) => store.load_next(filter, *start).ok()?.found(),
+        }
+    }
+}
+
+impl GetRequest {
+    /// The message that a request to `$JS.API.STREAM.MSG.GET.<stream>` asks for (spec 07c §C3.3). It must have passed
+    /// [`GetRequest::check_single`].
+    pub fn find(&self, store: &mut dyn Store) -> Option<StoredMessage> {
+        self.target(self.start(store)).load(store)
+    }
+
+    /// Whether [`GetRequest::find`] may search the whole stream.
+    pub fn searches(&self) -> bool {
+        self.target(StreamSequence::new(self.seq.max(1))).searches()
+    }
+
+    fn start(&self, store: &mut dyn Store) -> StreamSequence {
+        match self.start_time {
+            Some(time) => store.sequence_from_time(time.to_timestamp()),
+            None => StreamSequence::new(self.seq),
+        }
+    }
+
+    /// What a request for one message is about.
+    fn target(&self, start: StreamSequence) -> Target {
+        if !self.next_for.is_empty() {
+            Target::Next(SubjectFilter::new(&self.next_for), start)
+        } else if start.is_zero() || !self.last_for.is_empty() {
+            Target::Last(SubjectFilter::new(&self.last_for))
         } else {
-            self.store.load(sequence).ok()
+            Target::Sequence(start)
+        }
+    }
+
+    fn start_sequential(&self, store: &mut dyn Store) -> Step {
+        let start = self.start(store);
+        let left = match u64::try_from(self.batch) {
+            Ok(0) => return Step::Single(self.target(start)),
+            Ok(left) => left,
+            // A negative number of messages is answered by none.
+            Err(_) => 0,
         };
-        message.ok_or_else(|| ErrorKind::NoMessageFound.into())
+        let filter = SubjectFilter::new(&self.next_for);
+        match store.num_pending(start, &filter, false) {
+            Ok(pending) => Step::Batch(Batch {
+                filter,
+                next: start,
+                left,
+                is_first: true,
+                pending: pending.total,
+                valid_through: pending.valid_through,
+                last: StreamSequence::default(),
+            }),
+            Err(_) => Step::Done,
+        }
+    }
+
+    fn start_multi(&self, store: &mut dyn Store) -> Result<Multi, Vec<u8>> {
+        let mut up_to = StreamSequence::new(self.up_to_seq);
+        if let Some(time) = self.up_to_time {
+            let ceiling = store.sequence_from_time(time.to_timestamp());
+            if ceiling <= store.fast_state().first_seq {
+                return Err(status(NO_RESULTS));
+            }
+            up_to = ceiling.previous();
+        }
+        if up_to.is_zero() {
+            up_to = store.fast_state().last_seq;
+        }
+        let filters: Vec<SubjectFilter> =
+            self.multi_last_for.iter().map(SubjectFilter::new).collect();
+        let sequences = match store.multi_last_sequences(&filters, up_to, MAX_SUBJECTS) {
+            Ok(sequences) => sequences,
+            Err(StoreError::TooManyResults) => return Err(status(TOO_MANY)),
+            Err(error) => return Err(status(&format!("500 {error}"))),
+        };
+        if sequences.is_empty() {
+            return Err(status(NO_RESULTS));
+        }
+        let sequences: VecDeque<StreamSequence> =
+            sequences.into_iter().filter(|sequence| sequence.get() >= self.seq).collect();
+        Ok(Multi {
+            left: u64::try_from(self.batch).ok().filter(|batch| *batch > 0),
+            pending: sequences.len() as u64,
+            sequences,
+            up_to,
+            last: StreamSequence::default(),
+        })
     }
 }

@@ -49,7 +49,7 @@ pub use advisory::Action;
 pub use apply::Place;
 pub use check::{Proposal, Refusal};
 pub use context::StreamContext;
-pub use direct_get::{DirectGet, GetRequest};
+pub use direct_get::{DirectGet, GetRequest, Reading};
 pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
 pub use removal::{LARGE, PurgedStore};
 pub use replicated::{

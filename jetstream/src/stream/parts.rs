@@ -9,11 +9,15 @@
 
 use super::publish_headers::{PublishHeaders, given};
 use super::replicated::Queued;
-use super::{Inbound, LARGE, Published, Stream};
+use super::{Inbound, LARGE, Published, Stream, rules};
+use crate::config::StorageType;
 use crate::filter::SubjectFilter;
+use crate::headers;
+use crate::store::Access;
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use bytes::Bytes;
+use std::borrow::Cow;
 use sublist::subject::subject_has_wildcard;
 
 /// Messages that expired, or that the store wants published, in one part.
@@ -82,6 +86,35 @@ impl Stream {
         }
         self.last_of = Some(LastOf { subject: Bytes::copy_from_slice(subject), sequence: None });
         true
+    }
+
+    /// What checking and storing a message will read from the stream's files; `None` if it reads nothing.
+    pub fn access_of<'a>(
+        &self,
+        subject: &'a [u8],
+        header: &'a [u8],
+        payload: &[u8],
+    ) -> Option<Access<'a>> {
+        let config = &self.config;
+        if config.storage != StorageType::File {
+            return None;
+        }
+        let value = |name| headers::value(header, name);
+        let expects =
+            !header.is_empty() && value(headers::EXPECTED_LAST_SUBJECT_SEQUENCE).is_some();
+        let reads_last = expects || config.allow_msg_counter || self.republish.is_some();
+        let has_limit = config.max_msgs > 0 || config.max_bytes > 0;
+        if !(reads_last || has_limit || config.max_msgs_per_subject > 0) {
+            return None;
+        }
+        let bytes = rules::stored_size(config.storage, subject.len(), header.len(), payload.len());
+        let transformed =
+            self.transform.as_ref().and_then(|to| to.match_subject(subject, || 0).ok());
+        let subject = transformed.map_or(Cow::Borrowed(subject), Cow::Owned);
+        let other =
+            expects.then(|| value(headers::EXPECTED_LAST_SUBJECT_SEQUENCE_SUBJECT)).flatten();
+        let last_of = reads_last.then(|| other.map_or_else(|| subject.clone(), Cow::Borrowed));
+        Some(Access::Publish { subject, bytes, last_of })
     }
 
     /// Keeps a message until the next part.

@@ -585,3 +585,26 @@ fn a_changed_retention_takes_short_turns() {
     assert!(longest <= MOST_STEPS, "{longest} steps in one turn");
     assert_eq!(bench.api("STREAM.INFO.s", "")["state"]["messages"], 2);
 }
+
+#[test]
+fn searches_among_many_subjects_take_short_turns() {
+    const SUBJECTS: usize = 3 * crate::quick::MOST_VISITED;
+    for storage in ["memory", "file"] {
+        let mut bench = Bench::new();
+        sized(&mut bench, "S", &format!(r#","storage":"{storage}""#), SUBJECTS, SUBJECTS);
+        let gets = [
+            (r#"{"seq":9,"batch":1,"next_by_subj":"S.*"}"#, format!("Pending: {}", SUBJECTS - 9)),
+            (r#"{"multi_last":["*.*"],"up_to_seq":2}"#, "Nats-Last-Sequence: 2".to_owned()),
+        ];
+        for (body, expected) in gets {
+            let longest = bench.longest_turn("$JS.API.DIRECT.GET.S", "", body);
+            assert!(
+                longest < SUBJECTS as u64 / 2,
+                "{storage}, {body}: {longest} steps in one turn"
+            );
+            let end = bench.world.sent.last().map(|(_, _, header, _)| header.clone());
+            let end = String::from_utf8(end.unwrap_or_default().to_vec()).expect("text");
+            assert!(end.contains(&expected), "{storage}, {body}: {end}");
+        }
+    }
+}

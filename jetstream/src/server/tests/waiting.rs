@@ -8,6 +8,7 @@ use super::*;
 struct DiskWork {
     syncs: u64,
     calls: u64,
+    bytes_read: u64,
 }
 
 /// An engine that counts the disk work done outside its jobs.
@@ -30,7 +31,8 @@ impl Watched {
 
     fn total(&self) -> DiskWork {
         let counts = self.disk.sync_counts();
-        DiskWork { syncs: counts.files + counts.directories, calls: self.disk.calls() }
+        let (calls, bytes_read) = (self.disk.calls(), self.disk.bytes_read());
+        DiskWork { syncs: counts.files + counts.directories, calls, bytes_read }
     }
 
     fn run(&mut self, job: &Job) {
@@ -38,6 +40,7 @@ impl Watched {
         job.run();
         self.in_jobs.syncs += self.total().syncs - before.syncs;
         self.in_jobs.calls += self.total().calls - before.calls;
+        self.in_jobs.bytes_read += self.total().bytes_read - before.bytes_read;
         self.bench.engine.finish(job, self.bench.now, &mut self.bench.world);
     }
 
@@ -63,6 +66,7 @@ impl Watched {
         DiskWork {
             syncs: self.total().syncs - before.syncs - self.in_jobs.syncs,
             calls: self.total().calls - before.calls - self.in_jobs.calls,
+            bytes_read: self.total().bytes_read - before.bytes_read - self.in_jobs.bytes_read,
         }
     }
 
@@ -451,4 +455,114 @@ fn requests_of_an_account_are_served_although_another_one_has_filled_the_queue()
         (0..5).for_each(|_| bench.publish_in(account, "$JS.API.INFO", account, "", ""));
     }
     assert_eq!((bench.got("A").len(), bench.got("B").len()), (3, 3));
+}
+
+/// Messages in a stream of three blocks. They take turns at 50 subjects, and the first has the subject `S.0`.
+const STORED: usize = 100;
+
+/// A stream whose blocks are neither loaded nor marked, as after a start.
+fn cold_stream(config: &str, prepare: impl FnOnce(&mut Bench)) -> Watched {
+    let Watched { mut bench, disk, in_jobs } = Watched::new();
+    bench.create("S", &format!(r#","subjects":["S.*"],"allow_direct":true{config}"#));
+    prepare(&mut bench);
+    for number in 0..STORED {
+        let payload = format!("{number:04}").repeat(25_000);
+        bench.request(&format!("S.{}", number % 50), &payload);
+        bench.now = bench.now.saturating_add(Duration::from_secs(1));
+    }
+    bench.engine.stop(bench.now, &mut bench.world);
+    drop(bench);
+    Watched { bench: Bench::on(disk.clone()), disk, in_jobs }
+}
+
+impl Watched {
+    /// Checks that `action` has a job load a block, and itself reads no more than a few windows.
+    fn check_loads_in_jobs(&mut self, what: &str, action: impl FnOnce(&mut Watched)) {
+        let work = self.under_lock(action);
+        assert!(work.bytes_read < 1 << 20, "{what}: {work:?}");
+        assert!(self.in_jobs.bytes_read > 1 << 20, "{what} needed no block");
+    }
+
+    /// The numbers that the payloads sent to `to` begin with.
+    fn numbers(&self, to: &str) -> Vec<usize> {
+        let sent = self.bench.world.sent.iter().filter(|(subject, ..)| subject == to);
+        sent.filter_map(|(.., body)| str::from_utf8(body.get(..4)?).ok()?.parse().ok()).collect()
+    }
+}
+
+#[test]
+fn gets_load_blocks_only_in_jobs() {
+    let gets: [(&str, &[usize]); 6] = [
+        (r#"{"seq":30}"#, &[29]),
+        (r#"{"last_by_subj":"S.7"}"#, &[57]),
+        (r#"{"seq":20,"next_by_subj":"S.7"}"#, &[57]),
+        (r#"{"start_time":"2023-11-14T22:13:50Z"}"#, &[30]),
+        (r#"{"seq":2,"batch":5,"next_by_subj":"*.7"}"#, &[7, 57]),
+        (r#"{"multi_last":["S.7","S.45"],"up_to_seq":60}"#, &[45, 57]),
+    ];
+    let disk = cold_stream(r#","max_msgs_per_subject":2"#, |_| {}).disk;
+    let started = || {
+        let disk = Arc::new(disk.fork(2));
+        Watched { bench: Bench::on(disk.clone()), disk, in_jobs: DiskWork::default() }
+    };
+    for (body, expected) in gets {
+        let mut watched = started();
+        watched.check_loads_in_jobs(body, |watched| watched.ask("DIRECT.GET.S", body));
+        assert_eq!(watched.numbers("answer"), expected, "{body}");
+        if let [number] = expected {
+            let mut watched = started();
+            watched.check_loads_in_jobs(body, |watched| watched.ask("STREAM.MSG.GET.S", body));
+            let answer: Value =
+                serde_json::from_str(&watched.bench.got("answer")[0]).expect("JSON");
+            assert_eq!(answer["message"]["seq"], number + 1, "{body}");
+        }
+    }
+}
+
+#[test]
+fn publishes_load_blocks_only_in_jobs_and_keep_their_order() {
+    let expects = "NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: 58\r\n\r\n";
+    let cases = [
+        (r#","max_msgs_per_subject":2"#, "", STORED),
+        (r#","max_msgs":100"#, "", STORED),
+        (r#","max_msgs_per_subject":9"#, expects, STORED + 2),
+    ];
+    for (config, header, left) in cases {
+        let mut watched = cold_stream(config, |_| {});
+        watched.check_loads_in_jobs(config, |watched| {
+            watched.bench.publish_in("$G", "S.7", "first", header, "x");
+            watched.bench.publish_in("$G", "S.45", "second", "", "x");
+        });
+        assert_eq!(watched.bench.got("first"), [r#"{"stream":"S","seq":101}"#], "{config}");
+        assert_eq!(watched.bench.got("second"), [r#"{"stream":"S","seq":102}"#], "{config}");
+        assert_eq!(watched.messages(), left, "{config}");
+    }
+}
+
+#[test]
+fn a_consumer_and_its_acknowledgements_load_blocks_only_in_jobs() {
+    let consumer = |bench: &mut Bench| drop(bench.consumer("S", "c", r#","filter_subject":"*.7""#));
+    let mut watched = cold_stream(r#","retention":"workqueue""#, consumer);
+    watched.bench.world.listeners.push("answer".to_owned());
+    // Starting the consumer may have loaded blocks.
+    watched.bench.after(60);
+    watched.check_loads_in_jobs("pull", |watched| watched.ask("CONSUMER.MSG.NEXT.S.c", "2"));
+    assert_eq!(watched.numbers("answer"), [7, 57]);
+
+    let consumer = |bench: &mut Bench| drop(bench.consumer("S", "c", ""));
+    let mut watched = cold_stream(r#","retention":"workqueue""#, consumer);
+    watched.bench.request("$JS.API.CONSUMER.MSG.NEXT.S.c", "1");
+    let ack = watched.bench.world.sent.last().map(|(_, reply, ..)| reply.clone());
+    watched.check_loads_in_jobs("acknowledgement", |watched| {
+        watched.bench.publish_in("$G", &ack.expect("a delivery"), "", "", "+ACK");
+    });
+    assert_eq!(watched.messages(), STORED - 1);
+}
+
+#[test]
+fn a_block_that_cannot_be_loaded_holds_no_publish_back_for_good() {
+    let mut watched = cold_stream(r#","max_msgs":100"#, |_| {});
+    watched.disk.set_descriptors(Some(0));
+    watched.under_lock(|watched| watched.bench.publish_in("$G", "S.7", "answer", "", "x"));
+    assert_eq!(watched.bench.got("answer").len(), 1);
 }

@@ -6,7 +6,8 @@
 
 use crate::config::RetentionPolicy;
 use crate::filter::SubjectFilter;
-use crate::store::Lookup;
+use crate::quick::{ALLOWANCE, quickly};
+use crate::store::{Lookup, Store};
 use crate::stream::Stream;
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
@@ -48,6 +49,11 @@ impl Stream {
         })
     }
 
+    /// The sequence at which [`Stream::review_part`] goes on.
+    pub fn review_position(&self) -> Option<StreamSequence> {
+        self.replica.as_ref()?.review.map(|(first, _)| first).filter(|_| self.has_review())
+    }
+
     /// Reviews a bounded number of messages. Returns whether the next part can follow at once.
     pub fn review_part(
         &mut self,
@@ -71,8 +77,16 @@ impl Stream {
             return false;
         }
         let mut goes_on = true;
-        for _ in 0..REVIEWED_AT_ONCE {
-            let found = self.store.load_next(&SubjectFilter::All, next.max(StreamSequence::new(1)));
+        let mut allowance = ALLOWANCE;
+        for round in 0..REVIEWED_AT_ONCE {
+            let start = next.max(StreamSequence::new(1));
+            let load = |store: &mut dyn Store| store.load_next(&SubjectFilter::All, start);
+            // The driver prefetches only the first message of a part.
+            let found = match round {
+                0 => Some(load(&mut *self.store)),
+                _ => quickly(&mut *self.store, &mut allowance, load),
+            };
+            let Some(found) = found else { break };
             let Ok(Lookup::Found(message)) = found else {
                 if found.is_err() {
                     goes_on = false;

@@ -28,9 +28,19 @@ fn get_last(bench: &mut Bench, subject: &str, body: &str) -> Vec<(String, String
     collect(bench, answer.expect("a reply"))
 }
 
+/// Takes one step of an answer.
+fn step(bench: &mut Bench, answer: &mut DirectGet) -> Option<Outbound> {
+    let reading = answer.read(bench.stream.store());
+    bench.stream.advance_direct(answer, reading)
+}
+
+fn next(bench: &mut Bench, answer: &mut DirectGet) -> Option<Outbound> {
+    std::iter::from_fn(|| (!answer.is_done()).then(|| step(bench, answer))).flatten().next()
+}
+
 fn collect(bench: &mut Bench, mut answer: DirectGet) -> Vec<(String, String)> {
     let text = |bytes: Bytes| String::from_utf8(bytes.to_vec()).expect("text");
-    std::iter::from_fn(|| bench.stream.next_direct(&mut answer))
+    std::iter::from_fn(|| next(bench, &mut answer))
         .map(|message| {
             assert_eq!((message.subject, message.reply), (Bytes::from_static(b"r"), Bytes::new()));
             (text(message.header), text(message.payload))
@@ -189,7 +199,7 @@ fn message_stored_while_a_batch_is_read_is_counted() {
     let mut bench = bench();
     let body = br#"{"seq":5,"batch":2}"#;
     let mut answer = bench.stream.direct_get(Bytes::from_static(b"r"), b"", body).expect("a reply");
-    bench.stream.next_direct(&mut answer);
+    next(&mut bench, &mut answer);
     bench.put("foo.z");
     let rest = collect(&mut bench, answer);
     assert_eq!(
@@ -224,7 +234,8 @@ fn last_messages_of_several_subjects_come_in_order() {
 fn message_that_vanished_ends_the_answer() {
     let mut bench = bench();
     let body = br#"{"multi_last":["foo.*"]}"#;
-    let answer = bench.stream.direct_get(Bytes::from_static(b"r"), b"", body).expect("a reply");
+    let mut answer = bench.stream.direct_get(Bytes::from_static(b"r"), b"", body).expect("a reply");
+    step(&mut bench, &mut answer);
     bench.stream.delete_message(sequence(5), None, START).expect("there");
     assert_eq!(collect(&mut bench, answer), status("404 Message Not Found"));
 }
@@ -243,7 +254,9 @@ fn api_request_for_a_message_has_rules_of_its_own() {
     let mut bench = bench();
     let mut get = |body: &str| {
         let request: GetRequest = serde_json::from_str(body).expect("readable");
-        bench.stream.get_message(&request).map(|message| message.sequence().get())
+        request.check_single()?;
+        let found = request.find(bench.stream.store()).map(|message| message.sequence().get());
+        found.ok_or(ApiError::from(ErrorKind::NoMessageFound))
     };
     for (body, expected) in [
         (r#"{"seq":1}"#, Ok(1)),

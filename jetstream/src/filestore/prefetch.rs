@@ -1,0 +1,54 @@
+//! Loading ahead the blocks that a publish or a removal will need.
+
+use super::FileStore;
+use super::limits::limit;
+use crate::config::DiscardPolicy;
+use crate::error::StoreResult;
+use crate::filter::SubjectFilter;
+use crate::store::Access;
+
+impl FileStore {
+    /// Loads and indexes the blocks that `access` needs. It changes no message.
+    pub(super) fn load_for(&mut self, access: &Access<'_>) -> StoreResult<()> {
+        match access {
+            Access::Read(seq) => self.next_message(&SubjectFilter::All, seq.get()).map(drop),
+            Access::Remove(seq) => self.load_for_removal(seq.get()),
+            Access::Publish { subject, bytes, last_of } => {
+                if let Some(subject) = last_of
+                    && let Some(seq) = self.last_of_subject(subject)?
+                    && let Some(position) = self.position_of(seq)
+                    && !self.can_read_cold(position, seq)
+                {
+                    self.load_block(position)?;
+                }
+                self.load_for_limits(subject, *bytes)
+            }
+        }
+    }
+
+    fn load_for_limits(&mut self, subject: &[u8], bytes: u64) -> StoreResult<()> {
+        if let Some(max) = limit(self.config.max_msgs_per_subject)
+            && self.subjects.find(subject).is_some_and(|info| info.total >= max)
+            && let Some(oldest) = self.first_of_subject(subject, 0)?
+        {
+            self.load_for_removal(oldest)?;
+        }
+        let totals = &self.totals;
+        let is_full = limit(self.config.max_msgs).is_some_and(|max| totals.messages >= max)
+            || limit(self.config.max_bytes).is_some_and(|max| totals.bytes + bytes > max);
+        if is_full && self.config.discard == DiscardPolicy::Old {
+            self.load_for_removal(totals.first.seq)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the same choice as [`FileStore::take_out`].
+    fn load_for_removal(&mut self, seq: u64) -> StoreResult<()> {
+        let Some(position) = self.position_of(seq) else { return Ok(()) };
+        let is_first = self.blocks.get(position).is_some_and(|block| block.first.seq == seq);
+        if is_first || !self.can_read_cold(position, seq) {
+            self.load_block(position)?;
+        }
+        Ok(())
+    }
+}

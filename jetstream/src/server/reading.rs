@@ -1,0 +1,156 @@
+//! Reads that are too slow for a turn, done by tasks (see [`crate::quick`]).
+//!
+//! A direct get or a consumer repeats its lookup in a task, and goes on with the result. A publish or a removal has a task
+//! load the blocks that it needs, and is then handled again. Meanwhile the stream's other messages wait, as for any task.
+
+use super::beside::Cost;
+use super::{ClientId, Incoming, JetStream, Outgoing, Outside, Target, Unit};
+use crate::consumers::SlowRead;
+use crate::quick::{ALLOWANCE, quickly};
+use crate::store::{Access, Store};
+use crate::stream::{DirectGet, Reading};
+use crate::time::Timestamp;
+
+/// Bytes of an answer to a direct get that are sent in one turn.
+const SENT_AT_ONCE: usize = 256 << 10;
+/// The cost in bytes of reading and sending a message, in addition to its size.
+const COST_OF_SENDING: usize = 1 << 10;
+
+impl Unit {
+    /// Whether a task should load blocks before `access`. Right after such a task the answer is no, so that a block
+    /// which cannot be loaded, or does not stay, stops nothing for good.
+    fn needs_prefetch(&mut self, access: &Access<'_>) -> bool {
+        !std::mem::take(&mut self.is_prefetched) && !self.stream.store().is_cached(access)
+    }
+
+    /// Sends what follows from a direct get's `reading`. Returns its cost in bytes.
+    fn send_reading(
+        &self,
+        id: u64,
+        get: &mut DirectGet,
+        reading: Reading,
+        out: &mut dyn Outside,
+    ) -> usize {
+        let Some(answer) = self.stream.advance_direct(get, reading) else { return 0 };
+        let plain = Outgoing::plain(&answer.subject, &answer.payload);
+        let message = Outgoing { reply: &answer.reply, header: &answer.header, ..plain };
+        out.send(&self.account, ClientId(id), message);
+        answer.header.len() + answer.payload.len() + COST_OF_SENDING
+    }
+}
+
+impl JetStream {
+    /// Starts a task that loads the blocks which `access` needs. False if the stream rests, and no task has started.
+    fn prefetch(&mut self, id: u64, access: Access<'_>) -> bool {
+        let access = access.into_owned();
+        let load = move |store: &mut dyn Store| store.prefetch(&access);
+        self.with_lent_store_at(Cost::Waits, id, load, move |engine, (), _, _| {
+            if let Some(entry) = engine.streams.get_mut(&id) {
+                entry.is_prefetched = true;
+            }
+        })
+    }
+
+    /// Returns a message for stream `id` if it can be stored at once. Otherwise it waits for a task that loads blocks.
+    pub(super) fn unless_prefetching(
+        &mut self,
+        id: u64,
+        target: Target,
+        message: Incoming,
+    ) -> Option<Incoming> {
+        let entry = self.streams.get_mut(&id)?;
+        let access = entry.stream.access_of(&message.subject, &message.header, &message.payload);
+        let access = access.filter(|access| entry.needs_prefetch(access));
+        if access.is_some_and(|access| self.prefetch(id, access)) {
+            self.keep_first(id, target, message);
+            return None;
+        }
+        Some(message)
+    }
+
+    /// Whether `access` to a replica must wait for a task that loads blocks. It must then be repeated once the stream
+    /// [`can_apply`](JetStream::can_apply).
+    pub fn awaits_prefetch(
+        &mut self,
+        id: u64,
+        access: Access<'_>,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> bool {
+        if !self.streams.get_mut(&id).is_some_and(|entry| entry.needs_prefetch(&access)) {
+            return false;
+        }
+        // Earlier entries must be finished before the store leaves.
+        self.end_applying(id, now, out);
+        !self.can_apply(id) || self.prefetch(id, access)
+    }
+
+    /// Starts a task for a consumer's lookup. The consumer must be among those that wait for the stream.
+    pub(super) fn look_up_beside(&mut self, stream: u64, consumer: u64, read: SlowRead) {
+        let search = move |store: &mut dyn Store| (read.run(store), read);
+        let started =
+            self.with_lent_store_at(Cost::Waits, stream, search, move |engine, done, _, _| {
+                if let Some(entry) = engine.streams.consumer_mut(consumer)
+                    && let (Some(next), read) = done
+                {
+                    entry.consumer.end_slow_read(&read, next);
+                }
+            });
+        // A stream that rests wakes its consumers when it goes on.
+        debug_assert!(started || self.streams.get(&stream).is_none_or(Unit::rests));
+    }
+
+    /// A direct get; `subject` is the one at the end of the request's.
+    pub(super) fn direct_get(
+        &mut self,
+        id: u64,
+        message: &Incoming,
+        subject: Option<&[u8]>,
+        out: &mut dyn Outside,
+    ) {
+        let Some(entry) = self.streams.get(&id) else { return };
+        let (reply, header, body) = (message.reply.clone(), &message.header, &message.payload);
+        let get = match subject {
+            None => entry.stream.direct_get(reply, header, body),
+            Some(subject) => entry.stream.direct_get_last(subject, reply, header, body),
+        };
+        if let Some(get) = get {
+            self.send_direct(id, get, out);
+        }
+    }
+
+    /// Sends the answer to a direct get, a bounded part at a time.
+    pub(super) fn send_direct(&mut self, id: u64, mut get: DirectGet, out: &mut dyn Outside) {
+        let Some(entry) = self.streams.get_mut(&id) else { return };
+        let (mut sent, mut allowance) = (0, ALLOWANCE);
+        while !get.is_done() && !entry.rests() && sent <= SENT_AT_ONCE {
+            let is_fresh = allowance == ALLOWANCE;
+            match quickly(entry.stream.store(), &mut allowance, |store| get.read(store)) {
+                Some(reading) => sent += entry.send_reading(id, &mut get, reading, out),
+                None if is_fresh => return self.get_beside(id, get),
+                None => break,
+            }
+        }
+        if get.is_done() {
+            return;
+        }
+        let rest = self.next_id();
+        self.direct_gets.insert(rest, (id, get));
+        match self.streams.get_mut(&id).filter(|entry| entry.rests()) {
+            Some(entry) => entry.waiting.push(rest),
+            None => self.ready.push_back(rest),
+        }
+    }
+
+    /// Starts a task for the next lookup of a direct get. The stream must not rest.
+    fn get_beside(&mut self, id: u64, get: DirectGet) {
+        let cost = self.cost_on(id, get.searches(), true);
+        let read = move |store: &mut dyn Store| (get.read(store), get);
+        self.with_lent_store_at(cost, id, read, move |engine, (reading, mut get), _, out| {
+            if let Some(entry) = engine.streams.get(&id) {
+                entry.send_reading(id, &mut get, reading, out);
+                engine.send_direct(id, get, out);
+            }
+        });
+    }
+}
