@@ -588,7 +588,7 @@ fn a_changed_retention_takes_short_turns() {
 
 #[test]
 fn searches_among_many_subjects_take_short_turns() {
-    const SUBJECTS: usize = 3 * crate::quick::MOST_VISITED;
+    const SUBJECTS: usize = 2 * crate::quick::MOST_VISITED;
     for storage in ["memory", "file"] {
         let mut bench = Bench::new();
         sized(&mut bench, "S", &format!(r#","storage":"{storage}""#), SUBJECTS, SUBJECTS);

@@ -243,6 +243,7 @@ fn a_consumer_searches_a_few_blocks_in_each_turn() {
     let mut read = before;
     while watched.bench.engine.has_work() {
         watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
+        watched.bench.start_commit().iter().for_each(|job| watched.run(job));
         let in_turn = watched.disk.bytes_read() - read;
         assert!(in_turn < 8_500_000, "{in_turn} bytes");
         read += in_turn;
@@ -462,7 +463,7 @@ const STORED: usize = 100;
 
 /// A stream whose blocks are neither loaded nor marked, as after a start.
 fn cold_stream(config: &str, prepare: impl FnOnce(&mut Bench)) -> Watched {
-    let Watched { mut bench, disk, in_jobs } = Watched::new();
+    let Watched { mut bench, disk, .. } = Watched::new();
     bench.create("S", &format!(r#","subjects":["S.*"],"allow_direct":true{config}"#));
     prepare(&mut bench);
     for number in 0..STORED {
@@ -472,10 +473,18 @@ fn cold_stream(config: &str, prepare: impl FnOnce(&mut Bench)) -> Watched {
     }
     bench.engine.stop(bench.now, &mut bench.world);
     drop(bench);
-    Watched { bench: Bench::on(disk.clone()), disk, in_jobs }
+    Watched::restarted(disk)
 }
 
 impl Watched {
+    /// Starts after the duplicate window has passed, so that no message is read for its id.
+    fn restarted(disk: Arc<SimDisk>) -> Watched {
+        let (accounts, later) = ([("$G", tiers(AccountLimits::UNLIMITED))], 1_700_010_000);
+        let bench =
+            Bench::started(disk.clone(), settings(), &accounts, Timestamp::from_seconds(later));
+        Watched { bench, disk, in_jobs: DiskWork::default() }
+    }
+
     /// Checks that `action` has a job load a block, and itself reads no more than a few windows.
     fn check_loads_in_jobs(&mut self, what: &str, action: impl FnOnce(&mut Watched)) {
         let work = self.under_lock(action);
@@ -501,10 +510,7 @@ fn gets_load_blocks_only_in_jobs() {
         (r#"{"multi_last":["S.7","S.45"],"up_to_seq":60}"#, &[45, 57]),
     ];
     let disk = cold_stream(r#","max_msgs_per_subject":2"#, |_| {}).disk;
-    let started = || {
-        let disk = Arc::new(disk.fork(2));
-        Watched { bench: Bench::on(disk.clone()), disk, in_jobs: DiskWork::default() }
-    };
+    let started = || Watched::restarted(Arc::new(disk.fork(2)));
     for (body, expected) in gets {
         let mut watched = started();
         watched.check_loads_in_jobs(body, |watched| watched.ask("DIRECT.GET.S", body));
