@@ -2,13 +2,13 @@
 
 use super::control::AccountCounters;
 use super::offline::OfflineStream;
-use super::planning::{Catalogue, Scope};
+use super::planning::Catalogue;
 use super::recovery::Recovery;
 use super::usage::{self, AccountUsage, LocalUsage, Tier, TierBytes, Tiers};
 use super::{ClientId, Commit, JetStream, Level, Outside, Target};
 use crate::api::responses::{AccountInfo, AccountLimits, ApiUsage, TierUsage};
 use crate::api::subjects::PREFIX;
-use crate::api_error::{ApiError, ErrorKind};
+use crate::api_error::ApiError;
 use crate::api_level::API_LEVEL;
 use crate::config::{StorageType, StreamConfig};
 use crate::consumers::ConsumerContext;
@@ -34,7 +34,8 @@ pub struct AccountFacts {
 
 /// An account of the server, with the streams that this shard holds.
 pub(super) struct Account {
-    pub limits: Tiers,
+    /// As control has them.
+    pub limits: Arc<Tiers>,
     pub enabled: bool,
     pub is_system: bool,
     pub owns_cluster_traffic: bool,
@@ -87,7 +88,7 @@ pub(super) fn api_subject() -> String {
 
 impl Account {
     /// Replaces the limits. `shards` is the server's shard count.
-    pub fn set_limits(&mut self, limits: Tiers, shards: usize) {
+    pub fn set_limits(&mut self, limits: Arc<Tiers>, shards: usize) {
         self.usage.set_limits(&limits, |tier| self.counters.tier(tier, shards));
         self.limits = limits;
     }
@@ -132,7 +133,7 @@ impl JetStream {
         };
         let mut account = Account {
             usage: Arc::default(),
-            limits: Tiers::new(),
+            limits: Arc::default(),
             enabled,
             is_system,
             owns_cluster_traffic,
@@ -143,7 +144,8 @@ impl JetStream {
             counters: self.control.counters(&name),
             recovery: None,
         };
-        account.set_limits(limits.unwrap_or_default(), self.shard.count);
+        let limits = self.control.set_account(&name, limits.unwrap_or_default(), self.shard);
+        account.set_limits(limits, self.shard.count);
         self.accounts.insert(name.clone(), account);
         self.accounts_changed = true;
         self.set_api(&name, enabled || !asks_elsewhere, out);
@@ -168,122 +170,6 @@ impl JetStream {
         } else {
             out.unsubscribe(name, &api_subject(), Target::Api);
         }
-    }
-
-    /// Checks that the server can cover the limits of all accounts if those of `account` become `limits`.
-    pub(super) fn check_promise(&self, account: &str, limits: &Tiers) -> Result<(), ApiError> {
-        for storage in [StorageType::Memory, StorageType::File] {
-            let positive = |limits: &AccountLimits| usage::storage_limit(limits, storage).max(0);
-            let wanted: i64 = limits.values().map(positive).fold(0, i64::saturating_add);
-            if wanted == 0 {
-                continue;
-            }
-            let others = self.accounts.iter().filter(|(name, _)| *name != account);
-            let others = others.flat_map(|(_, other)| other.limits.values());
-            let promised = others.map(positive).fold(wanted, i64::saturating_add);
-            let max = self.usage.max(storage);
-            let reserved = self.usage.reserved.get(storage).saturating_add(wanted);
-            if promised > max || reserved > max {
-                return Err(usage::exceeded(storage));
-            }
-        }
-        Ok(())
-    }
-
-    fn configs_in<'a>(
-        &'a self,
-        scope: Scope<'a>,
-        account: &'a str,
-    ) -> Box<dyn Iterator<Item = &'a StreamConfig> + 'a> {
-        match scope {
-            Scope::Server(assignments) => Box::new(assignments.configs(account)),
-            Scope::Cluster(catalogue) => catalogue.streams(account),
-        }
-    }
-
-    /// Checks a stream's needs against the account's and the server's limits (spec 07a §A1.4). Streams of the same name
-    /// do not count; `added` is the number of bytes that it newly reserves on the server. In a cluster, placement
-    /// checks the servers' capacity instead.
-    pub(super) fn check_limits_in(
-        &self,
-        scope: Scope<'_>,
-        account: &str,
-        config: &StreamConfig,
-        added: i64,
-        is_new: bool,
-    ) -> Result<(), ApiError> {
-        let Some(state) = self.accounts.get(account) else {
-            return Err(ErrorKind::NotEnabledForAccount.into());
-        };
-        let Some(Tier { name: tier, limits, .. }) = state.usage.tier(config.num_replicas) else {
-            return Err(ErrorKind::NoLimits.into());
-        };
-        let tiered = state.usage.is_tiered();
-        let counts = |other: &&StreamConfig| {
-            other.name != config.name && (!tiered || usage::tier_name(other.num_replicas) == tier)
-        };
-        if is_new && limits.max_streams > 0 {
-            let streams = self.configs_in(scope, account).filter(counts).count();
-            if i64::try_from(streams).unwrap_or(i64::MAX) >= limits.max_streams {
-                return Err(ErrorKind::MaximumStreamsLimit.into());
-            }
-        }
-        if config.max_consumers > 0
-            && limits.max_consumers > 0
-            && config.max_consumers > limits.max_consumers
-        {
-            return Err(ErrorKind::MaximumConsumersLimit.into());
-        }
-        let storage = config.storage;
-        let limit = usage::storage_limit(&limits, storage);
-        if limit >= 0 {
-            let reserved = self.reserved_by_others(scope, account, config);
-            if usage::account_reservation(config, tiered) > limit - reserved {
-                return Err(usage::exceeded(storage));
-            }
-        }
-        if matches!(scope, Scope::Cluster(_)) {
-            return Ok(());
-        }
-        let reserved = self.usage.reserved.get(storage);
-        if reserved.saturating_add(added) > self.usage.max(storage) {
-            return Err(usage::exceeded(storage));
-        }
-        Ok(())
-    }
-
-    /// The bytes that the account's other streams reserve in the same storage and tier.
-    fn reserved_by_others(&self, scope: Scope<'_>, account: &str, config: &StreamConfig) -> i64 {
-        let Some(state) = self.accounts.get(account) else { return 0 };
-        let tiered = state.usage.is_tiered();
-        let tier = usage::tier_name(config.num_replicas);
-        let others = self.configs_in(scope, account).filter(|other| {
-            other.name != config.name
-                && other.storage == config.storage
-                && other.max_bytes > 0
-                && (!tiered || usage::tier_name(other.num_replicas) == tier)
-        });
-        others.map(|other| usage::account_reservation(other, tiered)).fold(0, i64::saturating_add)
-    }
-
-    /// The bytes that an archive for a stream of this configuration may unpack to, beyond the stream's reservation.
-    pub(super) fn room_for_archive(&self, account: &str, config: &StreamConfig) -> u64 {
-        let storage = config.storage;
-        let own = config.max_bytes.max(0);
-        let server = self.usage.max(storage).saturating_sub(self.usage.reserved.get(storage));
-        let mut room = server.saturating_sub(own);
-        if let Some(state) = self.accounts.get(account)
-            && let Some(Tier { limits, .. }) = state.usage.tier(config.num_replicas)
-        {
-            let limit = usage::storage_limit(&limits, storage);
-            if limit >= 0 {
-                let assignments = self.control.assignments();
-                let reserved =
-                    self.reserved_by_others(Scope::Server(&assignments), account, config);
-                room = room.min(limit.saturating_sub(reserved).saturating_sub(own));
-            }
-        }
-        u64::try_from(room).unwrap_or(0)
     }
 
     /// Totals of an account's streams on this shard.

@@ -5,10 +5,11 @@
 
 use super::api::{Answer, Asker, Outcome, Request, answer_or_error};
 use super::beside::Task;
+use super::control::Existing;
 use super::held::Awaited;
 use super::info::Shown;
 use super::opening::OwnedFiles;
-use super::planning::{Planned, Scope};
+use super::planning::Planned;
 use super::{JetStream, Level, Outside, layout};
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::ErrorKind;
@@ -61,14 +62,12 @@ impl JetStream {
             self.queue_by_name(account, request.message.clone(), request.requester);
             return Ok(None);
         }
-        let mut assignments = self.control.assignments();
-        let scope = Scope::Server(&assignments);
-        let config = match self.plan_stream(scope, account, requested, pedantic)? {
-            Planned::New(config) => config,
-            Planned::There(_) => return self.find_stream(request, &requested.name).map(Some),
-        };
-        assignments.assign(account, &config);
-        drop(assignments);
+        let existing = self.existing(account, &requested.name);
+        let config =
+            match self.control.planner(account).assign_new(existing, requested, pedantic)? {
+                Planned::New(config) => config,
+                Planned::There(_) => return self.find_stream(request, &requested.name).map(Some),
+            };
         if config.storage == StorageType::Memory {
             return self.open_new_stream(account, config, now, false, now, out).map(Some);
         }
@@ -85,6 +84,14 @@ impl JetStream {
             engine.end_creation(name, now, out)
         });
         Ok(None)
+    }
+
+    fn existing(&self, account: &str, name: &str) -> Existing<'_> {
+        if self.is_offline(account, name) || self.is_being_placed(account, name) {
+            return Existing::Unavailable;
+        }
+        let running = self.stream_id(account, name).and_then(|id| self.stream(id));
+        running.map_or(Existing::Nothing, |stream| Existing::Running(stream.config()))
     }
 
     /// Adds a stream whose files a task was to create, and answers. Waits for the files if the task has not finished.

@@ -24,14 +24,14 @@ impl JetStream {
         verdict
     }
 
-    /// The part of [`JetStream::set_account`] that one shard does for all: it decides whether the server can cover the
-    /// account's limits. Reservations change at any time, so shards that decided separately could disagree.
+    /// The part of [`JetStream::set_account`] that one shard does for all: it asks control whether the server can cover
+    /// the account's limits. Reservations change at any time, so shards that decided separately could disagree.
     ///
     /// # Errors
     /// When the limits exceed what the server has.
     pub fn admit_account(&mut self, facts: &AccountFacts) -> Result<(), ApiError> {
         let Some(limits) = &facts.limits else { return Ok(()) };
-        self.check_promise(&facts.name, limits)?;
+        self.control.check_promise(&facts.name, limits)?;
         if !self.accounts.contains_key(&facts.name) {
             self.remove_unpacked(&facts.name);
         }
@@ -75,7 +75,7 @@ impl JetStream {
             return;
         }
         let enabled = facts.limits.is_some();
-        let limits = facts.limits.unwrap_or_default();
+        let limits = self.control.set_account(name, facts.limits.unwrap_or_default(), self.shard);
         let same_tiers = account.limits.keys().eq(limits.keys());
         let recovers = enabled && !account.enabled && !has_streams;
         account.enabled = enabled;
@@ -126,7 +126,7 @@ impl JetStream {
             self.control.assignments().unassign(name, stream);
         }
         self.accounts_changed = true;
-        self.control.forget_account(name);
+        self.control.forget_account(name, self.shard);
         out.unsubscribe(name, &api_subject(), Target::Api);
         Some(closing)
     }

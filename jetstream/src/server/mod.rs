@@ -70,7 +70,6 @@ pub use crate::spread::Spread;
 pub use account::AccountFacts;
 pub use api::{Answered, NoRequester, Requester};
 pub use commit::Job;
-pub use control::Assignments;
 pub use ending::Closing;
 pub use hosting::{Announcement, Asked};
 pub use info::StreamView;
@@ -80,7 +79,7 @@ pub use monitor::{
 };
 pub use opening::{AccountOpener, OpenedAccount};
 pub use outside::{ClientId, Delivery, Incoming, Level, Outgoing, Outside, Target};
-pub use planning::{Catalogue, Planned, PlannedConsumer, Scope};
+pub use planning::{Catalogue, Planned, PlannedConsumer};
 pub use settings::{Commit, Keys, Settings};
 pub use shards::{Shard, ShardMessage, shard_of_request, shard_of_stream};
 pub use usage::Tiers;
@@ -369,7 +368,7 @@ impl JetStream {
     fn control(settings: &Settings, shards: usize) -> Arc<Control> {
         let usage = ServerUsage::new(settings.max_memory, settings.max_store, shards);
         usage.set_max_consumers(settings.default_max_consumers);
-        Arc::new(Control::new(Arc::new(usage)))
+        Arc::new(Control::new(Arc::new(usage), settings.max_duplicate_window))
     }
 
     fn of_shard(

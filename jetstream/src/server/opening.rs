@@ -179,7 +179,7 @@ impl JetStream {
             self.accounts.get(name).is_none_or(|known| !known.enabled && !self.has_streams(name));
         let opens = recovers
             && self.settings.clustered.is_none()
-            && self.check_promise(name, limits).is_ok()
+            && self.control.check_promise(name, limits).is_ok()
             && self.control.begin_opening(name, self.shard.index);
         opens.then(|| AccountOpener {
             claim: OpeningClaim {

@@ -1,7 +1,8 @@
 //! Validation of stream and consumer requests against an account's existing streams. The rules are the same on a single
 //! server and in a cluster.
 
-use super::{Assignments, JetStream};
+use super::JetStream;
+use super::control::{Existing, Scope};
 use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::api_level;
@@ -22,15 +23,6 @@ pub trait Catalogue {
         account: &'a str,
         stream: &'a str,
     ) -> Box<dyn Iterator<Item = (&'a str, &'a ConsumerConfig)> + 'a>;
-}
-
-/// Where existing streams are looked up.
-#[derive(Clone, Copy)]
-pub enum Scope<'a> {
-    /// On the shards of this standalone server.
-    Server(&'a Assignments),
-    /// On any server.
-    Cluster(&'a dyn Catalogue),
 }
 
 /// The outcome of planning a stream request.
@@ -94,6 +86,47 @@ pub(super) fn is_wanted_as_it_is(
 }
 
 impl JetStream {
+    /// Plans a request to create a clustered stream (spec 07a §A3).
+    ///
+    /// # Errors
+    /// The first check that fails, in the reference's order.
+    pub fn plan_stream(
+        &self,
+        catalogue: &dyn Catalogue,
+        account: &str,
+        requested: &StreamConfig,
+        pedantic: bool,
+    ) -> Result<Planned, ApiError> {
+        let found = catalogue.stream(account, &requested.name);
+        let existing = found.map_or(Existing::Nothing, Existing::Running);
+        self.control.planner(account).create(
+            Scope::Cluster(catalogue),
+            existing,
+            requested,
+            pedantic,
+        )
+    }
+
+    /// Plans an update of a clustered stream, and returns the new configuration (spec 07a §A4).
+    ///
+    /// # Errors
+    /// The first check that fails, in the reference's order.
+    pub fn plan_stream_update(
+        &self,
+        catalogue: &dyn Catalogue,
+        account: &str,
+        requested: &StreamConfig,
+        pedantic: bool,
+    ) -> Result<StreamConfig, ApiError> {
+        let (planner, scope) = (self.control.planner(account), Scope::Cluster(catalogue));
+        let Some(old) = catalogue.stream(account, &requested.name) else {
+            planner.validate_update(scope, requested, pedantic)?;
+            self.check_online(account, &requested.name)?;
+            return Err(ErrorKind::StreamNotFound.into());
+        };
+        planner.update(scope, old, catalogue.consumers(account, &old.name), requested, pedantic)
+    }
+
     /// Plans a request for a consumer of a clustered stream (spec 07b §B2).
     ///
     /// # Errors

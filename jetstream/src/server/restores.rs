@@ -11,15 +11,14 @@ use super::advisory::TransferEvent;
 use super::api::{Outcome, Request};
 use super::beside::{Phase, Task};
 use super::commit::Owner;
+use super::control::{Assignments, Scope, check_replicas};
 use super::files::Opened;
 use super::info::Shown;
 use super::parts::{CONSUMERS_AT_ONCE, Progress};
 use super::schedule::Asset;
 use super::unpacking::{Complete, Placed, Plan, Unpacker, failed};
 use super::usage::Claim;
-use super::{
-    Assignments, ClientId, Incoming, JetStream, Level, Outgoing, Outside, Scope, Target, layout,
-};
+use super::{ClientId, Incoming, JetStream, Level, Outgoing, Outside, Target, layout};
 use crate::api::decode::is_empty;
 use crate::api::requests::RestoreRequest;
 use crate::api::responses::{Nothing, Response, RestoreStarted};
@@ -119,13 +118,8 @@ impl JetStream {
             return Err(ErrorKind::StreamNameContainsPathSeparators.into());
         }
         let account = request.account;
-        let config = {
-            let assignments = self.control.assignments();
-            let scope = Scope::Server(&assignments);
-            let config = self.validate_in(scope, account, &config, false)?;
-            self.check_limits_in(scope, account, &config, config.max_bytes.max(0), true)?;
-            config
-        };
+        let planner = self.control.planner(account);
+        let config = planner.restore(&self.control.assignments(), &config)?;
         if self.is_taken(account, name) {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
@@ -183,7 +177,7 @@ impl JetStream {
     /// The plan for building a restored stream.
     fn plan(&self, account: &str, config: &StreamConfig, dir: &Path) -> Plan {
         let usage = self.accounts.get(account).map(|state| state.usage.clone()).unwrap_or_default();
-        let room_for_files = self.room_for_archive(account, config);
+        let room_for_files = self.control.planner(account).room_for_archive(config);
         Plan {
             disk: self.disk.clone(),
             settings: self.settings.clone(),
@@ -387,10 +381,12 @@ impl JetStream {
         if self.is_taken(account, &requested.name) {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
-        let scope = Scope::Server(assignments);
-        let config = self.validate_in(scope, account, requested, false)?;
-        self.check_limits_in(scope, account, &config, config.max_bytes.max(0), true)?;
-        self.check_new_stream(assignments, account, &config)?;
+        let planner = self.control.planner(account);
+        let config = planner.restore(assignments, requested)?;
+        if self.settings.clustered.is_none() {
+            check_replicas(&config)?;
+        }
+        planner.check_subjects(Scope::Server(assignments), &config)?;
         Ok(config)
     }
 

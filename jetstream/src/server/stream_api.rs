@@ -1,10 +1,11 @@
 //! Requests about streams (spec 07c §C3).
 
 use super::api::{Answer, Asker, Outcome, Request, answer, answer_or_error};
+use super::control::Scope;
 use super::held::Awaited;
 use super::info::{Shown, filter_of, page_of_subjects, subjects_of};
 use super::offline::{Listed, MixedPage, STREAM_CLOSED};
-use super::{JetStream, Outside, Scope, Unit};
+use super::{JetStream, Outside, Unit};
 use crate::api::decode::is_empty;
 use crate::api::requests::{
     MessageDeleteRequest, PageRequest, PurgeRequest, StreamConfigRequest, StreamInfoRequest,
@@ -161,9 +162,9 @@ impl JetStream {
         let asked: StreamConfigRequest = self.read(request, &shapes::STREAM_CONFIG_REQUEST, out)?;
         if asked.config.name != name {
             // Errors in the configuration itself are reported first.
+            let planner = self.control.planner(request.account);
             let assignments = self.control.assignments();
-            let scope = Scope::Server(&assignments);
-            self.validate_in(scope, request.account, &asked.config, asked.pedantic)?;
+            planner.validate(Scope::Server(&assignments), &asked.config, asked.pedantic)?;
             return Err(ErrorKind::StreamMismatch.into());
         }
         let id = self.update_stream(request, &asked.config, asked.pedantic, now, out)?;

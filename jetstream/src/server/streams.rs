@@ -1,16 +1,14 @@
-//! Planning, adding and updating streams (spec 07a §A3.1, §A4).
+//! Adding and updating streams (spec 07a §A3.1, §A4).
 
 use super::api::Request;
-use super::control::{Assignments, check_overlap_with};
+use super::control::Scope;
 use super::ingest::Burst;
-use super::planning::{Planned, Scope};
 use super::usage::StreamResources;
 use super::{
     ById, ClientId, Closing, Incoming, JetStream, NoRequester, Outside, Target, Unit, layout,
 };
 use crate::api_error::{ApiError, ErrorKind};
-use crate::api_level;
-use crate::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConfig};
+use crate::config::{RetentionPolicy, StorageType, StreamConfig};
 use crate::consumers::FilterIndex;
 use crate::disk::SharedDisk;
 use crate::error::StoreResult;
@@ -18,9 +16,6 @@ use crate::filestore::encryption::EncryptionConfig;
 use crate::filestore::{FileStore, FileStoreOptions, MAX_BLOCK_SIZE};
 use crate::steps;
 use crate::store::{RandomSource, Store};
-use crate::stream::config::{
-    ConfigContext, StreamLookup, check_consumer_limits, check_lengths, check_update, validate,
-};
 use crate::stream::context::{MemoryStaging, StagingArea};
 use crate::stream::{Inbound, Origin, RecentIds, Stream, StreamContext, Traced};
 use crate::time::Timestamp;
@@ -28,7 +23,6 @@ use crate::types::StreamSequence;
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use sublist::subject::is_valid_subject;
 
 /// The queue group of the servers that answer direct gets.
 const DIRECT_QUEUE: &str = "_sys_";
@@ -106,139 +100,7 @@ impl SubjectChanges {
     }
 }
 
-/// The streams of one account as configurations refer to them.
-struct Visible<'a> {
-    scope: Scope<'a>,
-    account: &'a str,
-}
-
-impl StreamLookup for Visible<'_> {
-    fn config(&self, name: &str) -> Option<&StreamConfig> {
-        match self.scope {
-            Scope::Server(assignments) => assignments.config(self.account, name),
-            Scope::Cluster(catalogue) => catalogue.stream(self.account, name),
-        }
-    }
-}
-
 impl JetStream {
-    /// Checks a configuration by itself and against the streams that it names. Returns it with its defaults.
-    pub(super) fn validate_in(
-        &self,
-        scope: Scope<'_>,
-        account: &str,
-        requested: &StreamConfig,
-        pedantic: bool,
-    ) -> Result<StreamConfig, ApiError> {
-        self.with_context_in(scope, account, requested, pedantic, |context| {
-            validate(requested, context)
-        })
-    }
-
-    /// Calls `f` with the context that a configuration is validated against.
-    fn with_context_in<T>(
-        &self,
-        scope: Scope<'_>,
-        account: &str,
-        requested: &StreamConfig,
-        pedantic: bool,
-        f: impl FnOnce(&ConfigContext<'_>) -> T,
-    ) -> T {
-        let streams = Visible { scope, account };
-        let limits = self
-            .accounts
-            .get(account)
-            .and_then(|state| state.usage.tier(requested.num_replicas).map(|tier| tier.limits));
-        let context = ConfigContext {
-            pedantic,
-            max_duplicate_window: self.settings.max_duplicate_window,
-            max_bytes_required: limits.is_some_and(|l| l.max_bytes_required),
-            memory_max_stream_bytes: limits.map_or(0, |l| l.memory_max_stream_bytes),
-            file_max_stream_bytes: limits.map_or(0, |l| l.storage_max_stream_bytes),
-            subjects: streams.config(&requested.name).map_or(0, |config| config.subjects.len()),
-            streams: &streams,
-        };
-        f(&context)
-    }
-
-    /// Plans a create request: returns the configuration of a new stream, or that of an identical existing one (spec
-    /// 07a §A3).
-    ///
-    /// # Errors
-    /// The first check that fails, in the reference's order.
-    pub fn plan_stream(
-        &self,
-        scope: Scope<'_>,
-        account: &str,
-        requested: &StreamConfig,
-        pedantic: bool,
-    ) -> Result<Planned, ApiError> {
-        let invalid = |text: &str| Err(ErrorKind::StreamInvalidConfig.with(text));
-        if requested.sealed {
-            return invalid("stream configuration for create can not be sealed");
-        }
-        if requested.mirror_direct && requested.mirror.is_none() {
-            return invalid("stream has no mirror but does have mirror direct");
-        }
-        // Check before cloning, because long lists are slow to copy.
-        self.with_context_in(scope, account, requested, pedantic, |context| {
-            check_lengths(requested, context.subjects)
-        })?;
-        let mut requested = requested.clone();
-        let level = api_level::required_by_stream(&requested);
-        api_level::set_required(&mut requested.metadata, level);
-        // Check the limits before the configuration, as far as possible.
-        let existing = match scope {
-            Scope::Cluster(catalogue) => catalogue.stream(account, &requested.name),
-            Scope::Server(_) => {
-                let id = self.stream_id(account, &requested.name);
-                let entry = id.and_then(|id| self.streams.get(&id));
-                entry.map(|entry| entry.stream.config())
-            }
-        };
-        if existing.is_none() {
-            let replicas = requested.num_replicas;
-            requested.num_replicas = replicas.max(1);
-            let added = requested.max_bytes.max(0);
-            self.check_limits_in(scope, account, &requested, added, true)?;
-            requested.num_replicas = replicas;
-        }
-        let mut config = self.validate_in(scope, account, &requested, pedantic)?;
-        if matches!(scope, Scope::Server(_)) {
-            check_replicas(&config)?;
-            if self.is_offline(account, &config.name) || self.is_being_placed(account, &config.name)
-            {
-                return Err(ErrorKind::StreamNameExist.into());
-            }
-        }
-        if let Some(stored) = existing {
-            api_level::copy_required(&stored.metadata, &mut config.metadata);
-            if *stored == config {
-                return Ok(Planned::There(config));
-            }
-            return Err(ErrorKind::StreamNameExist.into());
-        }
-        // Check again: the defaults may have added or removed a limit.
-        self.check_limits_in(scope, account, &config, config.max_bytes.max(0), true)?;
-        check_origin_filters(&config)?;
-        check_overlap_in(scope, account, &config)?;
-        Ok(Planned::New(config))
-    }
-
-    /// The final checks of a new stream (spec 07a §A3.1).
-    pub(super) fn check_new_stream(
-        &self,
-        assignments: &Assignments,
-        account: &str,
-        config: &StreamConfig,
-    ) -> Result<(), ApiError> {
-        if self.settings.clustered.is_none() {
-            check_replicas(config)?;
-        }
-        check_origin_filters(config)?;
-        assignments.check_overlap(account, config)
-    }
-
     /// Adds a stream with its open store and, if they were read with it, its recent message ids. Subscribes for it.
     pub(super) fn add_stream(
         &mut self,
@@ -441,68 +303,6 @@ impl JetStream {
         }
     }
 
-    /// Plans a stream update, and returns the new configuration (spec 07a §A4).
-    ///
-    /// # Errors
-    /// The first check that fails, in the reference's order.
-    pub fn plan_stream_update(
-        &self,
-        scope: Scope<'_>,
-        account: &str,
-        requested: &StreamConfig,
-        pedantic: bool,
-    ) -> Result<StreamConfig, ApiError> {
-        let mut requested = requested.clone();
-        let level = api_level::required_by_stream(&requested);
-        api_level::set_required(&mut requested.metadata, level);
-        let old = match scope {
-            Scope::Cluster(catalogue) => catalogue.stream(account, &requested.name),
-            Scope::Server(_) => {
-                let found = self.stream_id(account, &requested.name);
-                let entry = found.and_then(|id| self.streams.get(&id));
-                entry.map(|entry| entry.stream.config())
-            }
-        };
-        let Some(old) = old else {
-            self.validate_in(scope, account, &requested, pedantic)?;
-            self.check_online(account, &requested.name)?;
-            return Err(ErrorKind::StreamNotFound.into());
-        };
-        let config = self.with_context_in(scope, account, &requested, pedantic, |context| {
-            check_update(old, &requested, context)
-        })?;
-        if config.num_replicas != old.num_replicas && matches!(scope, Scope::Server(_)) {
-            // A stream taken over from a cluster keeps its replica count until an update changes it.
-            check_replicas(&config)?;
-        }
-        // A request that is handled a second time has reserved its bytes the first time.
-        let reserved = Visible { scope, account }.config(&old.name).unwrap_or(old).max_bytes;
-        let added = config.max_bytes.max(0).saturating_sub(reserved.max(0)).max(0);
-        // With more replicas, a stream is new in its tier.
-        let is_new = config.num_replicas > old.num_replicas;
-        self.check_limits_in(scope, account, &config, added, is_new)?;
-        let limits = |config: &ConsumerConfig| (config.inactive_threshold, config.max_ack_pending);
-        let consumers: Vec<_> = match scope {
-            Scope::Cluster(catalogue) => {
-                let consumers = catalogue.consumers(account, &config.name);
-                consumers
-                    .map(|(name, config)| (name, limits(config)))
-                    .map(|(name, (threshold, pending))| (name, threshold, pending))
-                    .collect()
-            }
-            Scope::Server(_) => {
-                let id = self.stream_id(account, &config.name).unwrap_or_default();
-                self.consumer_configs(id)
-                    .map(|(name, config)| (name, limits(config)))
-                    .map(|(name, (threshold, pending))| (name, threshold, pending))
-                    .collect()
-            }
-        };
-        check_consumer_limits(old, &config, consumers)?;
-        check_overlap_in(scope, account, &config)?;
-        Ok(config)
-    }
-
     /// Changes a stream (spec 07a §A4).
     pub(super) fn update_stream(
         &mut self,
@@ -518,17 +318,16 @@ impl JetStream {
         let (config, updated) = match request.beside.take_result() {
             Some(done) => done,
             None => {
-                let mut assignments = self.control.assignments();
-                let scope = Scope::Server(&assignments);
-                let planned = self.plan_stream_update(scope, account, requested, pedantic);
-                // The store may take long to follow, and no other stream must take the subjects or bytes meanwhile.
-                // A request that had to wait for the store, and fails now, gives them back.
-                let running = found.ok().and_then(|id| self.stream(id)).map(Stream::config);
-                if let Some(config) = planned.as_ref().ok().or(running) {
-                    assignments.assign(account, config);
-                }
-                drop(assignments);
-                let (config, id) = (planned?, found?);
+                let planner = self.control.planner(account);
+                let running = found.ok().and_then(|id| Some((id, self.stream(id)?.config())));
+                let Some((id, old)) = running else {
+                    let assignments = self.control.assignments();
+                    planner.validate_update(Scope::Server(&assignments), requested, pedantic)?;
+                    self.check_online(account, &requested.name)?;
+                    return Err(ErrorKind::StreamNotFound.into());
+                };
+                let consumers = self.consumer_configs(id);
+                let config = planner.assign_update(old, consumers, requested, pedantic)?;
                 self.change_store(request, id, move |store| {
                     (config.clone(), store.update_config(config, now))
                 })?
@@ -663,39 +462,6 @@ impl JetStream {
 fn inbound(message: Incoming, from: Origin) -> Inbound {
     let Incoming { subject, reply, header, payload } = message;
     Inbound { subject, reply, header, payload, from }
-}
-
-fn check_overlap_in(
-    scope: Scope<'_>,
-    account: &str,
-    config: &StreamConfig,
-) -> Result<(), ApiError> {
-    match scope {
-        Scope::Server(assignments) => assignments.check_overlap(account, config),
-        Scope::Cluster(catalogue) => check_overlap_with(config, catalogue.streams(account)),
-    }
-}
-
-/// Refuses more than one replica, which a single server cannot hold.
-fn check_replicas(config: &StreamConfig) -> Result<(), ApiError> {
-    if config.num_replicas > 1 {
-        return Err(ErrorKind::StreamReplicasNotSupported.into());
-    }
-    Ok(())
-}
-
-/// Checks that the filters of mirrors and sources are valid subjects.
-fn check_origin_filters(config: &StreamConfig) -> Result<(), ApiError> {
-    let mirror = config.mirror.iter().map(|origin| (origin, "the mirror"));
-    let sources = config.sources.iter().map(|origin| (origin, "the source:"));
-    for (origin, whose) in mirror.chain(sources) {
-        let filter = &origin.filter_subject;
-        if !filter.is_empty() && !is_valid_subject(filter.as_bytes()) {
-            let text = format!("subject filter '{filter}' for {whose} invalid subject");
-            return Err(ErrorKind::StreamCreate.with(text));
-        }
-    }
-    Ok(())
 }
 
 /// The subjects for direct gets from a stream of that name.

@@ -21,7 +21,7 @@ use jetstream::api::responses::{Response, RestoreStarted};
 use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::api_error::{ApiError, ErrorKind};
-use jetstream::server::{Level, Planned, Scope};
+use jetstream::server::{Level, Planned};
 use std::sync::Arc;
 
 /// How often restored consumers that have no assignment yet are proposed again.
@@ -56,14 +56,14 @@ impl Cluster {
         if stream.contains(['/', '\\']) {
             return Err(ErrorKind::StreamNameContainsPathSeparators.into());
         }
-        let (scope, account) = (Scope::Cluster(self.meta.planned()), &request.account);
+        let (catalogue, account) = (self.meta.planned(), &request.account);
         if self.meta.planned().stream(account, stream).is_some() {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
         // A backup of a sealed stream is restored as one.
         let sealed = std::mem::take(&mut config.sealed);
         let (Planned::New(mut planned) | Planned::There(mut planned)) =
-            turn.engine.plan_stream(scope, account, &config, false)?;
+            turn.engine.plan_stream(catalogue, account, &config, false)?;
         planned.sealed = sealed;
         jetstream::api_level::copy_required(&config.metadata, &mut planned.metadata);
         let mut assignment = StreamAssignment {

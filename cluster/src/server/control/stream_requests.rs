@@ -15,7 +15,7 @@ use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::api_error::{ApiError, ErrorKind};
 use jetstream::config::StreamConfig;
-use jetstream::server::{Planned, Scope};
+use jetstream::server::Planned;
 use std::sync::Arc;
 
 impl Cluster {
@@ -46,8 +46,8 @@ impl Cluster {
         if stream.contains(['/', '\\']) {
             return Err(ErrorKind::StreamNameContainsPathSeparators.into());
         }
-        let (scope, account) = (Scope::Cluster(self.meta.planned()), &request.account);
-        let assignment = match turn.engine.plan_stream(scope, account, &config, pedantic)? {
+        let (catalogue, account) = (self.meta.planned(), &request.account);
+        let assignment = match turn.engine.plan_stream(catalogue, account, &config, pedantic)? {
             Planned::There(_) => {
                 self.check_available(&asset(account, stream, None))?;
                 (*self.planned_stream(account, stream)?).clone()
@@ -89,8 +89,8 @@ impl Cluster {
         turn: &mut Turn<'_>,
     ) -> Result<(), ApiError> {
         let StreamConfigRequest { config, pedantic } = read_config(stream, request, turn)?;
-        let (scope, account) = (Scope::Cluster(self.meta.planned()), &request.account);
-        let config = turn.engine.plan_stream_update(scope, account, &config, pedantic)?;
+        let (catalogue, account) = (self.meta.planned(), &request.account);
+        let config = turn.engine.plan_stream_update(catalogue, account, &config, pedantic)?;
         let old = self.planned_stream(account, stream)?;
         self.reconfigure_stream(&old, config, None, request, turn)
     }

@@ -1,14 +1,20 @@
 //! Control: the state and decisions that all shards of one server share (DESIGN.md §6).
 //!
-//! [`Assignments`] has the configuration of every stream of the server. A shard that creates, updates or restores
-//! a stream locks them, checks the request against all streams (limits, reservations, subject overlap, cycles of
-//! sources) and records the result before it unlocks. It touches stores and subscriptions only afterwards. So of
-//! two requests that exclude each other, exactly one succeeds.
+//! Control has the accounts and their limits (`accounts`), and the configuration of every stream ([`Assignments`]). Its
+//! `planner` checks a request to create, update or restore a stream against all of these, and records the assignment
+//! before it unlocks. So of two requests that exclude each other, exactly one succeeds.
+//!
+//! Control has no thread: it runs on that of the stream's shard, which then applies the assignment at once.
 //!
 //! Publishes, acknowledgements, pulls, direct gets and requests about consumers never take this lock.
 //!
 //! Invariants: a stream is assigned from before its files are created until its subscriptions have ended; no thread
-//! waits for the disk or takes another lock while it holds the assignments.
+//! waits for the disk while it holds the assignments, and the only lock that it takes then is that of the accounts.
+
+mod accounts;
+mod planner;
+
+pub(super) use planner::{Existing, Scope, check_replicas};
 
 use super::usage::{Bytes, ServerUsage};
 use crate::api_error::{ApiError, ErrorKind};
@@ -28,6 +34,9 @@ const MOST_LOOKED_AT: usize = 200_000;
 pub(super) struct Control {
     pub usage: Arc<ServerUsage>,
     pub batch_count: Arc<BatchCount>,
+    /// The longest duplicate window of a stream in nanoseconds; 0 for any.
+    max_duplicate_window: i64,
+    accounts: Mutex<BTreeMap<String, accounts::KnownAccount>>,
     assignments: Mutex<Assignments>,
     /// An entry lives as long as some shard has the account.
     counters: Mutex<BTreeMap<String, Weak<AccountCounters>>>,
@@ -55,7 +64,7 @@ pub(super) struct AccountCounters {
 }
 
 /// The streams of all shards, by account.
-pub struct Assignments {
+pub(super) struct Assignments {
     usage: Arc<ServerUsage>,
     accounts: BTreeMap<String, AccountStreams>,
 }
@@ -96,13 +105,15 @@ fn shared<T>(all: &Mutex<BTreeMap<String, Weak<T>>>, name: &str, new: impl Fn() 
 }
 
 impl Control {
-    pub fn new(usage: Arc<ServerUsage>) -> Control {
+    pub fn new(usage: Arc<ServerUsage>, max_duplicate_window: i64) -> Control {
         Control {
             assignments: Mutex::new(Assignments {
                 usage: usage.clone(),
                 accounts: BTreeMap::new(),
             }),
             usage,
+            max_duplicate_window,
+            accounts: Mutex::default(),
             batch_count: Arc::default(),
             counters: Mutex::default(),
             directories: Mutex::default(),
@@ -127,14 +138,6 @@ impl Control {
     /// The counters of an account.
     pub fn counters(&self, account: &str) -> Arc<AccountCounters> {
         shared(&self.counters, account, AccountCounters::default)
-    }
-
-    /// Drops an account's counters once no shard has the account.
-    pub fn forget_account(&self, account: &str) {
-        let mut counters = lock(&self.counters);
-        if counters.get(account).is_some_and(|found| found.strong_count() == 0) {
-            counters.remove(account);
-        }
     }
 
     /// Runs `remove`, which removes the directories of an account, unless the account has a stream in files.
@@ -292,11 +295,7 @@ impl Assignments {
     }
 
     /// Checks that the subjects overlap with no other stream of the account.
-    pub(super) fn check_overlap(
-        &self,
-        account: &str,
-        config: &StreamConfig,
-    ) -> Result<(), ApiError> {
+    fn check_overlap(&self, account: &str, config: &StreamConfig) -> Result<(), ApiError> {
         let Some(streams) = self.accounts.get(account) else { return Ok(()) };
         let own = streams.by_name.get(&config.name).and_then(|found| found.key);
         let is_ignored = |key: &u64| own == Some(*key) || !streams.running.contains(key);
@@ -319,7 +318,7 @@ impl Assignments {
 }
 
 /// Checks that the subjects of `config` overlap with no stream of another name in `streams`.
-pub(super) fn check_overlap_with<'a>(
+fn check_overlap_with<'a>(
     config: &'a StreamConfig,
     streams: impl Iterator<Item = &'a StreamConfig>,
 ) -> Result<(), ApiError> {
