@@ -297,7 +297,7 @@ fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> 
         in_files(&mut bench, &mut bulk, store, messages)?;
     }
     if is_wanted("memory") {
-        in_memory(&mut bench, &mut bulk, messages)?;
+        in_memory(&mut bench, &mut bulk, messages, idle)?;
     }
     if is_wanted("reads") {
         reads(&mut bench, &mut bulk, store, messages)?;
@@ -339,16 +339,28 @@ fn in_files(
     bench.measure("file/delete", || bulk.request("DELETE", ""))
 }
 
-fn in_memory(bench: &mut Bench<'_>, bulk: &mut Publisher, messages: usize) -> Fallible<()> {
+fn in_memory(
+    bench: &mut Bench<'_>,
+    bulk: &mut Publisher,
+    messages: usize,
+    idle: Duration,
+) -> Fallible<()> {
     bulk.request("CREATE", &config("memory"))?;
     bench.measure("memory/fill", || bulk.fill(messages))?;
     // One purge is over after some 200 probes, too few for a 99th percentile.
-    let mut purges = Figures::default();
+    let (mut purges, mut afterwards) = (Figures::default(), Figures::default());
     for _ in 0..5 {
         bench.observe(&mut purges, || bulk.request("PURGE", ""))?;
+        // The allocator gives the memory back over ten seconds, of which the next fill takes the rest. A purge within
+        // that time competes with it for the second processor.
+        bench.observe(&mut afterwards, || {
+            std::thread::sleep(3 * idle);
+            Ok(())
+        })?;
         bulk.fill(messages)?;
     }
     purges.print("memory/five_purges");
+    afterwards.print("memory/after_purges");
     bench.measure("memory/delete", || bulk.request("DELETE", ""))
 }
 

@@ -1,8 +1,8 @@
 //! Lending a stream's store to another thread for slow work.
 //!
 //! Some work takes time proportional to a stream's size, so [`LentStore::with`] runs it on any thread. Meanwhile
-//! the stream holds a [`Stand-in`](StandIn), which answers simple state queries from a copy and blocks on the store
-//! for everything else. Using the stream then is safe, but a caller that must not block should leave it alone.
+//! the stream holds a [`Stand-in`](StandIn), which answers simple state queries from a copy, postpones a few calls,
+//! and blocks on the store for everything else. Using the stream then is safe, but a caller that must not block should leave it alone.
 
 use crate::backup::Frozen;
 use crate::clock::ClockStep;
@@ -26,7 +26,14 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A lent store; empty once it has been taken back.
-pub(crate) struct LentStore(Mutex<Option<Box<dyn Store>>>);
+#[derive(Default)]
+pub(crate) struct LentStore {
+    store: Mutex<Option<Box<dyn Store>>>,
+    /// Calls without a result, which are made before the store is next used.
+    postponed: Mutex<Vec<Postponed>>,
+}
+
+type Postponed = Box<dyn FnOnce(&mut dyn Store) + Send>;
 
 impl fmt::Debug for LentStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -37,7 +44,20 @@ impl fmt::Debug for LentStore {
 impl LentStore {
     fn lock(&self) -> MutexGuard<'_, Option<Box<dyn Store>>> {
         // A store tracks its own failures, so poisoning is ignored.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        let mut store = self.store.lock().unwrap_or_else(PoisonError::into_inner);
+        let calls = std::mem::take(&mut *self.postponed());
+        if let Some(store) = store.as_mut() {
+            calls.into_iter().for_each(|call| call(&mut **store));
+        }
+        store
+    }
+
+    fn postponed(&self) -> MutexGuard<'_, Vec<Postponed>> {
+        self.postponed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn postpone(&self, call: impl FnOnce(&mut dyn Store) + Send + 'static) {
+        self.postponed().push(Box::new(call));
     }
 
     /// Works on the store; `None` when it was taken back.
@@ -48,7 +68,7 @@ impl LentStore {
 
 /// Lends the store that is in `place`, which gets a stand-in.
 pub(crate) fn lend(place: &mut Box<dyn Store>) -> Arc<LentStore> {
-    let lent = Arc::new(LentStore(Mutex::new(None)));
+    let lent = Arc::new(LentStore::default());
     let stand_in = StandIn {
         config: place.config().clone(),
         storage: place.storage_type(),
@@ -138,7 +158,7 @@ impl Store for StandIn {
     }
 
     fn clock_stepped(&mut self, step: ClockStep) {
-        self.store.with(|store| store.clock_stepped(step));
+        self.store.postpone(move |store| store.clock_stepped(step));
     }
 
     fn state(&mut self) -> StreamState {
@@ -158,7 +178,7 @@ impl Store for StandIn {
     }
 
     fn set_consumers(&mut self, count: u64) {
-        self.store.with(|store| store.set_consumers(count));
+        self.store.postpone(move |store| store.set_consumers(count));
     }
 
     fn lost(&self) -> Option<(StreamSequence, StreamSequence)> {
@@ -174,11 +194,12 @@ impl Store for StandIn {
     }
 
     fn reset_proposals(&mut self) {
-        self.store.with(|store| store.reset_proposals());
+        self.store.postpone(|store| store.reset_proposals());
     }
 
+    /// While a task has the store, its effects wait until it is back.
     fn poll_effect(&mut self) -> Option<StoreEffect> {
-        self.store.with(|store| store.poll_effect()).flatten()
+        self.store.store.try_lock().ok()?.as_mut()?.poll_effect()
     }
 
     wait_for_the_store! {

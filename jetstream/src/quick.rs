@@ -12,6 +12,8 @@ use sublist::stree::SubjectTree;
 
 /// What the quick reads of one turn may spend. The unit is the time that loading one byte of a block takes.
 pub const ALLOWANCE: u64 = 4 << 20;
+/// What a short task may spend on a lookup: a few blocks.
+const BRIEF_ALLOWANCE: u64 = 32 << 20;
 /// The cost of looking at one subject of a tree, or one message in memory.
 pub(crate) const COST_OF_VISIT: u64 = 128;
 /// The most subjects that a quick read walks through, or records that it indexes.
@@ -23,10 +25,13 @@ pub struct ReadMeter(Cell<Limit>);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Limit {
-    /// No quick read is under way.
+    /// Reads take as long as they need.
     #[default]
     None,
-    Left(u64),
+    /// So much may still be spent, and no block may be loaded.
+    Quick(u64),
+    /// So much may still be spent, also on blocks.
+    Brief(u64),
     /// The read has given up. Its result may be wrong, and must not be cached.
     Exceeded,
 }
@@ -38,18 +43,19 @@ impl ReadMeter {
         allowance: &mut u64,
         read: impl FnOnce(&mut S) -> T,
     ) -> Option<T> {
-        store.meter().0.set(Limit::Left(*allowance));
+        store.meter().0.set(Limit::Quick(*allowance));
         let found = read(store);
-        let Limit::Left(left) = store.meter().0.take() else { return None };
+        let Limit::Quick(left) = store.meter().0.take() else { return None };
         *allowance = left;
         Some(found)
     }
 
-    /// Announces work that is too slow for any quick read.
-    pub(crate) fn slow(&self) -> StoreResult<()> {
-        if self.0.get() == Limit::None {
-            return Ok(());
-        }
+    /// Announces work that costs this much, and is too slow for any quick read.
+    pub(crate) fn spend_slowly(&self, cost: u64) -> StoreResult<()> {
+        if matches!(self.0.get(), Limit::Quick(_)) { self.give_up() } else { self.spend(cost) }
+    }
+
+    fn give_up(&self) -> StoreResult<()> {
         self.0.set(Limit::Exceeded);
         Err(StoreError::WouldBlock)
     }
@@ -59,15 +65,16 @@ impl ReadMeter {
     pub(crate) fn spend(&self, cost: u64) -> StoreResult<()> {
         match self.0.get() {
             Limit::None => {}
-            Limit::Left(left @ 1..) => self.0.set(Limit::Left(left.saturating_sub(cost))),
-            Limit::Left(0) | Limit::Exceeded => return self.slow(),
+            Limit::Quick(left @ 1..) => self.0.set(Limit::Quick(left.saturating_sub(cost))),
+            Limit::Brief(left @ 1..) => self.0.set(Limit::Brief(left.saturating_sub(cost))),
+            _ => return self.give_up(),
         }
         Ok(())
     }
 
     /// Announces a search of `tree`.
     pub(crate) fn walk<V>(&self, filter: &SubjectFilter, tree: &SubjectTree<V>) -> StoreResult<()> {
-        if self.can_walk(filter, tree) { Ok(()) } else { self.slow() }
+        if self.can_walk(filter, tree) { Ok(()) } else { self.give_up() }
     }
 
     /// Pays for a search of `tree`, unless it is too long. A wildcard may visit every subject with its literal prefix.
@@ -106,4 +113,11 @@ pub fn quickly<T>(
     read: impl FnOnce(&mut dyn Store) -> T,
 ) -> Option<T> {
     ReadMeter::run(store, allowance, |store| read(store))
+}
+
+/// Runs `read`, which must change nothing, in a short task. `None` if it needs more than a few blocks.
+pub fn briefly<T>(store: &mut dyn Store, read: impl FnOnce(&mut dyn Store) -> T) -> Option<T> {
+    store.meter().0.set(Limit::Brief(BRIEF_ALLOWANCE));
+    let found = read(store);
+    (store.meter().0.take() != Limit::Exceeded).then_some(found)
 }

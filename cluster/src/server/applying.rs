@@ -67,6 +67,13 @@ enum Step {
     Stalled,
 }
 
+/// Whether a replica must wait for a task that loads blocks before it stores `message`.
+pub(super) fn awaits_blocks(stream: u64, message: &Agreed, turn: &mut Turn<'_>) -> bool {
+    let Agreed { subject, header, payload, .. } = message;
+    let access = turn.engine.stream(stream).and_then(|to| to.access_of(subject, header, payload));
+    access.is_some_and(|access| turn.engine.awaits_prefetch(stream, access, turn.now, turn.out))
+}
+
 impl Cluster {
     /// Whether the next record of a group can be applied.
     pub(super) fn can_apply(&self, id: u64, engine: &JetStream) -> bool {
@@ -187,9 +194,6 @@ impl Cluster {
         let Some(copy) = self.copies.get_mut(&id) else { return true };
         let stream = copy.stream;
         let entries = record.entry.entries.get(from..).unwrap_or_default();
-        if from == 0 {
-            copy.progress.bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
-        }
         let role = match self.groups.raft(id).map(|raft| raft.state()) {
             _ if copy.leads.is_some() => Role::Leader,
             Some(State::Leader)
@@ -207,11 +211,13 @@ impl Cluster {
             }
         });
         turn.engine.end_applying(stream, turn.now, turn.out);
-        if let Some(next) = next
-            && let Some(copy) = self.copies.get_mut(&id)
-        {
-            copy.progress.unfinished = Some((record.clone(), next));
-            self.replication.stalled.insert(id);
+        if let Some(copy) = self.copies.get_mut(&id) {
+            let applied = entries.iter().take(next.map_or(usize::MAX, |next| next - from));
+            copy.progress.bytes += applied.map(|entry| entry.data.len()).sum::<usize>();
+            if let Some(next) = next {
+                copy.progress.unfinished = Some((record.clone(), next));
+                self.replication.stalled.insert(id);
+            }
         }
         next.is_none()
     }
@@ -243,9 +249,8 @@ impl Cluster {
             Role::Follower => false,
         };
         let op = StreamOp::decode(&entry.data);
-        if let Ok(StreamOp::Message(Agreed { subject, header, payload, .. })) = &op
-            && let Some(access) = replica.access_of(subject, header, payload)
-            && turn.engine.awaits_prefetch(stream, access, now, turn.out)
+        if let Ok(StreamOp::Message(message) | StreamOp::Batched(_, message)) = &op
+            && awaits_blocks(stream, message, turn)
         {
             return Step::Stalled;
         }

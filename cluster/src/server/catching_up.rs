@@ -5,6 +5,7 @@
 //! acknowledges each message once stored, which bounds the bytes in flight. The replica applies no log entries
 //! meanwhile. Stored messages survive a restart, after which the replica asks for the rest.
 
+use super::applying::awaits_blocks;
 use super::repair::{self, Repair};
 use super::streams::Copy;
 use super::{Cluster, Turn};
@@ -256,17 +257,26 @@ impl Cluster {
     pub(super) fn store_caught_up(&mut self, id: u64, turn: &mut Turn<'_>) {
         let Some(copy) = self.copies.get_mut(&id) else { return };
         let Some(catch_up) = &mut copy.progress.catch_up else { return };
-        let Some(replica) = turn.engine.replica(copy.stream) else { return };
         let system = &self.settings.system_account;
         let (mut left, mut is_over, mut failure) = (BYTES_AT_ONCE, false, None);
         let (mut for_repair, mut is_garbled) = (Vec::new(), false);
         while left > 0
             && !is_over
-            && let Some(Incoming { reply, payload, .. }) = catch_up.messages.pop_front()
+            && let Some(op) = catch_up.messages.front().map(|next| StreamOp::decode(&next.payload))
         {
+            if let Ok(StreamOp::Message(agreed)) = &op
+                && catch_up.repair.is_none()
+                && awaits_blocks(copy.stream, agreed, turn)
+            {
+                break;
+            }
+            let Some(Incoming { reply, payload, .. }) = catch_up.messages.pop_front() else {
+                break;
+            };
+            let Some(replica) = turn.engine.replica(copy.stream) else { return };
             catch_up.bytes = catch_up.bytes.saturating_sub(payload.len() + OVERHEAD);
             left = left.saturating_sub(payload.len() + OVERHEAD);
-            let stored = match StreamOp::decode(&payload) {
+            let stored = match op {
                 _ if payload.is_empty() => {
                     is_over = true;
                     Ok(())
@@ -291,6 +301,7 @@ impl Cluster {
             failure =
                 stored.err().filter(|error| *error != StoreError::SequenceMismatch && !is_garbled);
         }
+        let Some(replica) = turn.engine.replica(copy.stream) else { return };
         let mut is_complete = replica.last_sequence() >= catch_up.last;
         if let Some(repair) = &mut catch_up.repair {
             let members =

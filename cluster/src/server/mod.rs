@@ -486,7 +486,7 @@ impl Cluster {
         self.groups.has_news()
             || self.control.has_work()
             || engine.has_news_for_cluster()
-            || !self.replication.reviewing.is_empty()
+            || self.can_review(engine)
             || self.next_ready(engine).is_some()
             || self.can_resume(engine)
             || self.can_send_catch_ups(engine)

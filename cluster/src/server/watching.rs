@@ -280,11 +280,18 @@ impl Cluster {
         turn.engine.set_standing(copy.stream, standing, turn.out);
     }
 
+    /// Whether [`Cluster::review_streams`] has something to do.
+    pub(super) fn can_review(&self, engine: &jetstream::server::JetStream) -> bool {
+        let is_ready = |id| self.copies.get(id).is_none_or(|copy| engine.can_apply(copy.stream));
+        self.replication.reviewing.iter().any(is_ready)
+    }
+
     /// Runs one step of each pending review of an interest or work-queue stream.
     pub(super) fn review_streams(&mut self, turn: &mut Turn<'_>) {
         for id in std::mem::take(&mut self.replication.reviewing) {
             let Some(copy) = self.copies.get(&id) else { continue };
-            if turn.engine.review_part(copy.stream, turn.now, turn.out) {
+            let waits = !turn.engine.can_apply(copy.stream);
+            if waits || turn.engine.review_part(copy.stream, turn.now, turn.out) {
                 self.replication.reviewing.insert(id);
             }
         }

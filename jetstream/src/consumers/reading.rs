@@ -30,7 +30,7 @@ pub struct SlowRead {
 }
 
 impl SlowRead {
-    /// Searches for a bounded time. Returns a sequence before which nothing matches; `None` after an error.
+    /// Searches, in files for a block or two. Returns a sequence before which nothing matches; `None` after an error.
     pub fn run(&self, store: &mut dyn Store) -> Option<StreamSequence> {
         Some(match store.search_next(&self.filter, self.start, &mut { SEARCHED_AT_ONCE }).ok()? {
             Search::Ended(Lookup::Found(message)) => message.sequence(),
@@ -63,7 +63,12 @@ impl Reading {
 }
 
 impl Consumer {
-    /// The lookup at which [`Consumer::deliver`] has stopped. If the driver does not run it, the next call does.
+    /// Whether [`Consumer::deliver`] has given up a lookup. If the driver does not take it, the next call makes it.
+    pub fn has_slow_read(&self) -> bool {
+        matches!(self.reading, Reading::Wanted(_))
+    }
+
+    /// Takes that lookup, to run it in a task.
     pub fn take_slow_read(&mut self) -> Option<SlowRead> {
         match std::mem::take(&mut self.reading) {
             Reading::Wanted(read) => {

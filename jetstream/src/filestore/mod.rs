@@ -363,7 +363,7 @@ impl FileStore {
         if block.is_loaded() {
             return Ok(());
         }
-        self.meter.slow()?;
+        self.meter.spend_slowly(block.raw_len)?;
         self.settle_purge()?;
         let block = &mut self.blocks[position];
         block.has_reader = true;
@@ -406,10 +406,9 @@ impl FileStore {
     fn load_for_index(&mut self, position: usize) -> StoreResult<()> {
         self.load_block(position)?;
         let loaded = self.blocks.get(position).and_then(|block| block.loaded.as_ref());
-        match loaded.map_or(0, block::Loaded::unindexed) {
-            records if records > MOST_VISITED => self.meter.slow(),
-            records => self.meter.spend(COST_OF_INDEX_LOOKUP + records as u64 * COST_OF_VISIT),
-        }
+        let records = loaded.map_or(0, block::Loaded::unindexed);
+        let cost = COST_OF_INDEX_LOOKUP + records as u64 * COST_OF_VISIT;
+        if records > MOST_VISITED { self.meter.spend_slowly(cost) } else { self.meter.spend(cost) }
     }
 
     /// Unloads the blocks that were not used for longest until the cache's bound is kept.

@@ -287,6 +287,8 @@ pub(super) struct Meanwhile {
     /// [`JetStream::catch_up`].
     lags: bool,
     waiting: VecDeque<Waiting>,
+    /// How many of them, and a turn more, come before the next reader may borrow the store.
+    owed: usize,
     /// Disk jobs that have finished.
     ended: Vec<Owner>,
     /// Consumers whose deadline has passed.
@@ -332,6 +334,18 @@ impl Unit {
     /// Whether work on the stream must wait: another thread has its store, or its consumers are not up to date.
     pub(super) fn rests(&self) -> bool {
         self.meanwhile.as_ref().is_some_and(|meanwhile| meanwhile.is_lent || meanwhile.lags)
+    }
+
+    /// Lets everything that has waited for a reader's task go before the next such task.
+    pub(super) fn owe_turn(&mut self) {
+        if let Some(meanwhile) = &mut self.meanwhile {
+            meanwhile.owed = meanwhile.waiting.len() + 1;
+        }
+    }
+
+    /// Whether a reader may have the store lent to a task now.
+    pub(super) fn can_lend_to_reader(&self) -> bool {
+        !self.rests() && self.meanwhile.as_ref().is_none_or(|meanwhile| meanwhile.owed == 0)
     }
 
     pub(super) fn phase(&self) -> Phase {
@@ -1076,6 +1090,7 @@ impl JetStream {
                 // The last message started work that must finish first.
                 break;
             }
+            meanwhile.owed = meanwhile.owed.saturating_sub(1);
             let Some(waiting) = meanwhile.waiting.pop_front() else {
                 entry.meanwhile = None;
                 self.busy = self.busy.saturating_sub(1);

@@ -2,6 +2,7 @@
 
 use super::beside::Task;
 use super::commit::Owner;
+use super::reading::Borrower;
 use super::schedule::Asset;
 use super::{ClientId, ConsumerEntry, JetStream, Level, Outgoing, Outside, Target};
 use crate::consumers::{Budget, ConsumerEffect, ReplyInterest, Turn};
@@ -421,7 +422,7 @@ impl JetStream {
             if !self.direct_gets.is_empty()
                 && let Some((stream, get)) = self.direct_gets.remove(&id)
             {
-                self.send_direct(stream, get, out);
+                self.send_direct(stream, get, Borrower::Reader, out);
                 continue;
             }
             if self.busy > 0 && self.hand_in_waiting(id, now, out) {
@@ -434,27 +435,28 @@ impl JetStream {
                     entry.queued = false;
                     continue;
                 }
+                let has_slow_read = entry.consumer.has_slow_read();
                 if stream.rests() || !stream.stream.standing().is_consistent {
                     stream.waiting.push(id);
                     continue;
                 }
+                if has_slow_read {
+                    self.look_up_beside(id);
+                    continue;
+                }
             }
-            let (mut waits_for, mut slow_read) = (None, None);
+            let mut waits_for = None;
             self.with_consumer(id, now, out, |entry, turn| {
                 let is_replica = entry.consumer.is_replica();
                 let budget = if is_replica { Budget::REPLICATED } else { Budget::default() };
                 entry.consumer.deliver(turn, budget);
-                slow_read = entry.consumer.take_slow_read();
-                entry.queued = entry.consumer.awaits_commit() || slow_read.is_some();
+                entry.queued = entry.consumer.awaits_commit();
                 waits_for = entry.queued.then_some(entry.stream);
             });
             if let Some(stream) = waits_for
                 && let Some(entry) = self.streams.get_mut(&stream)
             {
                 entry.waiting.push(id);
-                if let Some(read) = slow_read {
-                    self.look_up_beside(stream, id, read);
-                }
             }
         }
     }

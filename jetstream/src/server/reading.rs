@@ -2,11 +2,13 @@
 //!
 //! A direct get or a consumer repeats its lookup in a task, and goes on with the result. A publish or a removal has a task
 //! load the blocks that it needs, and is then handled again. Meanwhile the stream's other messages wait, as for any task.
+//!
+//! A reader that needs one task after the other must not keep the store to itself. So the messages and consumers that
+//! have waited for one of its tasks go before the next ([`Unit::can_lend_to_reader`]).
 
 use super::beside::Cost;
 use super::{ClientId, Incoming, JetStream, Outgoing, Outside, Target, Unit};
-use crate::consumers::SlowRead;
-use crate::quick::{ALLOWANCE, quickly};
+use crate::quick::{ALLOWANCE, briefly, quickly};
 use crate::store::{Access, Store};
 use crate::stream::{DirectGet, Reading};
 use crate::time::Timestamp;
@@ -15,6 +17,15 @@ use crate::time::Timestamp;
 const SENT_AT_ONCE: usize = 256 << 10;
 /// The cost in bytes of reading and sending a message, in addition to its size.
 const COST_OF_SENDING: usize = 1 << 10;
+
+/// Who needs a task.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Borrower {
+    /// The message whose turn it is.
+    Message,
+    /// Work that goes on beside the stream's messages.
+    Reader,
+}
 
 impl Unit {
     /// Whether a task should load blocks before `access`. Right after such a task the answer is no, so that a block
@@ -41,12 +52,15 @@ impl Unit {
 
 impl JetStream {
     /// Starts a task that loads the blocks which `access` needs. False if the stream rests, and no task has started.
-    fn prefetch(&mut self, id: u64, access: Access<'_>) -> bool {
+    fn prefetch(&mut self, id: u64, access: Access<'_>, borrower: Borrower) -> bool {
         let access = access.into_owned();
         let load = move |store: &mut dyn Store| store.prefetch(&access);
         self.with_lent_store_at(Cost::Waits, id, load, move |engine, (), _, _| {
             if let Some(entry) = engine.streams.get_mut(&id) {
                 entry.is_prefetched = true;
+                if borrower == Borrower::Reader {
+                    entry.owe_turn();
+                }
             }
         })
     }
@@ -61,7 +75,7 @@ impl JetStream {
         let entry = self.streams.get_mut(&id)?;
         let access = entry.stream.access_of(&message.subject, &message.header, &message.payload);
         let access = access.filter(|access| entry.needs_prefetch(access));
-        if access.is_some_and(|access| self.prefetch(id, access)) {
+        if access.is_some_and(|access| self.prefetch(id, access, Borrower::Message)) {
             self.keep_first(id, target, message);
             return None;
         }
@@ -82,22 +96,29 @@ impl JetStream {
         }
         // Earlier entries must be finished before the store leaves.
         self.end_applying(id, now, out);
-        !self.can_apply(id) || self.prefetch(id, access)
+        let can_lend =
+            self.can_apply(id) && self.streams.get(&id).is_some_and(Unit::can_lend_to_reader);
+        !can_lend || self.prefetch(id, access, Borrower::Reader)
     }
 
-    /// Starts a task for a consumer's lookup. The consumer must be among those that wait for the stream.
-    pub(super) fn look_up_beside(&mut self, stream: u64, consumer: u64, read: SlowRead) {
+    /// Starts a task for the lookup that a consumer has given up, or queues the consumer to try that again.
+    pub(super) fn look_up_beside(&mut self, consumer: u64) {
+        let Some(unit) = self.streams.of_consumer_mut(consumer) else { return };
+        let can_lend = unit.can_lend_to_reader();
+        let Some(entry) = unit.consumers.get_mut(&consumer) else { return };
+        let stream = entry.stream;
+        let Some(read) = can_lend.then(|| entry.consumer.take_slow_read()).flatten() else {
+            return self.ready.push_back(consumer);
+        };
         let search = move |store: &mut dyn Store| (read.run(store), read);
-        let started =
-            self.with_lent_store_at(Cost::Waits, stream, search, move |engine, done, _, _| {
-                if let Some(entry) = engine.streams.consumer_mut(consumer)
-                    && let (Some(next), read) = done
-                {
-                    entry.consumer.end_slow_read(&read, next);
-                }
-            });
-        // A stream that rests wakes its consumers when it goes on.
-        debug_assert!(started || self.streams.get(&stream).is_none_or(Unit::rests));
+        self.with_lent_store_at(Cost::Waits, stream, search, move |engine, (next, read), _, _| {
+            let Some(unit) = engine.streams.get_mut(&stream) else { return };
+            unit.owe_turn();
+            if let Some((entry, next)) = unit.consumers.get_mut(&consumer).zip(next) {
+                entry.consumer.end_slow_read(&read, next);
+            }
+            engine.ready.push_back(consumer);
+        });
     }
 
     /// A direct get; `subject` is the one at the end of the request's.
@@ -115,22 +136,35 @@ impl JetStream {
             Some(subject) => entry.stream.direct_get_last(subject, reply, header, body),
         };
         if let Some(get) = get {
-            self.send_direct(id, get, out);
+            self.send_direct(id, get, Borrower::Message, out);
         }
     }
 
     /// Sends the answer to a direct get, a bounded part at a time.
-    pub(super) fn send_direct(&mut self, id: u64, mut get: DirectGet, out: &mut dyn Outside) {
+    pub(super) fn send_direct(
+        &mut self,
+        id: u64,
+        mut get: DirectGet,
+        borrower: Borrower,
+        out: &mut dyn Outside,
+    ) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let (mut sent, mut allowance) = (0, ALLOWANCE);
         while !get.is_done() && !entry.rests() && sent <= SENT_AT_ONCE {
-            let is_fresh = allowance == ALLOWANCE;
+            // With a whole allowance, it would give up in the next turn too.
+            let goes_beside = allowance == ALLOWANCE
+                && (borrower == Borrower::Message || entry.can_lend_to_reader());
             match quickly(entry.stream.store(), &mut allowance, |store| get.read(store)) {
                 Some(reading) => sent += entry.send_reading(id, &mut get, reading, out),
-                None if is_fresh => return self.get_beside(id, get),
+                None if goes_beside => return self.get_beside(id, get, Cost::Waits, borrower),
                 None => break,
             }
         }
+        self.queue_direct(id, get);
+    }
+
+    /// Leaves the rest of an answer for a later turn.
+    fn queue_direct(&mut self, id: u64, get: DirectGet) {
         if get.is_done() {
             return;
         }
@@ -142,15 +176,25 @@ impl JetStream {
         }
     }
 
-    /// Starts a task for the next lookup of a direct get. The stream must not rest.
-    fn get_beside(&mut self, id: u64, get: DirectGet) {
-        let cost = self.cost_on(id, get.searches(), true);
-        let read = move |store: &mut dyn Store| (get.read(store), get);
+    /// Starts a task for the next lookup of a direct get: a short one, and a long one if that gives up.
+    fn get_beside(&mut self, id: u64, get: DirectGet, cost: Cost, borrower: Borrower) {
+        if self.streams.get(&id).is_some_and(Unit::rests) {
+            return self.queue_direct(id, get);
+        }
+        let read = move |store: &mut dyn Store| match cost {
+            Cost::Grows => (Some(get.read(store)), get),
+            _ => (briefly(store, |store| get.read(store)), get),
+        };
         self.with_lent_store_at(cost, id, read, move |engine, (reading, mut get), _, out| {
-            if let Some(entry) = engine.streams.get(&id) {
-                entry.send_reading(id, &mut get, reading, out);
-                engine.send_direct(id, get, out);
+            let Some(entry) = engine.streams.get_mut(&id) else { return };
+            let Some(reading) = reading else {
+                return engine.get_beside(id, get, Cost::Grows, borrower);
+            };
+            entry.send_reading(id, &mut get, reading, out);
+            if borrower == Borrower::Reader {
+                entry.owe_turn();
             }
+            engine.queue_direct(id, get);
         });
     }
 }

@@ -394,7 +394,7 @@ impl JetStream {
         }
         let next = self.stream(id).and_then(Stream::review_position);
         if next.is_some_and(|next| self.awaits_prefetch(id, Access::Read(next), now, out)) {
-            return false;
+            return true;
         }
         let Some(Unit { stream, filters, consumers, .. }) = self.streams.get_mut(&id) else {
             return false;

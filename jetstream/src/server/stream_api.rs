@@ -1,6 +1,7 @@
 //! Requests about streams (spec 07c §C3).
 
 use super::api::{Answer, Asker, Outcome, Request, answer, answer_or_error};
+use super::beside::Cost;
 use super::control::Scope;
 use super::held::Awaited;
 use super::info::{Shown, filter_of, page_of_subjects, subjects_of};
@@ -18,8 +19,8 @@ use crate::api::shapes;
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::headers;
-use crate::quick::{ALLOWANCE, quickly};
-use crate::store;
+use crate::quick::{ALLOWANCE, briefly, quickly};
+use crate::store::{self, Store};
 use crate::stream::sourcing::StreamSourceInfo;
 use crate::stream::{GetRequest, PurgedStore};
 use crate::time::Timestamp;
@@ -296,20 +297,20 @@ impl JetStream {
         // A contradictory request fails as such, whether or not the stream exists.
         asked.check_single()?;
         let (id, entry) = self.named_stream(request, name)?;
-        let (store, no_headers) = (entry.stream.store(), asked.no_headers);
-        let quick = if request.beside.has_result() {
-            None
-        } else {
-            quickly(store, &mut { ALLOWANCE }, |store| asked.find(store))
-        };
-        let found = match quick {
-            Some(found) => found,
-            None => {
-                let cost = self.cost_on(id, asked.searches(), true);
-                self.on_store_at(cost, request, id, move |store| asked.find(store))?
+        let no_headers = asked.no_headers;
+        let find = move |store: &mut dyn Store| asked.find(store);
+        // It is tried here, then in a short task, then in a long one.
+        let found = match request.beside.take_result() {
+            Some(Some(found)) => Some(found),
+            Some(None) => {
+                self.on_store_at(Cost::Grows, request, id, move |store| Some(find(store)))?
             }
+            None => match quickly(entry.stream.store(), &mut { ALLOWANCE }, &find) {
+                None => self.on_store_at(Cost::Waits, request, id, |store| briefly(store, find))?,
+                found => found,
+            },
         };
-        let found = found.ok_or(ErrorKind::NoMessageFound)?;
+        let found = found.flatten().ok_or(ErrorKind::NoMessageFound)?;
         let hdrs = if no_headers { String::new() } else { BASE64.encode(found.header()) };
         Ok(MessageGet {
             message: Some(StoredMessageJson {

@@ -216,18 +216,6 @@ impl DirectGet {
         matches!(self.step, Step::Done)
     }
 
-    /// Whether the next [`DirectGet::read`] may search the whole stream.
-    pub fn searches(&self) -> bool {
-        match &self.step {
-            Step::Start(request) => {
-                !(request.next_for.is_empty() && request.multi_last_for.is_empty())
-            }
-            Step::Single(target) => target.searches(),
-            Step::Batch(batch) => !batch.filter.is_all(),
-            Step::Multi(_) | Step::Status(_) | Step::Done => false,
-        }
-    }
-
     /// Looks up what the next step needs. It changes nothing, so it can be repeated on another thread.
     pub fn read(&self, store: &mut dyn Store) -> Reading {
         let or_not_found = |message: Option<StoredMessage>| {
@@ -447,14 +435,6 @@ impl Batch {
 }
 
 impl Target {
-    fn searches(&self) -> bool {
-        match self {
-            Target::Sequence(_) => false,
-            Target::Last(filter) => !matches!(filter, SubjectFilter::Literal(_)),
-            Target::Next(filter, _) => !filter.is_all(),
-        }
-    }
-
     fn load(&self, store: &mut dyn Store) -> Option<StoredMessage> {
         match self {
             Target::Sequence(sequence) => store.load(*sequence).ok(),
@@ -469,11 +449,6 @@ impl GetRequest {
     /// [`GetRequest::check_single`].
     pub fn find(&self, store: &mut dyn Store) -> Option<StoredMessage> {
         self.target(self.start(store)).load(store)
-    }
-
-    /// Whether [`GetRequest::find`] may search the whole stream.
-    pub fn searches(&self) -> bool {
-        self.target(StreamSequence::new(self.seq.max(1))).searches()
     }
 
     fn start(&self, store: &mut dyn Store) -> StreamSequence {

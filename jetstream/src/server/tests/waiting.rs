@@ -572,3 +572,76 @@ fn a_block_that_cannot_be_loaded_holds_no_publish_back_for_good() {
     watched.under_lock(|watched| watched.bench.publish_in("$G", "S.7", "answer", "", "x"));
     assert_eq!(watched.bench.got("answer").len(), 1);
 }
+
+/// A reader that needed a task for each block had the store lent again before anything that waited was served.
+#[test]
+fn a_reader_of_many_blocks_lets_publishers_and_other_consumers_go_between_them() {
+    let readers = [
+        ("CONSUMER.MSG.NEXT.S.slow", r#"{"batch":100,"no_wait":true}"#),
+        ("DIRECT.GET.S", r#"{"seq":1,"batch":100,"next_by_subj":"*.*"}"#),
+    ];
+    for (call, body) in readers {
+        let mut watched = cold_stream(r#","retention":"interest""#, |bench| {
+            bench.consumer("S", "slow", r#","filter_subject":"*.*""#);
+            bench.consumer("S", "other", "");
+        });
+        watched.bench.world.listeners.extend(["answer", "other"].map(str::to_owned));
+        watched.ask(call, body);
+        let mut is_sent = false;
+        while watched.bench.got("stored").is_empty() || watched.numbers("other").is_empty() {
+            watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
+            let jobs = watched.bench.start_commit();
+            if !jobs.is_empty() && !std::mem::replace(&mut is_sent, true) {
+                watched.bench.publish_in(
+                    "$G",
+                    "$JS.API.CONSUMER.MSG.NEXT.S.other",
+                    "other",
+                    "",
+                    "1",
+                );
+                watched.bench.publish_in("$G", "S.0", "stored", "", "x");
+            }
+            jobs.iter().for_each(|job| watched.run(job));
+        }
+        assert!(watched.numbers("answer").len() < STORED / 2, "{call}");
+        watched.settle();
+        assert_eq!(watched.numbers("answer"), Vec::from_iter(0..STORED), "{call}");
+    }
+}
+
+#[test]
+fn a_search_that_finds_nothing_for_blocks_lets_a_publisher_go_between_them() {
+    let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
+        bench.consumer("S", "c", r#","filter_subject":"S.rare""#);
+        bench.request("S.rare", "first");
+    });
+    watched.bench.request("S.rare", "last");
+    watched.bench.request("$JS.API.CONSUMER.MSG.NEXT.S.c", "1");
+    watched.bench.world.listeners.push("answer".to_owned());
+    watched.ask("CONSUMER.MSG.NEXT.S.c", "1");
+    let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+    let mut tasks = 0;
+    while watched.bench.engine.stream(id).is_some_and(|s| s.last_sequence().get() < 103) {
+        watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
+        for job in watched.bench.start_commit() {
+            tasks += 1;
+            if tasks == 1 {
+                watched.bench.publish_in("$G", "S.0", "", "", "x");
+            }
+            watched.run(&job);
+        }
+    }
+    assert!(tasks <= 2 && watched.bench.got("answer").is_empty(), "{tasks} tasks came first");
+    watched.settle();
+    assert_eq!(watched.bench.got("answer"), ["last"]);
+}
+
+#[test]
+fn a_get_of_one_block_does_not_wait_for_long_tasks() {
+    let mut watched = cold_stream(r#","max_msgs_per_subject":2"#, |_| {});
+    (0..4).for_each(|_| watched.bench.engine.free_beside("$G", ()));
+    assert_eq!(watched.bench.start_commit().len(), 2);
+    watched.ask("DIRECT.GET.S", r#"{"seq":1,"next_by_subj":"*.7"}"#);
+    watched.settle();
+    assert_eq!(watched.numbers("answer"), [7]);
+}

@@ -447,7 +447,7 @@ impl Stream {
             Phase::Checking { staged, proposals, last } => {
                 let sequence = proposals.len() as u64 + 1;
                 if sequence <= *last {
-                    return match self.check_member(id, sequence, staged, now) {
+                    return match self.check_member(id, sequence, staged, left, now) {
                         Ok(Some(proposal)) => {
                             *left = left.saturating_sub(cost(&proposal));
                             proposals.push(proposal);
@@ -470,7 +470,9 @@ impl Stream {
             }
             Phase::Storing { proposals, published } => match proposals.next() {
                 Some(proposal) if !matches!(published, Published::Failed(_)) => {
-                    *left = left.saturating_sub(cost(&proposal));
+                    *left = self
+                        .left_after(*left, &proposal.subject, &proposal.header, &proposal.payload)
+                        .saturating_sub(cost(&proposal));
                     let fields = PublishHeaders::parse(&proposal.header);
                     let member = Stream::atomic_member(&fields);
                     *published = self.apply_as(&proposal, Place::Next, member, now);
@@ -485,6 +487,12 @@ impl Stream {
         };
         *phase = next;
         Step::Next
+    }
+
+    /// What is `left` of a part after this message: nothing if it loads a block.
+    fn left_after(&mut self, left: usize, subject: &[u8], header: &[u8], payload: &[u8]) -> usize {
+        let access = self.access_of(subject, header, payload);
+        if access.is_none_or(|access| self.store.is_cached(&access)) { left } else { 0 }
     }
 
     /// Proposes the checked messages of a batch, and drops its stage.
@@ -539,6 +547,7 @@ impl Stream {
         id: &Bytes,
         sequence: u64,
         staged: &mut Staged,
+        left: &mut usize,
         now: Timestamp,
     ) -> Result<Option<Proposal>, ApiError> {
         let incomplete = || ApiError::from(ErrorKind::AtomicPublishIncompleteBatch);
@@ -553,6 +562,7 @@ impl Stream {
         if !staged.knows_last(&fields) && self.must_look_for_last(&fields) {
             return Ok(None);
         }
+        *left = self.left_after(*left, message.subject(), &header, &payload);
         let subject = self.transformed(message.subject_bytes());
         let reply = Bytes::new();
         let proposal = Proposal { subject, reply, header: header.clone(), payload, trusted: false };
