@@ -614,14 +614,19 @@ fn a_search_that_finds_nothing_for_blocks_lets_a_publisher_go_between_them() {
     let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
         bench.consumer("S", "c", r#","filter_subject":"S.rare""#);
         bench.request("S.rare", "first");
+        // One task searches a block or two, so three blocks would be too few.
+        for _ in 0..STORED {
+            bench.request("S.0", &"x".repeat(100_000));
+        }
     });
     watched.bench.request("S.rare", "last");
     watched.bench.request("$JS.API.CONSUMER.MSG.NEXT.S.c", "1");
     watched.bench.world.listeners.push("answer".to_owned());
     watched.ask("CONSUMER.MSG.NEXT.S.c", "1");
     let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
-    let mut tasks = 0;
-    while watched.bench.engine.stream(id).is_some_and(|s| s.last_sequence().get() < 103) {
+    let last = |watched: &Watched| watched.bench.engine.stream(id).map(|s| s.last_sequence());
+    let (before, mut tasks) = (last(&watched), 0);
+    while last(&watched) == before {
         watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
         for job in watched.bench.start_commit() {
             tasks += 1;
