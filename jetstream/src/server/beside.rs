@@ -49,6 +49,8 @@ const HANDED_IN: usize = 256;
 const MOST_WAITING: usize = 64 << 20;
 /// What a waiting message takes besides its own bytes.
 const OVERHEAD: usize = 256;
+/// What an unfinished answer to a direct get counts: its filter and reply subject can fill a control line.
+const UNFINISHED_GET: usize = 4 << 10;
 
 /// A task's result; the code that started the task knows its type.
 type Done = Box<dyn Any + Send>;
@@ -710,6 +712,13 @@ impl JetStream {
         let entry = self.streams.get_mut(&id).filter(|entry| !entry.rests());
         let Some(entry) = entry else { return false };
         if entry.changes_slowly() && !entry.awaits_upkeep && entry.stream.is_upkeep_due(now) {
+            if entry.is_upkeep_overdue && self.upkeep.running.len() < MOST_UPKEEP {
+                // By the time a thread asks for a job, the next message would have the store lent again.
+                entry.is_upkeep_overdue = false;
+                let job = self.start_upkeep(id, now);
+                self.jobs.extend(job);
+                return false;
+            }
             entry.awaits_upkeep = true;
             self.upkeep.due.push_back((id, now));
         }
@@ -728,13 +737,21 @@ impl JetStream {
             let Some(entry) = self.streams.get_mut(&id) else { continue };
             entry.awaits_upkeep = false;
             // A store that is already lent is checked when it returns.
-            let Some(lent) = self.lend(id) else { continue };
-            let store = lent.clone();
-            let task = Task::new(move || store.with(|store| store.tick(due)));
-            self.upkeep.running.insert(id, (task.clone(), lent));
-            return Some(Job::task(Owner::Upkeep(id), task));
+            entry.is_upkeep_overdue = entry.rests();
+            if let Some(job) = self.start_upkeep(id, due) {
+                return Some(job);
+            }
         }
         None
+    }
+
+    /// Lends a store for its upkeep, unless the stream rests.
+    fn start_upkeep(&mut self, id: u64, due: Timestamp) -> Option<Job> {
+        let lent = self.lend(id)?;
+        let store = lent.clone();
+        let task = Task::new(move || store.with(|store| store.tick(due)));
+        self.upkeep.running.insert(id, (task.clone(), lent));
+        Some(Job::task(Owner::Upkeep(id), task))
     }
 
     /// Handles a store's finished upkeep.
@@ -1224,7 +1241,7 @@ impl JetStream {
 
     /// Whether so many bytes wait for tasks that the engine must take no more input.
     pub(super) fn has_too_much_waiting(&self) -> bool {
-        self.waiting_bytes > MOST_WAITING
+        self.waiting_bytes + self.direct_gets.len() * UNFINISHED_GET > MOST_WAITING
     }
 }
 

@@ -155,6 +155,8 @@ struct Unit {
     burst: Burst,
     /// Its store's upkeep is due, may take long, and has not started.
     awaits_upkeep: bool,
+    /// Its upkeep was passed over because a task had the store.
+    is_upkeep_overdue: bool,
     /// A sync that answers wait for is under way.
     syncing: bool,
     /// A sync job is queued or running, whether or not answers wait for it.
@@ -189,8 +191,8 @@ struct Unit {
     failed_update: Option<StoreError>,
     /// What a task has removed from its replica, until the cluster asks.
     removed: Option<Box<replicas::Removed>>,
-    /// A task has just loaded the blocks for the next operation.
-    is_prefetched: bool,
+    /// Who has had its store for reading, and who is next.
+    borrowing: reading::Borrowing,
 }
 
 impl Unit {
@@ -293,6 +295,8 @@ pub struct JetStream {
     delayed: VecDeque<Delayed>,
     /// Consumers with something to deliver, snapshots with something to send, and other unfinished work.
     ready: VecDeque<u64>,
+    /// How many have been taken from `ready`.
+    served: u64,
     /// How streams are opened at the start.
     spread: Spread,
     /// Assigned streams whose stores a task opens or closes, or (`Some`) has opened, by account and name.
@@ -422,6 +426,7 @@ impl JetStream {
             requests: Requests::default(),
             delayed: VecDeque::new(),
             ready: VecDeque::new(),
+            served: 0,
             spread: crate::spread::in_turn(),
             opening: BTreeMap::new(),
             for_cluster: ForCluster::default(),

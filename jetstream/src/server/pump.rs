@@ -405,6 +405,7 @@ impl JetStream {
                 return;
             }
             let Some(id) = self.ready.pop_front() else { return };
+            self.served += 1;
             if self.snapshots.contains_key(&id) {
                 self.send_snapshot(id, now, out);
                 continue;

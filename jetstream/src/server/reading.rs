@@ -4,7 +4,8 @@
 //! load the blocks that it needs, and is then handled again. Meanwhile the stream's other messages wait, as for any task.
 //!
 //! A reader that needs one task after the other must not keep the store to itself. So the messages and consumers that
-//! have waited for one of its tasks go before the next ([`Unit::can_lend_to_reader`]).
+//! have waited for one of its tasks go before the next ([`Unit::can_lend_to_reader`]). Only a get for the last messages of
+//! several subjects keeps the store, for at most 1,024 messages: its answer must be of one moment.
 
 use super::beside::Cost;
 use super::{ClientId, Incoming, JetStream, Outgoing, Outside, Target, Unit};
@@ -17,21 +18,48 @@ use crate::time::Timestamp;
 const SENT_AT_ONCE: usize = 256 << 10;
 /// The cost in bytes of reading and sending a message, in addition to its size.
 const COST_OF_SENDING: usize = 1 << 10;
+/// How many accesses are remembered as prefetched: more than can wait for one stream at the same time.
+const MOST_PREFETCHED: usize = 16;
 
 /// Who needs a task.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Borrower {
     /// The message whose turn it is.
     Message,
-    /// Work that goes on beside the stream's messages.
+    /// A consumer, or the rest of a direct get. It waits in the engine's queue.
     Reader,
+    /// The cluster, which applies, reviews or copies messages after each turn of the engine.
+    Replica,
+}
+
+/// What the tasks of a stream's borrowers have left.
+#[derive(Default)]
+pub(super) struct Borrowing {
+    /// Accesses whose blocks a task has loaded, and that were not repeated yet.
+    prefetched: Vec<Access<'static>>,
+    /// Set if the replica has had the store since the last reader. It then leaves the store to the readers that were
+    /// refused, until the engine has served this many of its queue.
+    readers_first_until: Option<u64>,
 }
 
 impl Unit {
     /// Whether a task should load blocks before `access`. Right after such a task the answer is no, so that a block
     /// which cannot be loaded, or does not stay, stops nothing for good.
     fn needs_prefetch(&mut self, access: &Access<'_>) -> bool {
-        !std::mem::take(&mut self.is_prefetched) && !self.stream.store().is_cached(access)
+        let prefetched = &mut self.borrowing.prefetched;
+        let Some(position) = prefetched.iter().position(|known| known == access) else {
+            return !self.stream.store().is_cached(access);
+        };
+        prefetched.remove(position);
+        false
+    }
+
+    /// Decides who may borrow the store after a task of `borrower`.
+    fn end_borrowing(&mut self, borrower: Borrower) {
+        if borrower != Borrower::Message {
+            self.owe_turn();
+            self.borrowing.readers_first_until = (borrower == Borrower::Replica).then_some(0);
+        }
     }
 
     /// Sends what follows from a direct get's `reading`. Returns its cost in bytes.
@@ -54,15 +82,26 @@ impl JetStream {
     /// Starts a task that loads the blocks which `access` needs. False if the stream rests, and no task has started.
     fn prefetch(&mut self, id: u64, access: Access<'_>, borrower: Borrower) -> bool {
         let access = access.into_owned();
-        let load = move |store: &mut dyn Store| store.prefetch(&access);
-        self.with_lent_store_at(Cost::Waits, id, load, move |engine, (), _, _| {
-            if let Some(entry) = engine.streams.get_mut(&id) {
-                entry.is_prefetched = true;
-                if borrower == Borrower::Reader {
-                    entry.owe_turn();
-                }
-            }
+        let load = move |store: &mut dyn Store| {
+            store.prefetch(&access);
+            access
+        };
+        self.with_lent_store_at(Cost::Waits, id, load, move |engine, access, _, _| {
+            let Some(entry) = engine.streams.get_mut(&id) else { return };
+            let prefetched = &mut entry.borrowing.prefetched;
+            prefetched.truncate(MOST_PREFETCHED - 1);
+            prefetched.insert(0, access);
+            entry.end_borrowing(borrower);
         })
+    }
+
+    /// Queues a reader of stream `id` that may still need a task.
+    fn queue_reader(&mut self, id: u64, reader: u64) {
+        self.ready.push_back(reader);
+        let entry = self.streams.get_mut(&id).filter(|entry| !entry.can_lend_to_reader());
+        if let Some(until) = entry.and_then(|entry| entry.borrowing.readers_first_until.as_mut()) {
+            *until = self.served + self.ready.len() as u64;
+        }
     }
 
     /// Returns a message for stream `id` if it can be stored at once. Otherwise it waits for a task that loads blocks.
@@ -96,9 +135,11 @@ impl JetStream {
         }
         // Earlier entries must be finished before the store leaves.
         self.end_applying(id, now, out);
-        let can_lend =
-            self.can_apply(id) && self.streams.get(&id).is_some_and(Unit::can_lend_to_reader);
-        !can_lend || self.prefetch(id, access, Borrower::Reader)
+        let is_next = |entry: &Unit| {
+            entry.can_lend_to_reader() && entry.borrowing.readers_first_until <= Some(self.served)
+        };
+        let can_lend = self.can_apply(id) && self.streams.get(&id).is_some_and(is_next);
+        !can_lend || self.prefetch(id, access, Borrower::Replica)
     }
 
     /// Starts a task for the lookup that a consumer has given up, or queues the consumer to try that again.
@@ -108,12 +149,12 @@ impl JetStream {
         let Some(entry) = unit.consumers.get_mut(&consumer) else { return };
         let stream = entry.stream;
         let Some(read) = can_lend.then(|| entry.consumer.take_slow_read()).flatten() else {
-            return self.ready.push_back(consumer);
+            return self.queue_reader(stream, consumer);
         };
         let search = move |store: &mut dyn Store| (read.run(store), read);
         self.with_lent_store_at(Cost::Waits, stream, search, move |engine, (next, read), _, _| {
             let Some(unit) = engine.streams.get_mut(&stream) else { return };
-            unit.owe_turn();
+            unit.end_borrowing(Borrower::Reader);
             if let Some((entry, next)) = unit.consumers.get_mut(&consumer).zip(next) {
                 entry.consumer.end_slow_read(&read, next);
             }
@@ -160,6 +201,9 @@ impl JetStream {
                 None => break,
             }
         }
+        if get.has_listed() {
+            return self.get_beside(id, get, Cost::Waits, borrower);
+        }
         self.queue_direct(id, get);
     }
 
@@ -172,7 +216,7 @@ impl JetStream {
         self.direct_gets.insert(rest, (id, get));
         match self.streams.get_mut(&id).filter(|entry| entry.rests()) {
             Some(entry) => entry.waiting.push(rest),
-            None => self.ready.push_back(rest),
+            None => self.queue_reader(id, rest),
         }
     }
 
@@ -191,9 +235,10 @@ impl JetStream {
                 return engine.get_beside(id, get, Cost::Grows, borrower);
             };
             entry.send_reading(id, &mut get, reading, out);
-            if borrower == Borrower::Reader {
-                entry.owe_turn();
+            if get.has_listed() {
+                return engine.send_direct(id, get, borrower, out);
             }
+            entry.end_borrowing(borrower);
             engine.queue_direct(id, get);
         });
     }

@@ -3,6 +3,7 @@
 use super::api::Request;
 use super::control::Scope;
 use super::ingest::Burst;
+use super::reading::Borrowing;
 use super::usage::StreamResources;
 use super::{
     ById, ClientId, Closing, Incoming, JetStream, NoRequester, Outside, Target, Unit, layout,
@@ -176,6 +177,7 @@ impl JetStream {
             dirty: false,
             burst: Burst::default(),
             awaits_upkeep: false,
+            is_upkeep_overdue: false,
             syncing: false,
             has_sync_job: false,
             is_new: false,
@@ -193,7 +195,7 @@ impl JetStream {
             closing: Closing::default(),
             failed_update: None,
             removed: None,
-            is_prefetched: false,
+            borrowing: Borrowing::default(),
         };
         self.streams.insert(id, entry);
         if let Some(state) = self.accounts.get_mut(account) {

@@ -216,6 +216,11 @@ impl DirectGet {
         matches!(self.step, Step::Done)
     }
 
+    /// Whether it has listed the messages that it will send, so that the stream must not change until it is done.
+    pub fn has_listed(&self) -> bool {
+        matches!(self.step, Step::Multi(_))
+    }
+
     /// Looks up what the next step needs. It changes nothing, so it can be repeated on another thread.
     pub fn read(&self, store: &mut dyn Store) -> Reading {
         let or_not_found = |message: Option<StoredMessage>| {

@@ -2,6 +2,8 @@
 
 use super::sharding::facts;
 use super::*;
+use crate::store::Access;
+use crate::types::StreamSequence;
 
 /// What was asked of the disk.
 #[derive(Clone, Copy, Default, Debug)]
@@ -476,6 +478,14 @@ fn cold_stream(config: &str, prepare: impl FnOnce(&mut Bench)) -> Watched {
     Watched::restarted(disk)
 }
 
+/// Messages of 100 KB that fill a block of 4 MiB.
+const IN_BLOCK: u64 = 42;
+
+/// Stores about `count` blocks of 4 MiB under the subject `S.0`.
+fn add_blocks(bench: &mut Bench, count: u64) {
+    (0..count * IN_BLOCK).for_each(|_| drop(bench.request("S.0", &"x".repeat(100_000))));
+}
+
 impl Watched {
     /// Starts after the duplicate window has passed, so that no message is read for its id.
     fn restarted(disk: Arc<SimDisk>) -> Watched {
@@ -615,9 +625,7 @@ fn a_search_that_finds_nothing_for_blocks_lets_a_publisher_go_between_them() {
         bench.consumer("S", "c", r#","filter_subject":"S.rare""#);
         bench.request("S.rare", "first");
         // One task searches a block or two, so three blocks would be too few.
-        for _ in 0..STORED {
-            bench.request("S.0", &"x".repeat(100_000));
-        }
+        add_blocks(bench, 2);
     });
     watched.bench.request("S.rare", "last");
     watched.bench.request("$JS.API.CONSUMER.MSG.NEXT.S.c", "1");
@@ -649,4 +657,70 @@ fn a_get_of_one_block_does_not_wait_for_long_tasks() {
     watched.ask("DIRECT.GET.S", r#"{"seq":1,"next_by_subj":"*.7"}"#);
     watched.settle();
     assert_eq!(watched.numbers("answer"), [7]);
+}
+
+/// The answer went on in later turns. A put removed a listed message meanwhile, and the answer ended with 404.
+#[test]
+fn the_last_messages_of_many_subjects_are_those_of_one_moment() {
+    let mut watched = cold_stream(r#","max_msgs_per_subject":1"#, |_| {});
+    watched.ask("DIRECT.GET.S", r#"{"multi_last":["S.*"]}"#);
+    watched.bench.publish_in("$G", "S.49", "stored", "", "x");
+    watched.settle();
+    assert_eq!(watched.numbers("answer"), Vec::from_iter(STORED / 2..STORED));
+    assert_eq!(watched.bench.got("stored").len(), 1);
+}
+
+/// A cluster applies entries right after each turn of the engine, and so took the store every time.
+#[test]
+fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
+    const BLOCKS: u64 = 10;
+    let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
+        bench.consumer("S", "c", r#","filter_subject":"*.7""#);
+        add_blocks(bench, BLOCKS);
+    });
+    watched.bench.world.listeners.push("answer".to_owned());
+    watched.bench.after(60);
+    let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+    watched.ask("CONSUMER.MSG.NEXT.S.c", "1");
+    // The consumer searches from the first block on, and the replica's entries need one block each from the last on.
+    let mut entries = (0..BLOCKS).rev().map(|n| StreamSequence::new(n * IN_BLOCK + 5)).peekable();
+    let mut borrowers = String::new();
+    while borrowers.len() < 5 {
+        let Bench { engine, world, now, .. } = &mut watched.bench;
+        engine.work(*now, world);
+        let borrower = if engine.can_apply(id) { 'r' } else { 'c' };
+        while engine.can_apply(id)
+            && entries
+                .next_if(|n| !engine.awaits_prefetch(id, Access::Read(*n), *now, world))
+                .is_some()
+        {}
+        if !engine.can_apply(id) {
+            borrowers.push(borrower);
+        }
+        watched.bench.start_commit().iter().for_each(|job| watched.run(job));
+    }
+    assert!(["rcrcr", "crcrc"].contains(&borrowers.as_str()), "{borrowers}");
+}
+
+/// Each get had the store lent before the upkeep was started, which then gave up.
+#[test]
+fn messages_expire_while_one_get_after_the_other_needs_a_task() {
+    const BLOCKS: u64 = 6;
+    let config = r#","retention":"workqueue","max_age":10100000000000"#;
+    let mut watched = cold_stream(config, |bench| add_blocks(bench, BLOCKS));
+    for block in 0..BLOCKS {
+        let body = format!(r#"{{"seq":{},"next_by_subj":"*.0"}}"#, block * IN_BLOCK + 5);
+        watched.ask("DIRECT.GET.S", &body);
+    }
+    let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+    watched.bench.now = watched.bench.now.saturating_add(Duration::from_secs(110));
+    while watched.bench.engine.stream(id).is_some_and(|s| s.state().messages > STORED as u64) {
+        let Bench { engine, world, now, .. } = &mut watched.bench;
+        engine.tick(*now, world);
+        engine.work(*now, world);
+        watched.bench.start_commit().iter().for_each(|job| watched.run(job));
+    }
+    assert!(watched.bench.got("answer").len() <= 3);
+    watched.settle();
+    assert_eq!(watched.bench.got("answer").len(), BLOCKS as usize);
 }
