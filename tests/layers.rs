@@ -88,3 +88,15 @@ fn a_reference_against_the_direction_is_noticed() {
     let found = upward_lines(text, 1);
     assert_eq!(found, ["let a = crate::services::start();", "use crate::{server::Server};"]);
 }
+
+/// Otherwise links would not learn of the subscription (ARCHITECTURE.md, "Connections to other servers").
+#[test]
+fn only_the_account_changes_its_subscriptions() {
+    for (path, text) in files(&source()) {
+        let code: String = text.split_whitespace().collect();
+        for change in ["insert", "remove", "update_remote_queue_sub"] {
+            let is_changed = code.contains(&format!(".sublist().{change}"));
+            assert!(!is_changed, "{} calls {change} on a sublist", path.display());
+        }
+    }
+}

@@ -4,6 +4,8 @@
 //! while the account's sublist has not changed), picks members of queue groups, and stages; no lock
 //! is taken per message. Implements spec 01 §5.5–5.9 for messages of any origin, and the rules of
 //! spec 05 §4 for which of them go to which kind of connection.
+//!
+//! Its tests need the kinds of connections, and are therefore one layer up, in `connections/tests.rs`.
 
 mod encoding;
 mod imports;

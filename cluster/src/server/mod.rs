@@ -311,6 +311,13 @@ impl Member {
         self.cluster.as_ref().map(|cluster| cluster.replication.repairs)
     }
 
+    /// As [`JetStream::debug_check`], with the invariants of the shard's replicas.
+    pub fn debug_check(&self) {
+        self.engine.debug_check_with(|| {
+            self.cluster.iter().for_each(|cluster| cluster.check_invariants(&self.engine));
+        });
+    }
+
     /// As [`JetStream::has_work`].
     pub fn has_work(&self) -> bool {
         let has_news = |cluster: &Cluster| cluster.has_news(&self.engine);
@@ -480,6 +487,21 @@ impl Cluster {
 
     fn next_ready(&self, engine: &JetStream) -> Option<u64> {
         self.groups.ready().find(|id| self.can_apply(*id, engine))
+    }
+
+    /// Checks that replicas, their groups and the engine's streams agree with each other.
+    fn check_invariants(&self, engine: &JetStream) {
+        let streams = self.copies.iter().map(|(group, copy)| (group, copy.stream));
+        let consumers = self.consumers.iter().map(|(group, copy)| (group, copy.consumer));
+        for (group, asset) in streams.chain(consumers) {
+            assert_eq!(self.groups_of.get(&asset), Some(group), "the group of a replica");
+        }
+        assert_eq!(self.groups_of.len(), self.copies.len() + self.consumers.len(), "replicas");
+        for (group, copy) in &self.copies {
+            assert!(engine.stream(copy.stream).is_some(), "{} has no stream", copy.label());
+            let is_resumed = copy.progress.is_idle() || self.replication.stalled.contains(group);
+            assert!(is_resumed || copy.failure.is_some(), "{} is never resumed", copy.label());
+        }
     }
 
     fn has_news(&self, engine: &JetStream) -> bool {

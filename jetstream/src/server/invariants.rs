@@ -54,6 +54,12 @@ impl JetStream {
     /// messages, jobs and time also begin with it. A shard with `n` assets, if those are many, is checked every `n`th time.
     #[inline]
     pub fn debug_check(&self) {
+        self.debug_check_with(|| ());
+    }
+
+    /// Like [`JetStream::debug_check`], and runs `check` whenever that checks.
+    #[inline]
+    pub fn debug_check_with(&self, check: impl FnOnce()) {
         if !cfg!(debug_assertions) {
             return;
         }
@@ -62,6 +68,7 @@ impl JetStream {
         if assets <= CHECKED_IN_EVERY_TURN || self.unchecked.get() >= assets {
             self.unchecked.set(0);
             self.check_invariants();
+            check();
         }
     }
 }

@@ -576,6 +576,7 @@ impl Stream {
             state.last_seq
         );
         self.sourcing.check_invariants();
+        self.check_overlay();
         // The store's check visits every message, and this one runs after every entry of a shard.
         if state.messages <= 16 && self.write_error.is_none() {
             self.store.check_invariants();

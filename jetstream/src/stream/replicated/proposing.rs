@@ -145,6 +145,19 @@ impl Leader {
         self.purges = self.purges.saturating_sub(1);
     }
 
+    /// Checks that the sums and indexes agree with the proposals in flight and the queue.
+    fn check_invariants(&self) {
+        let in_flight = || self.in_flight.iter();
+        assert!(in_flight().map(|one| one.end).is_sorted(), "order of proposals");
+        assert_eq!(self.bytes_in_flight, in_flight().map(|one| one.bytes).sum::<u64>());
+        assert_eq!(self.rollups, in_flight().filter(|one| one.rolls_up).count());
+        assert_eq!(self.queued_bytes, self.queue.iter().map(Queued::size).sum::<u64>());
+        let indexed: usize = self.subjects.values().map(|subject| subject.messages).sum();
+        assert!(indexed == self.indexed && indexed <= self.in_flight.len(), "indexed subjects");
+        let is_in_flight = |id| in_flight().any(|one| one.id == id);
+        assert!(self.ids.iter().all(is_in_flight), "an id stays after its proposal");
+    }
+
     fn subject(&mut self, subject: &[u8]) -> Option<&SubjectInFlight> {
         for proposal in self.in_flight.range_mut(self.indexed..) {
             let entry = self.subjects.entry(proposal.subject.clone()).or_default();
@@ -175,6 +188,12 @@ fn limit(value: i64) -> Option<u64> {
 impl Stream {
     fn leader(&self) -> Option<&Leader> {
         self.replica.as_ref()?.leader.as_deref()
+    }
+
+    /// Checks a leader's overlay while it is small: this runs after every entry of a shard.
+    pub(in crate::stream) fn check_overlay(&self) {
+        let is_small = |leader: &&Leader| leader.in_flight.len() + leader.queue.len() <= 64;
+        self.leader().filter(is_small).inspect(|leader| leader.check_invariants());
     }
 
     pub(super) fn leader_mut(&mut self) -> Option<&mut Leader> {
