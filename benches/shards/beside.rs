@@ -6,7 +6,7 @@
 //! waiting for a processor: `spinning`, a thread that only computes, shows what the scheduler alone does. A witness that
 //! only sleeps, and shares nothing with the server, shows how long the machine itself stalled.
 //!
-//! The arguments `file`, `memory`, `reads`, `ids` and `crowd` select groups of scenarios; without any, all run.
+//! The arguments `file`, `memory`, `reads`, `ids`, `pending` and `crowd` select groups of scenarios; without any, all run.
 
 use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, has_argument, start};
 use jetstream::api::responses::AccountLimits;
@@ -291,7 +291,7 @@ fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> 
         Ok(())
     })?;
     let mut bulk = Publisher::new(server, &account("BULK")?, LARGE)?;
-    let groups = ["file", "memory", "reads", "ids", "crowd"];
+    let groups = ["file", "memory", "reads", "ids", "pending", "crowd"];
     let is_wanted = |group| has_argument(group) || !groups.into_iter().any(has_argument);
     if is_wanted("file") {
         in_files(&mut bench, &mut bulk, store, messages)?;
@@ -304,6 +304,9 @@ fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> 
     }
     if is_wanted("ids") {
         with_ids(&mut bench, &mut bulk, messages, idle)?;
+    }
+    if is_wanted("pending") {
+        with_pending(&mut bench, &mut bulk, (messages / 5).next_multiple_of(BURST), idle)?;
     }
     if is_wanted("crowd") {
         crowds(&mut bench, bulk, (messages / 500).max(50))?;
@@ -439,6 +442,34 @@ fn with_ids(
     bench.measure("ids/delete", || bulk.request("DELETE", ""))
 }
 
+/// A consumer without a limit on pending messages is sent all messages, and acknowledges none.
+fn with_pending(
+    bench: &mut Bench<'_>,
+    bulk: &mut Publisher,
+    messages: usize,
+    idle: Duration,
+) -> Fallible<()> {
+    bulk.request("CREATE", &config("file"))?;
+    bulk.fill(messages)?;
+    let config = r#"{"durable_name":"c","ack_policy":"explicit","max_ack_pending":-1,"ack_wait":5000000000}"#;
+    let body = format!(r#"{{"stream_name":"{LARGE}","config":{config}}}"#);
+    bulk.ask_for(&format!("$JS.API.CONSUMER.CREATE.{LARGE}.c"), &body, 1)?;
+    let pull = |bulk: &mut Publisher| {
+        let next = format!("$JS.API.CONSUMER.MSG.NEXT.{LARGE}.c");
+        (0..messages / BURST).try_for_each(|_| bulk.ask_for(&next, &BURST.to_string(), BURST))
+    };
+    bench.measure("pending/deliver", || pull(bulk))?;
+    bench.measure("pending/expire", || {
+        std::thread::sleep(3 * idle);
+        Ok(())
+    })?;
+    bench.measure("pending/info", || {
+        bulk.ask_for(&format!("$JS.API.CONSUMER.INFO.{LARGE}.c"), "", 1)
+    })?;
+    bench.measure("pending/purge", || bulk.request("PURGE", r#"{"filter":"large.0.*"}"#))?;
+    bench.measure("pending/delete", || bulk.request("DELETE", ""))
+}
+
 /// One interest stream with `count` consumers, and a fifth as many small streams.
 fn crowds(bench: &mut Bench<'_>, mut bulk: Publisher, count: usize) -> Fallible<()> {
     let server = bench.server;
@@ -457,6 +488,16 @@ fn crowds(bench: &mut Bench<'_>, mut bulk: Publisher, count: usize) -> Fallible<
     bulk.fill(count.next_multiple_of(BURST) * 10)?;
     let wanted = Asked { consumers: true, config: true, ..Asked::default() }.into();
     bench.measure("crowd/jsz", || Ok(jsz(server, &JszOptions { leader_only: false, wanted })?))?;
+    for call in
+        ["STREAM.NAMES", "STREAM.LIST", "CONSUMER.NAMES.LARGE", "CONSUMER.LIST.LARGE", "INFO"]
+    {
+        bench.measure(&format!("crowd/{call}"), || {
+            bulk.ask_for(&format!("$JS.API.{call}"), "", 1)
+        })?;
+    }
+    let limited = config.replace(r#""retention""#, r#""max_msgs":1000000,"retention""#);
+    bench.measure("crowd/update", || bulk.request("UPDATE", &limited))?;
+    bulk.request("UPDATE", &config)?;
     bench.measure("crowd/stop_account", || stop_account(server))?;
     bench.measure("crowd/start_account", || start_account(server))?;
     let archive = bench.measure("crowd/snapshot", || bulk.snapshot())?;

@@ -11,6 +11,6 @@ fuzz_target!(|bytes: &[u8]| {
     // Times too far apart for the difference to be told are not kept.
     let now = Timestamp::from_seconds(1_700_000_000);
     let floor = state.ack_floor.stream;
-    state.redelivered.retain(|stream, _| *stream != floor);
+    state.redelivered.remove(&floor);
     assert_eq!(codec::decode(&codec::encode(&state, now)), Ok(state));
 });

@@ -69,13 +69,13 @@ fn consumer_state_reads() {
     assert_eq!(serde_json::to_value(state.delivered).expect("plain"), expected["delivered"]);
     assert_eq!(serde_json::to_value(state.ack_floor).expect("plain"), expected["ack_floor"]);
     assert_eq!((state.pending.len(), state.redelivered.len()), (30, 10));
-    for (sequence, pending) in &state.pending {
+    for (sequence, pending) in state.pending.iter() {
         let entry = &expected["pending"][sequence.to_string()];
         assert_eq!(entry["Sequence"].as_u64(), Some(pending.sequence.get()));
         let seconds = entry["Timestamp"].as_i64().map(|nanos| nanos / 1_000_000_000);
         assert_eq!(seconds, Some(pending.timestamp.seconds()));
     }
-    for (sequence, count) in &state.redelivered {
+    for (sequence, count) in state.redelivered.iter() {
         assert_eq!(expected["redelivered"][sequence.to_string()].as_u64(), Some(*count));
     }
 }

@@ -35,14 +35,14 @@ pub fn encode(state: &ConsumerState, now: Timestamp) -> Vec<u8> {
     if !state.pending.is_empty() {
         let base = now.nanos().saturating_add(SECOND / 2).div_euclid(SECOND);
         put_varint(&mut out, base);
-        for (stream, pending) in &state.pending {
+        for (stream, pending) in state.pending.iter() {
             put_uvarint(&mut out, stream.get().wrapping_sub(floor.stream.get()));
             put_uvarint(&mut out, pending.sequence.get().wrapping_sub(floor.consumer.get()));
             put_varint(&mut out, base.saturating_sub(pending.timestamp.seconds()));
         }
     }
     put_uvarint(&mut out, state.redelivered.len() as u64);
-    for (stream, count) in &state.redelivered {
+    for (stream, count) in state.redelivered.iter() {
         put_uvarint(&mut out, stream.get().wrapping_sub(floor.stream.get()));
         put_uvarint(&mut out, *count);
     }

@@ -14,7 +14,7 @@ use crate::error::{StoreError, StoreResult};
 use crate::filestore::encryption::{AssetKey, EncryptionConfig, EncryptionError};
 use crate::filestore::record::NamedHash;
 use crate::gojson;
-use crate::time::DateTime;
+use crate::time::{DateTime, Timestamp};
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
@@ -255,9 +255,13 @@ impl ConsumerFiles {
 
     /// Writes the first state of a new consumer along with its other files. Returns false, without writing, if the
     /// consumer is not new.
-    pub(super) fn write_first_state(&mut self, encoded: &[u8]) -> StoreResult<bool> {
+    pub(super) fn write_first_state(
+        &mut self,
+        state: &ConsumerState,
+        now: Timestamp,
+    ) -> StoreResult<bool> {
         if self.is_fresh {
-            let bytes = self.seal(encoded.to_vec());
+            let bytes = self.seal(codec::encode(state, now));
             self.write_new(STATE, &bytes)?;
             self.has_state = true;
         }
@@ -277,14 +281,18 @@ impl ConsumerFiles {
         self.is_awaited
     }
 
-    /// Writes what is to be written, with the state if there is a new one.
-    pub(super) fn job(&mut self, state: Option<&[u8]>) -> DiskJob {
+    /// Writes what is to be written, with the state if there is a new one. The job encodes it, which can take long.
+    pub(super) fn job(&mut self, state: Option<ConsumerState>, now: Timestamp) -> DiskJob {
         let mut job = self.first.take().map(|job| *job).unwrap_or_default();
         (self.is_awaited, self.is_fresh) = (false, false);
-        if let Some(encoded) = state {
-            let bytes = self.seal(encoded.to_vec());
+        if let Some(state) = state {
+            let (key, directory) = (self.key.clone(), self.directory.clone());
+            let content = move || match (codec::encode(&state, now), &key) {
+                (plain, Some(key)) => key.seal(&plain, &mut |bytes| (directory.random)(bytes)),
+                (plain, None) => plain,
+            };
             let ConsumerDirectory { disk, durability, .. } = &*self.directory;
-            job.replace(disk.clone(), self.path().join(STATE), bytes, *durability);
+            job.replace_with(disk.clone(), self.path().join(STATE), content, *durability);
             self.has_state = true;
         }
         job

@@ -12,6 +12,7 @@
 
 pub mod codec;
 pub mod files;
+pub mod paged_map;
 pub mod state;
 
 use crate::clock::ClockStep;
@@ -23,7 +24,7 @@ use crate::time::{DateTime, Timestamp};
 use crate::types::{ConsumerSequence, StreamSequence};
 use bytes::Bytes;
 use files::{ConsumerDirectory, ConsumerFiles};
-use state::ConsumerState;
+use state::{ConsumerState, PendingDelivery};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -205,6 +206,12 @@ impl ConsumerStore {
         self.changed(changed, result)
     }
 
+    /// Forgets a pending message that is gone from the stream, and returns its delivery. The floor stays.
+    pub fn remove_pending(&mut self, stream: StreamSequence) -> Option<PendingDelivery> {
+        let removed = self.state.pending.remove(&stream);
+        self.changed(removed.is_some(), removed)
+    }
+
     /// Forgets the redeliveries of messages below `sequence`; 0 forgets none.
     pub fn remove_redelivered_below(&mut self, sequence: StreamSequence) {
         let changed = self.state.remove_redelivered_below(sequence);
@@ -298,8 +305,8 @@ impl ConsumerStore {
         if self.next_deadline().is_none_or(|deadline| deadline > now) {
             return None;
         }
-        let encoded = self.dirty.then(|| codec::encode(&self.state, now));
-        let job = Arc::new(self.files.as_mut()?.job(encoded.as_deref()));
+        let state = self.dirty.then(|| self.state.clone());
+        let job = Arc::new(self.files.as_mut()?.job(state, now));
         self.write_from = now.saturating_add(WRITE_INTERVAL);
         self.dirty = false;
         self.under_way = Some(job.clone());
@@ -332,7 +339,7 @@ impl ConsumerStore {
     fn write(&mut self, now: Timestamp) -> StoreResult<()> {
         let Some(files) = &mut self.files else { return Ok(()) };
         self.write_from = Timestamp::ZERO;
-        self.dirty = !files.write_first_state(&codec::encode(&self.state, now))?;
+        self.dirty = !files.write_first_state(&self.state, now)?;
         Ok(())
     }
 

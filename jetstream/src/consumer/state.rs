@@ -1,11 +1,11 @@
 //! The state of a consumer and the rules by which it changes (spec 06 §10.3).
 
+use super::paged_map::PagedMap;
 use crate::config::{AckPolicy, ConsumerConfig};
 use crate::error::{StoreError, StoreResult};
 use crate::filestore::record::MAX_SEQUENCE;
 use crate::time::Timestamp;
 use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
-use std::collections::BTreeMap;
 
 /// A message delivered and not yet acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,9 +24,9 @@ pub struct ConsumerState {
     /// Everything up to here is acknowledged.
     pub ack_floor: SequencePair,
     /// What is delivered above the floor and not acknowledged.
-    pub pending: BTreeMap<StreamSequence, PendingDelivery>,
+    pub pending: PagedMap<StreamSequence, PendingDelivery>,
     /// How often messages were delivered again.
-    pub redelivered: BTreeMap<StreamSequence, u64>,
+    pub redelivered: PagedMap<StreamSequence, u64>,
 }
 
 impl ConsumerState {
@@ -50,11 +50,9 @@ impl ConsumerState {
         if self.ack_floor.stream > self.delivered.stream {
             return Err(StoreError::BadStreamAckFloor);
         }
-        let outside = |sequence: &&StreamSequence| {
-            **sequence <= self.ack_floor.stream || **sequence > self.delivered.stream
-        };
-        match self.pending.keys().find(outside) {
-            Some(sequence) => Err(StoreError::BadPendingEntry(sequence.get())),
+        let below = self.pending.range(..=self.ack_floor.stream);
+        match below.chain(self.pending.range(self.delivered.stream.next()..)).next() {
+            Some((sequence, _)) => Err(StoreError::BadPendingEntry(sequence.get())),
             None => Ok(()),
         }
     }
@@ -118,8 +116,8 @@ impl ConsumerState {
             if limit > 0 && count > limit {
                 self.pending.remove(&stream);
             }
-            let again = self.redelivered.entry(stream).or_default();
-            *again = (*again).max(count - 1);
+            let before = self.redelivered.get(&stream).copied().unwrap_or(0);
+            self.redelivered.insert(stream, before.max(count - 1));
         }
         Ok(true)
     }
@@ -142,8 +140,8 @@ impl ConsumerState {
         };
         if matches!(policy, AckPolicy::All | AckPolicy::FlowControl) {
             self.ack_floor = SequencePair { consumer, stream };
-            self.pending = self.pending.split_off(&stream.next());
-            self.redelivered = self.redelivered.split_off(&stream.next());
+            self.pending.take_below(&stream.next());
+            self.redelivered.take_below(&stream.next());
         } else {
             self.raise_floor(consumer, stream, pending);
         }
@@ -191,9 +189,6 @@ impl ConsumerState {
     }
 
     pub(super) fn remove_redelivered_below(&mut self, sequence: StreamSequence) -> bool {
-        let kept = self.redelivered.split_off(&sequence);
-        let changed = !self.redelivered.is_empty();
-        self.redelivered = kept;
-        changed
+        !self.redelivered.take_below(&sequence).is_empty()
     }
 }

@@ -85,7 +85,7 @@ fn redelivery_keeps_the_first_delivery_and_refreshes_its_time() {
     deliver(&mut store, 2, 2, 1).expect("valid");
     let later = Timestamp::from_seconds(1_700_000_100);
     store.update_delivered(3.into(), 1.into(), 2, later).expect("valid");
-    let first = state(&store).pending[&1.into()];
+    let first = *state(&store).pending.get(&1.into()).expect("pending");
     assert_eq!(first, PendingDelivery { sequence: 1.into(), timestamp: later });
     assert_eq!(state(&store).redelivered, [(1.into(), 1)].into());
     assert_eq!(state(&store).delivered, pair(3, 2));
@@ -221,7 +221,7 @@ fn known_state_reads() {
         [22, 2, 1, 1, 3, 2, 1, 0x98, 0xf4, 0x8a, 0x8a, 0x0c, 1, 3, 0x86, 0xfa, 0x0a, 1, 0, 1];
     let state = codec::decode(&bytes).expect("an example of the specification");
     assert_eq!((state.ack_floor, state.delivered), (pair(1, 1), pair(3, 2)));
-    let entry = state.pending[&2.into()];
+    let entry = state.pending.get(&2.into()).expect("pending");
     assert_eq!(entry.sequence.get(), 4);
     let base = 1_621_187_852;
     assert_eq!(entry.timestamp, Timestamp::from_seconds(base - 89_731));

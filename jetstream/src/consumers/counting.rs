@@ -5,6 +5,7 @@
 //! [`Consumer::take_count`] takes the result. A count needed for an API response is computed before the request is
 //! applied: [`Consumer::prepare_count`].
 
+use super::pending::CHECKED_AT_ONCE;
 use super::start::MAX_START;
 use super::{Consumer, Turn};
 use crate::config::{ConsumerConfig, DeliverPolicy};
@@ -140,8 +141,9 @@ impl Consumer {
         }
     }
 
-    /// The number of pending and redelivered entries, which must be checked when messages are removed.
+    /// The number of pending and redelivered entries, which one call checks when messages are removed.
     pub fn deliveries_under_way(&self) -> usize {
-        self.progress.pending.len() + self.progress.redelivered.len()
+        self.progress.pending.len().min(CHECKED_AT_ONCE)
+            + self.progress.redelivered.len().min(CHECKED_AT_ONCE)
     }
 }

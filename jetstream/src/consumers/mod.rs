@@ -188,6 +188,10 @@ pub struct Consumer {
     caught_up: bool,
     /// When to check pending messages for an expired ack wait.
     pending_deadline: Option<Timestamp>,
+    /// Where an unfinished search for expired messages goes on; zero if there is none.
+    expiry_cursor: StreamSequence,
+    /// The same for messages that were purged, or removed in bulk.
+    removal_cursor: StreamSequence,
     /// The inactive threshold, with jitter; zero for none.
     inactive_nanos: u64,
     /// When to look whether it is still in use.
@@ -276,6 +280,8 @@ impl Consumer {
             ready: true,
             caught_up: false,
             pending_deadline: None,
+            expiry_cursor: StreamSequence::ZERO,
+            removal_cursor: StreamSequence::ZERO,
             inactive_nanos: 0,
             delete_deadline: None,
             pause_deadline: None,
@@ -335,7 +341,7 @@ impl Consumer {
         self.configure_dead_letters(turn);
         self.forget_removed_redeliveries(turn);
         self.count_pending(turn);
-        self.check_floor(turn);
+        while !self.check_floor(turn) {}
         if !self.progress.pending.is_empty() {
             // Check sooner than usual, in case the clients that held messages are gone.
             let jitter = Duration::from_millis(500 + self.random.below(1_000));
@@ -417,7 +423,7 @@ impl Consumer {
             }
         };
         [
-            self.pending_deadline,
+            self.expiry_deadline(),
             self.delete_deadline,
             self.pause_deadline,
             self.pacing.as_ref().and_then(|pacing| pacing.deadline()),
@@ -445,7 +451,7 @@ impl Consumer {
         if is_due(self.pacing.as_ref().and_then(|pacing| pacing.deadline())) {
             self.ready = true;
         }
-        if is_due(self.pending_deadline) {
+        if is_due(self.expiry_deadline()) {
             self.check_pending(turn);
         }
         self.publish_dead_letters(turn);
@@ -597,11 +603,6 @@ impl Consumer {
     fn send_confirmation(&mut self, subject: Bytes) {
         let (reply, header) = (Bytes::new(), Bytes::new());
         self.effect(ConsumerEffect::Send { subject, reply, header });
-    }
-
-    /// Records a change of the stream's retention policy.
-    pub fn set_retention(&mut self, retention: RetentionPolicy) {
-        self.retention = retention;
     }
 
     /// Reports acknowledged messages to an interest or work-queue stream.

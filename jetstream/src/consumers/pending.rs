@@ -5,6 +5,7 @@ use super::acks::DELETED_BY_LIMITS;
 use super::advisory::Event;
 use super::subject_order::NEVER_DELIVERED;
 use super::{Consumer, Turn};
+use crate::steps;
 use crate::time::Timestamp;
 use crate::types::{SequencePair, StreamSequence};
 use std::time::Duration;
@@ -13,6 +14,8 @@ use std::time::Duration;
 const GRANULARITY: Duration = Duration::from_millis(1);
 /// The time allowed per pending message: with many of them, checks run less often than every millisecond.
 const COST_OF_LOOKING: Duration = Duration::from_nanos(100);
+/// The most pending messages that one call checks or gives up.
+pub(super) const CHECKED_AT_ONCE: usize = 2_048;
 /// An ack floor this far behind the stream's first message is corrected.
 const FLOOR_DRIFT: u64 = 50;
 
@@ -32,13 +35,25 @@ impl Consumer {
     pub(super) fn expect_ack(&mut self, stream: StreamSequence, from: Timestamp) {
         if let Some(wait) = self.wait_for(stream) {
             let deadline = from.saturating_add(wait).saturating_add(GRANULARITY);
-            self.pending_deadline = self.pending_deadline.into_iter().chain([deadline]).min();
+            self.check_pending_by(deadline);
         }
     }
 
-    /// Queues messages that were not acknowledged in time for redelivery.
+    fn check_pending_by(&mut self, deadline: Timestamp) {
+        self.pending_deadline = self.pending_deadline.into_iter().chain([deadline]).min();
+    }
+
+    /// When [`Consumer::check_pending`] is due.
+    pub(super) fn expiry_deadline(&self) -> Option<Timestamp> {
+        if self.expiry_cursor.is_zero() { self.pending_deadline } else { Some(Timestamp::ZERO) }
+    }
+
+    /// Queues messages that were not acknowledged in time for redelivery. Many are checked in several calls.
     pub(super) fn check_pending(&mut self, turn: &mut Turn<'_>) {
-        self.pending_deadline = None;
+        let from = std::mem::take(&mut self.expiry_cursor);
+        if from.is_zero() {
+            self.pending_deadline = None;
+        }
         if self.ack_wait().is_none() {
             return;
         }
@@ -46,7 +61,12 @@ impl Consumer {
         self.drop_outdated_pending(turn);
         let mut expired = Vec::new();
         let mut next: Option<Timestamp> = None;
-        for (stream, pending) in &self.progress.pending {
+        for (checked, (stream, pending)) in self.progress.pending.range(from..).enumerate() {
+            if checked == CHECKED_AT_ONCE {
+                self.expiry_cursor = *stream;
+                break;
+            }
+            steps::count(1);
             if pending.timestamp == NEVER_DELIVERED || self.is_dead_letter(*stream) {
                 continue;
             }
@@ -82,6 +102,11 @@ impl Consumer {
         if self.progress.pending.is_empty() {
             self.redelivery.clear();
             self.progress.floor = self.progress.delivered();
+            (self.pending_deadline, self.expiry_cursor) = (None, StreamSequence::ZERO);
+            return;
+        }
+        next.into_iter().for_each(|deadline| self.check_pending_by(deadline));
+        if !self.expiry_cursor.is_zero() {
             return;
         }
         // Messages queued for redelivery are checked when they would expire again.
@@ -89,17 +114,14 @@ impl Consumer {
             .saturating_mul(u32::try_from(self.progress.pending.len()).unwrap_or(u32::MAX));
         let earliest = now.saturating_add(GRANULARITY.max(looked));
         let usual = now.saturating_add(self.ack_wait().unwrap_or_default());
-        self.pending_deadline = Some(next.unwrap_or(usual).max(earliest));
+        self.pending_deadline = Some(self.pending_deadline.unwrap_or(usual).max(earliest));
     }
 
     /// Forgets pending messages that are below the floor, or below the stream's first message.
     fn drop_outdated_pending(&mut self, turn: &mut Turn<'_>) {
         let first = turn.store.fast_state().first_seq.max(self.progress.floor.stream.next());
         let mut dropped = false;
-        while let Some(entry) = self.progress.pending.first_entry()
-            && *entry.key() < first
-        {
-            let (stream, pending) = entry.remove_entry();
+        for (&stream, pending) in self.progress.pending.take_below(&first).iter() {
             self.progress.redelivered.remove(&stream);
             self.redelivery.remove(stream);
             self.forget_pending(stream);
@@ -192,20 +214,27 @@ impl Consumer {
         self.ready = true;
     }
 
-    /// Corrects the ack floor after bulk removals: messages below the stream's first are no longer pending.
-    pub(super) fn check_floor(&mut self, turn: &mut Turn<'_>) {
+    /// Corrects the ack floor after bulk removals: messages below the stream's first are no longer pending. False if
+    /// there are more of them, and it must be called again.
+    pub(super) fn check_floor(&mut self, turn: &mut Turn<'_>) -> bool {
         let first = turn.store.fast_state().first_seq;
         let floor = self.progress.floor.stream;
-        if first.is_zero() || floor >= first.previous() {
-            return;
+        let from = std::mem::take(&mut self.removal_cursor);
+        if from.is_zero() && (first.is_zero() || floor >= first.previous()) {
+            return true;
         }
-        let gone: Vec<StreamSequence> =
-            self.progress.pending.range(..first).map(|(stream, _)| *stream).collect();
-        for stream in gone {
-            self.terminate_gone(turn, stream, DELETED_BY_LIMITS);
+        let gone = self.progress.pending.range(from..first).take(CHECKED_AT_ONCE);
+        let gone: Vec<StreamSequence> = gone.map(|(stream, _)| *stream).collect();
+        steps::count(gone.len());
+        for stream in &gone {
+            self.terminate_gone(turn, *stream, DELETED_BY_LIMITS);
+        }
+        if let Some(last) = gone.get(CHECKED_AT_ONCE - 1) {
+            self.removal_cursor = last.next();
+            return false;
         }
         if self.progress.floor.stream.get().saturating_add(FLOOR_DRIFT) >= first.get() {
-            return;
+            return true;
         }
         self.progress.floor = match self.progress.pending.first_key_value() {
             Some((stream, pending)) => {
@@ -218,15 +247,14 @@ impl Consumer {
                 SequencePair { stream, ..delivered }
             }
         };
+        true
     }
 
     /// Forgets how often messages were delivered that are gone from the stream. Those that remain
     /// stay known even below the floor: they may be past their last delivery.
     pub(super) fn forget_removed_redeliveries(&mut self, turn: &mut Turn<'_>) {
         let first = turn.store.fast_state().first_seq;
-        let is_outdated = |stream: &StreamSequence| *stream < first;
-        if self.progress.redelivered.keys().next().is_some_and(is_outdated) {
-            self.progress.redelivered = self.progress.redelivered.split_off(&first);
+        if !self.progress.redelivered.take_below(&first).is_empty() {
             self.redelivery.keep_from(first);
             self.store.remove_redelivered_below(first);
         }

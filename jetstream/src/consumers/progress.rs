@@ -6,10 +6,10 @@
 //! Invariants ([`Progress::check_invariants`]): the floors are below what comes next; a message
 //! is pending only if it was delivered.
 
+use crate::consumer::paged_map::PagedMap;
 use crate::consumer::state::{ConsumerState, PendingDelivery};
 use crate::time::Timestamp;
 use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
-use std::collections::BTreeMap;
 
 /// The next sequences, the ack floor, and the unacknowledged messages.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -21,10 +21,10 @@ pub(super) struct Progress {
     /// Everything up to here is acknowledged.
     pub(super) floor: SequencePair,
     /// Messages delivered and not acknowledged.
-    pub(super) pending: BTreeMap<StreamSequence, PendingDelivery>,
+    pub(super) pending: PagedMap<StreamSequence, PendingDelivery>,
     /// How often messages were delivered again. -1 tells that the only delivery of a message
     /// reached nobody, so that the next one is its first.
-    pub(super) redelivered: BTreeMap<StreamSequence, i64>,
+    pub(super) redelivered: PagedMap<StreamSequence, i64>,
 }
 
 impl Progress {
@@ -45,7 +45,7 @@ impl Progress {
         };
         // The state comes from a file: what contradicts itself is read so that nothing is skipped
         // that could be pending.
-        let last = state.pending.keys().next_back().copied().unwrap_or_default();
+        let last = state.pending.last_key_value().map(|(last, _)| *last).unwrap_or_default();
         let delivered = SequencePair {
             stream: state.delivered.stream.max(last),
             consumer: state.delivered.consumer,
@@ -97,19 +97,18 @@ impl Progress {
 
     /// Notes a delivery of a message that was delivered before.
     pub(super) fn note_redelivery(&mut self, sequence: StreamSequence) {
-        let count = self.redelivered.entry(sequence).or_insert(0);
-        *count = count.saturating_add(1);
-        if *count == 0 {
-            self.redelivered.remove(&sequence);
-        }
+        self.change_redeliveries(sequence, 1);
     }
 
     /// Takes back a delivery that reached nobody.
     pub(super) fn forget_delivery(&mut self, sequence: StreamSequence) {
-        let count = self.redelivered.entry(sequence).or_insert(0);
-        *count = (*count - 1).max(-1);
-        if *count == 0 {
-            self.redelivered.remove(&sequence);
+        self.change_redeliveries(sequence, -1);
+    }
+
+    fn change_redeliveries(&mut self, sequence: StreamSequence, by: i64) {
+        match self.redelivered.get(&sequence).unwrap_or(&0).saturating_add(by).max(-1) {
+            0 => drop(self.redelivered.remove(&sequence)),
+            count => self.redelivered.insert(sequence, count),
         }
     }
 
@@ -120,10 +119,8 @@ impl Progress {
         consumer: ConsumerSequence,
         now: Timestamp,
     ) {
-        self.pending
-            .entry(stream)
-            .and_modify(|pending| pending.timestamp = now)
-            .or_insert(PendingDelivery { sequence: consumer, timestamp: now });
+        let sequence = self.pending.get(&stream).map_or(consumer, |before| before.sequence);
+        self.pending.insert(stream, PendingDelivery { sequence, timestamp: now });
     }
 
     /// Moves the floor after a message, which was pending, was taken out.
@@ -153,14 +150,13 @@ impl Progress {
     pub(super) fn acknowledge_up_to(&mut self, floor: SequencePair) -> Vec<StreamSequence> {
         self.floor = floor;
         let above = floor.stream.next();
-        let kept = self.pending.split_off(&above);
-        let pending = std::mem::replace(&mut self.pending, kept);
-        let mut acknowledged: Vec<StreamSequence> = pending.into_keys().collect();
-        if self.redelivered.keys().next().is_some_and(|first| *first < above) {
-            let kept = self.redelivered.split_off(&above);
-            let redelivered = std::mem::replace(&mut self.redelivered, kept);
-            acknowledged.extend(redelivered.into_keys());
-            acknowledged.sort_unstable();
+        let mut acknowledged: Vec<StreamSequence> =
+            self.pending.take_below(&above).keys().copied().collect();
+        let redelivered = self.redelivered.take_below(&above);
+        if !redelivered.is_empty() {
+            acknowledged.extend(redelivered.keys());
+            // This sort merges the two ascending runs in one pass.
+            acknowledged.sort();
             acknowledged.dedup();
         }
         acknowledged
@@ -173,11 +169,11 @@ impl Progress {
             self.pending.clear();
             self.redelivered.clear();
         }
-        drop(self.pending.split_off(&last.next()));
-        drop(self.redelivered.split_off(&last.next()));
+        self.pending = self.pending.take_below(&last.next());
+        self.redelivered = self.redelivered.take_below(&last.next());
         let highest = self.pending.values().map(|pending| pending.sequence).max();
-        match self.pending.keys().next_back().zip(highest) {
-            Some((stream, consumer)) => {
+        match self.pending.last_key_value().zip(highest) {
+            Some(((stream, _), consumer)) => {
                 (self.next_stream, self.next_consumer) = (stream.next(), consumer.next());
             }
             None => {

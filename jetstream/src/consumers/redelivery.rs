@@ -1,10 +1,9 @@
 //! Messages to be delivered again, in the order in which they are due (spec 07b §B5).
 //!
-//! A late acknowledgement can remove a message from any position. Its entry stays and is skipped, until stale
-//! entries outnumber the live ones.
+//! A late acknowledgement can remove a message from any position, so each has a ticket that tells its place.
 
+use crate::consumer::paged_map::PagedMap;
 use crate::types::StreamSequence;
-use std::collections::{BTreeMap, VecDeque};
 
 /// A queue without duplicates. Invariant: what is boxed has members.
 #[derive(Debug, Default)]
@@ -12,20 +11,18 @@ pub(super) struct RedeliveryQueue(Option<Box<Queue>>);
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Messages with the ticket they got when they were added. An entry counts if its ticket is
-    /// the one in `members`.
-    entries: VecDeque<(StreamSequence, u64)>,
-    members: BTreeMap<StreamSequence, u64>,
+    by_ticket: PagedMap<u64, StreamSequence>,
+    tickets: PagedMap<StreamSequence, u64>,
     next_ticket: u64,
 }
 
 impl RedeliveryQueue {
     pub(super) fn len(&self) -> usize {
-        self.0.as_ref().map_or(0, |queue| queue.members.len())
+        self.0.as_ref().map_or(0, |queue| queue.tickets.len())
     }
 
     pub(super) fn contains(&self, sequence: StreamSequence) -> bool {
-        self.0.as_ref().is_some_and(|queue| queue.members.contains_key(&sequence))
+        self.0.as_ref().is_some_and(|queue| queue.tickets.contains_key(&sequence))
     }
 
     /// Adds a message at the end, unless it is queued already.
@@ -34,22 +31,14 @@ impl RedeliveryQueue {
             return;
         }
         let queue = self.0.get_or_insert_default();
-        let ticket = queue.next_ticket;
+        queue.tickets.insert(sequence, queue.next_ticket);
+        queue.by_ticket.insert(queue.next_ticket, sequence);
         queue.next_ticket += 1;
-        queue.members.insert(sequence, ticket);
-        queue.entries.push_back((sequence, ticket));
     }
 
     /// The message that is next.
-    pub(super) fn front(&mut self) -> Option<StreamSequence> {
-        let queue = self.0.as_mut()?;
-        while let Some((sequence, ticket)) = queue.entries.front() {
-            if queue.members.get(sequence) == Some(ticket) {
-                return Some(*sequence);
-            }
-            queue.entries.pop_front();
-        }
-        None
+    pub(super) fn front(&self) -> Option<StreamSequence> {
+        self.0.as_ref()?.by_ticket.first_key_value().map(|(_, sequence)| *sequence)
     }
 
     /// Takes the message out that is next.
@@ -61,19 +50,24 @@ impl RedeliveryQueue {
 
     /// Takes a message out; returns whether it was queued.
     pub(super) fn remove(&mut self, sequence: StreamSequence) -> bool {
-        let queue = self.0.as_mut();
-        let removed = queue.is_some_and(|queue| queue.members.remove(&sequence).is_some());
-        if removed {
-            self.shrink();
+        let Some(queue) = &mut self.0 else { return false };
+        let Some(ticket) = queue.tickets.remove(&sequence) else { return false };
+        queue.by_ticket.remove(&ticket);
+        if queue.tickets.is_empty() {
+            self.clear();
         }
-        removed
+        true
     }
 
     /// Keeps only messages from `first` on.
     pub(super) fn keep_from(&mut self, first: StreamSequence) {
-        if let Some(queue) = &mut self.0 {
-            queue.members = queue.members.split_off(&first);
-            self.shrink();
+        let Some(queue) = &mut self.0 else { return };
+        let gone = queue.tickets.take_below(&first);
+        if queue.tickets.is_empty() {
+            return self.clear();
+        }
+        for ticket in gone.values() {
+            queue.by_ticket.remove(ticket);
         }
     }
 
@@ -81,21 +75,14 @@ impl RedeliveryQueue {
         self.0 = None;
     }
 
-    fn shrink(&mut self) {
-        let Some(Queue { entries, members, .. }) = self.0.as_deref_mut() else { return };
-        if members.is_empty() {
-            self.clear();
-        } else if entries.len() > 2 * members.len() + 16 {
-            entries.retain(|(sequence, ticket)| members.get(sequence) == Some(ticket));
-        }
-    }
-
     /// Checks what the structure relies on.
     pub(super) fn check_invariants(&self) {
-        let Some(queue) = &self.0 else { return };
-        let valid = |entry: &&(StreamSequence, u64)| queue.members.get(&entry.0) == Some(&entry.1);
-        assert!(!queue.members.is_empty());
-        assert_eq!(queue.entries.iter().filter(valid).count(), queue.members.len());
+        let Some(Queue { by_ticket, tickets, .. }) = self.0.as_deref() else { return };
+        assert!(!tickets.is_empty() && by_ticket.len() == tickets.len());
+        // The rest visits every message, and runs after every entry of a shard.
+        if tickets.len() <= 64 {
+            assert!(by_ticket.iter().all(|(ticket, at)| tickets.get(at) == Some(ticket)));
+        }
     }
 }
 

@@ -95,21 +95,33 @@ impl Consumer {
         }
     }
 
+    /// Like [`Consumer::propose_dropped`] for known messages, which it also takes out of the store.
+    pub(super) fn record_dropped(&mut self, dropped: &[StreamSequence]) {
+        for &stream in dropped {
+            if let Some(delivery) = self.store.remove_pending(stream) {
+                self.propose_drop(stream, delivery.sequence);
+            }
+        }
+    }
+
     fn propose_acks_since(&mut self, before: &ConsumerState) {
-        let pending = &self.progress.pending;
-        let is_explicit = self.config().ack_policy == AckPolicy::Explicit;
+        let pending = self.progress.pending.clone();
+        let mut left = pending.keys().peekable();
+        for (stream, delivery) in before.pending.iter() {
+            while left.next_if(|other| *other < stream).is_some() {}
+            if left.peek() != Some(&stream) {
+                self.propose_drop(*stream, delivery.sequence);
+            }
+        }
+    }
+
+    fn propose_drop(&mut self, stream: StreamSequence, consumer: ConsumerSequence) {
         // With the other policies an acknowledgement covers all earlier messages.
-        let first = pending.keys().next().copied().filter(|_| !is_explicit);
-        let dropped = before.pending.iter().filter(|(stream, _)| {
-            !pending.contains_key(stream) && first.is_none_or(|first| **stream < first)
-        });
-        let acks = dropped.map(|(stream, delivery)| {
-            ConsumerEffect::Propose(ConsumerOp::Acked {
-                consumer: delivery.sequence,
-                stream: *stream,
-            })
-        });
-        self.effects.extend(acks);
+        if self.config().ack_policy == AckPolicy::Explicit
+            || self.progress.pending.first_key_value().is_none_or(|(first, _)| stream < *first)
+        {
+            self.propose(ConsumerOp::Acked { consumer, stream });
+        }
     }
 
     /// The reply subjects of the pull requests that wait.

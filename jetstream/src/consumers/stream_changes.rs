@@ -2,11 +2,14 @@
 
 use super::acks::UNACKED_DELETED;
 use super::delivering::is_gone;
+use super::pending::CHECKED_AT_ONCE;
 use super::{Consumer, Turn};
 use crate::error::StoreError;
 use crate::quick::quickly;
+use crate::steps;
 use crate::store::Store;
 use crate::types::StreamSequence;
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use sublist::subject;
 
 /// How what was purged relates to what the consumer delivers.
@@ -85,22 +88,33 @@ impl Consumer {
         }
     }
 
-    /// Many messages went away at once, from the start of the stream or anywhere in it.
-    pub fn removed_many(&mut self, turn: &mut Turn<'_>) {
+    /// Many messages went away at once, from the start of the stream or anywhere in it. False if the call must be repeated
+    /// before anything else happens to consumer or stream: many pending messages are checked in parts.
+    pub fn removed_many(&mut self, turn: &mut Turn<'_>) -> bool {
         if self.is_silent() {
-            return;
+            self.removal_cursor = StreamSequence::ZERO;
+            return true;
         }
         self.forget_removed_redeliveries(turn);
-        self.check_floor(turn);
-        self.recount(turn);
+        let is_done = self.check_floor(turn);
+        if is_done {
+            self.recount(turn);
+        }
         self.check_invariants();
+        is_done
     }
 
     /// The stream was purged: all of it, or messages of `purged` only, of which `first` is the first that
-    /// is left, or comes next.
-    pub fn purged(&mut self, turn: &mut Turn<'_>, purged: Option<&str>, first: StreamSequence) {
+    /// is left, or comes next. False if the call must be repeated, as for [`Consumer::removed_many`].
+    pub fn purged(
+        &mut self,
+        turn: &mut Turn<'_>,
+        purged: Option<&str>,
+        first: StreamSequence,
+    ) -> bool {
+        let from = std::mem::take(&mut self.removal_cursor);
         if self.is_silent() {
-            return;
+            return true;
         }
         let state = turn.store.fast_state();
         let (kind, first) = match purged.filter(|purged| !purged.is_empty()) {
@@ -111,11 +125,19 @@ impl Consumer {
             },
         };
         if kind != Purged::Nothing {
-            self.drop_purged(turn, first, kind == Purged::Some);
+            if from.is_zero() {
+                self.drop_purged_skips(turn, first);
+            }
+            if let Some(next) = self.drop_purged(turn, from, first, kind == Purged::Some) {
+                self.removal_cursor = next;
+                return false;
+            }
+            self.end_purge();
         }
         self.forget_removed_redeliveries(turn);
         self.recount(turn);
         self.check_invariants();
+        true
     }
 
     /// How much of what the consumer delivers is part of `purged`.
@@ -138,41 +160,58 @@ impl Consumer {
         }
     }
 
-    /// Advances past the purged messages. With `look`, also checks whether later pending messages still exist.
-    fn drop_purged(&mut self, turn: &mut Turn<'_>, first: StreamSequence, look: bool) {
-        self.drop_purged_skips(turn, first);
+    /// Advances past the purged messages, and forgets a part of them that begins at `from`. With `look`, also checks
+    /// whether messages after `first` still exist. Returns where the next part begins.
+    fn drop_purged(
+        &mut self,
+        turn: &mut Turn<'_>,
+        from: StreamSequence,
+        first: StreamSequence,
+        look: bool,
+    ) -> Option<StreamSequence> {
         let progress = &mut self.progress;
         progress.next_stream = progress.next_stream.max(first);
-        let above = if progress.floor.stream < first {
-            progress.floor.stream = first.previous();
-            progress.pending.split_off(&first)
-        } else {
-            std::mem::take(&mut progress.pending)
-        };
-        let below = std::mem::replace(&mut progress.pending, above);
+        let is_behind = progress.floor.stream < first;
         if !look {
             // Nothing of what the consumer delivers is left below.
-            progress.redelivered = progress.redelivered.split_off(&first);
+            progress.redelivered.take_below(&first);
         }
-        let mut gone: Vec<StreamSequence> = below.into_keys().collect();
-        if look {
-            let mut is_purged = |stream: &StreamSequence| {
-                absence(turn.store, *stream).is_some_and(|error| is_gone(&error))
-            };
-            gone.extend(progress.pending.keys().copied().filter(&mut is_purged));
-            gone.extend(progress.redelivered.keys().copied().filter(&mut is_purged));
+        let rest = (Included(from), if look { Unbounded } else { Excluded(first) });
+        let ends = [
+            progress.pending.range(rest).nth(CHECKED_AT_ONCE).map(|(stream, _)| *stream),
+            progress.redelivered.range(rest).nth(CHECKED_AT_ONCE).map(|(stream, _)| *stream),
+        ];
+        let next = ends.into_iter().flatten().min();
+        if is_behind && next.is_none() {
+            progress.floor.stream = first.previous();
         }
+        let part = (rest.0, next.map_or(rest.1, Excluded));
+        let mut is_purged = |stream: &StreamSequence| {
+            look && absence(turn.store, *stream).is_some_and(|error| is_gone(&error))
+        };
+        let pending = progress.pending.range(part).map(|(stream, _)| *stream);
+        let mut gone: Vec<StreamSequence> =
+            pending.filter(|stream| (is_behind && *stream < first) || is_purged(stream)).collect();
+        gone.extend(progress.redelivered.range(part).map(|(stream, _)| *stream).filter(is_purged));
+        steps::count(gone.len());
         for stream in &gone {
             progress.pending.remove(stream);
             progress.redelivered.remove(stream);
             self.redelivery.remove(*stream);
         }
+        self.record_dropped(&gone);
+        gone.into_iter().for_each(|stream| self.forget_pending(stream));
+        next
+    }
+
+    /// Moves the floor up to the deliveries that a purge has left.
+    fn end_purge(&mut self) {
+        let progress = &mut self.progress;
         if let Some(awaited) = progress.pending.values().map(|pending| pending.sequence).min() {
             progress.floor.consumer = progress.floor.consumer.max(awaited.previous());
         } else {
             progress.floor = progress.delivered();
         }
-        gone.into_iter().for_each(|stream| self.forget_pending(stream));
         self.ready = true;
         self.record_state("purge");
     }

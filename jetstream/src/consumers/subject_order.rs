@@ -135,7 +135,7 @@ impl Consumer {
             released: BTreeSet::new(),
         };
         let mut held = Vec::new();
-        for (sequence, pending) in pending {
+        for (sequence, pending) in pending.iter() {
             // A message that is gone blocks no subject, and is given up when it is loaded.
             let subject = turn.store.subject_for_sequence(*sequence);
             let key = subject.map_or(sequence.get(), |subject| order.key(&subject));

@@ -24,11 +24,21 @@ enum Step {
     SyncNamed(SharedDisk, PathBuf),
     SyncDir(SharedDisk, PathBuf),
     Replace(SharedDisk, PathBuf, Vec<u8>, Durability),
+    ReplaceWith(SharedDisk, PathBuf, Content, Durability),
     ReplaceTogether(SharedDisk, PathBuf, Vec<(PathBuf, Vec<u8>)>),
     Rename(SharedDisk, PathBuf, PathBuf),
     RemoveFile(SharedDisk, PathBuf),
     RemoveDir(SharedDisk, PathBuf),
     After(Arc<DiskJob>),
+}
+
+/// Makes the content of a file, on the job's thread.
+struct Content(Box<dyn Fn() -> Vec<u8> + Send>);
+
+impl std::fmt::Debug for Content {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("Content")
+    }
 }
 
 impl Step {
@@ -42,6 +52,9 @@ impl Step {
             Step::SyncDir(disk, path) => (path, disk.sync_dir(path)),
             Step::Replace(disk, path, content, durability) => {
                 (path, gate.on(disk).write_atomic(path, content, *durability))
+            }
+            Step::ReplaceWith(disk, path, Content(content), durability) => {
+                (path, gate.on(disk).write_atomic(path, &content(), *durability))
             }
             Step::ReplaceTogether(disk, dir, files) => {
                 (dir, replace_together(&gate.on(disk), dir, files))
@@ -157,6 +170,17 @@ impl DiskJob {
         durability: Durability,
     ) {
         self.add(Step::Replace(disk, path, content, durability));
+    }
+
+    /// Like [`DiskJob::replace`], for content that is made when the job runs.
+    pub fn replace_with(
+        &mut self,
+        disk: SharedDisk,
+        path: PathBuf,
+        content: impl Fn() -> Vec<u8> + Send + 'static,
+        durability: Durability,
+    ) {
+        self.add(Step::ReplaceWith(disk, path, Content(Box::new(content)), durability));
     }
 
     /// Adds the replacement of small files of one directory, as [`replace_together`] does it.

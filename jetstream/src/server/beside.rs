@@ -49,8 +49,6 @@ const HANDED_IN: usize = 256;
 const MOST_WAITING: usize = 64 << 20;
 /// What a waiting message takes besides its own bytes.
 const OVERHEAD: usize = 256;
-/// What an unfinished answer to a direct get counts: its filter and reply subject can fill a control line.
-const UNFINISHED_GET: usize = 4 << 10;
 
 /// A task's result; the code that started the task knows its type.
 type Done = Box<dyn Any + Send>;
@@ -821,7 +819,8 @@ impl JetStream {
             let task = Task::new(move || store.with(last));
             return self.start_task(account, task, Some((id, lent)), Then::FoundLast);
         }
-        if entry.stream.has_more() {
+        // A consumer that checks its pending messages in parts relies on an unchanged stream.
+        if entry.stream.has_more() && entry.news.is_none() {
             entry.stream.next_part(now);
             self.mark_dirty(id);
         }
@@ -1241,7 +1240,7 @@ impl JetStream {
 
     /// Whether so many bytes wait for tasks that the engine must take no more input.
     pub(super) fn has_too_much_waiting(&self) -> bool {
-        self.waiting_bytes + self.direct_gets.len() * UNFINISHED_GET > MOST_WAITING
+        self.waiting_bytes > MOST_WAITING
     }
 }
 

@@ -465,8 +465,8 @@ impl JetStream {
         stream.stream.set_interest(filters, count as u64);
     }
 
-    /// Updates a stream's consumers after its configuration has changed.
-    pub(super) fn adopt_stream_config(&mut self, stream_id: u64) {
+    /// Updates a stream's consumers after its retention has changed.
+    pub(super) fn adopt_retention(&mut self, stream_id: u64) {
         if let Some(stream) = self.streams.get_mut(&stream_id) {
             let retention = stream.stream.config().retention;
             for entry in stream.consumers.values_mut() {

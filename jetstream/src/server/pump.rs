@@ -2,7 +2,6 @@
 
 use super::beside::Task;
 use super::commit::Owner;
-use super::reading::Borrower;
 use super::schedule::Asset;
 use super::{ClientId, ConsumerEntry, JetStream, Level, Outgoing, Outside, Target};
 use crate::consumers::{Budget, ConsumerEffect, ReplyInterest, Turn};
@@ -105,11 +104,14 @@ impl JetStream {
                 let store = entry.stream.store();
                 let mut turn = Turn { store, interest: &interest, visible, now };
                 told += COST_OF_REMOVAL + c.consumer.deliveries_under_way();
-                match &news.what {
+                let is_done = match &news.what {
                     What::Removed => c.consumer.removed_many(&mut turn),
                     What::Purged { filter, first } => {
-                        c.consumer.purged(&mut turn, filter_text(filter), *first);
+                        c.consumer.purged(&mut turn, filter_text(filter), *first)
                     }
+                };
+                if !is_done {
+                    news.consumers.push(consumer);
                 }
                 touched.push(consumer);
                 continue;
@@ -229,14 +231,15 @@ impl JetStream {
         if must_commit {
             self.mark_dirty(id);
         }
+        // First, or a consumer's acknowledgements would come back here and do the next part in the same turn.
+        if lags {
+            self.lag(id);
+        }
         // Pump each consumer once.
         touched.sort_unstable();
         touched.dedup();
         for consumer in touched {
             self.pump_consumer(consumer, now, out);
-        }
-        if lags {
-            self.lag(id);
         }
         if replaces {
             self.roll_up_beside(id);
@@ -420,13 +423,13 @@ impl JetStream {
                 self.forget_subjects(id);
                 continue;
             }
-            if !self.direct_gets.is_empty()
-                && let Some((stream, get)) = self.direct_gets.remove(&id)
-            {
-                self.send_direct(stream, get, Borrower::Reader, out);
+            if !self.direct_gets.is_empty() && self.resume_direct(id, out) {
                 continue;
             }
             if self.busy > 0 && self.hand_in_waiting(id, now, out) {
+                if self.yields_to_replica(id) {
+                    return;
+                }
                 continue;
             }
             if let Some(stream) = self.streams.of_consumer_mut(id)

@@ -18,12 +18,14 @@ use crate::time::Timestamp;
 const SENT_AT_ONCE: usize = 256 << 10;
 /// The cost in bytes of reading and sending a message, in addition to its size.
 const COST_OF_SENDING: usize = 1 << 10;
+/// The most unfinished answers to direct gets of one stream. Further requests for several messages are refused.
+pub(super) const MOST_UNFINISHED: usize = 4_096;
 /// How many accesses are remembered as prefetched: more than can wait for one stream at the same time.
 const MOST_PREFETCHED: usize = 16;
 
 /// Who needs a task.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Borrower {
+enum Borrower {
     /// The message whose turn it is.
     Message,
     /// A consumer, or the rest of a direct get. It waits in the engine's queue.
@@ -32,7 +34,7 @@ pub(super) enum Borrower {
     Replica,
 }
 
-/// What the tasks of a stream's borrowers have left.
+/// The state of those who borrow a stream's store to read.
 #[derive(Default)]
 pub(super) struct Borrowing {
     /// Accesses whose blocks a task has loaded, and that were not repeated yet.
@@ -40,6 +42,10 @@ pub(super) struct Borrowing {
     /// Set if the replica has had the store since the last reader. It then leaves the store to the readers that were
     /// refused, until the engine has served this many of its queue.
     readers_first_until: Option<u64>,
+    /// The replica has been refused, and has not had a try with a free store since.
+    is_replica_refused: bool,
+    /// The stream's entries in [`JetStream::direct_gets`].
+    unfinished_gets: usize,
 }
 
 impl Unit {
@@ -73,7 +79,11 @@ impl Unit {
         let Some(answer) = self.stream.advance_direct(get, reading) else { return 0 };
         let plain = Outgoing::plain(&answer.subject, &answer.payload);
         let message = Outgoing { reply: &answer.reply, header: &answer.header, ..plain };
-        out.send(&self.account, ClientId(id), message);
+        if !out.send(&self.account, ClientId(id), message)
+            && !out.has_interest(&self.account, &answer.subject)
+        {
+            get.cancel();
+        }
         answer.header.len() + answer.payload.len() + COST_OF_SENDING
     }
 }
@@ -135,11 +145,19 @@ impl JetStream {
         }
         // Earlier entries must be finished before the store leaves.
         self.end_applying(id, now, out);
-        let is_next = |entry: &Unit| {
-            entry.can_lend_to_reader() && entry.borrowing.readers_first_until <= Some(self.served)
-        };
-        let can_lend = self.can_apply(id) && self.streams.get(&id).is_some_and(is_next);
+        let can_apply = self.can_apply(id);
+        let Some(entry) = self.streams.get_mut(&id) else { return true };
+        let can_lend = can_apply
+            && entry.can_lend_to_reader()
+            && entry.borrowing.readers_first_until <= Some(self.served);
+        entry.borrowing.is_replica_refused = !can_lend;
         !can_lend || self.prefetch(id, access, Borrower::Replica)
+    }
+
+    /// Whether the engine's turn must end, so that the next reader does not take the store before a refused replica.
+    pub(super) fn yields_to_replica(&mut self, id: u64) -> bool {
+        let entry = self.streams.get_mut(&id).filter(|entry| entry.can_lend_to_reader());
+        entry.is_some_and(|entry| std::mem::take(&mut entry.borrowing.is_replica_refused))
     }
 
     /// Starts a task for the lookup that a consumer has given up, or queues the consumer to try that again.
@@ -176,13 +194,25 @@ impl JetStream {
             None => entry.stream.direct_get(reply, header, body),
             Some(subject) => entry.stream.direct_get_last(subject, reply, header, body),
         };
-        if let Some(get) = get {
-            self.send_direct(id, get, Borrower::Message, out);
+        let Some(mut get) = get else { return };
+        if entry.borrowing.unfinished_gets >= MOST_UNFINISHED {
+            get.refuse_if_long();
         }
+        self.send_direct(id, get, Borrower::Message, out);
+    }
+
+    /// Goes on with an unfinished answer. False if `rest` is none.
+    pub(super) fn resume_direct(&mut self, rest: u64, out: &mut dyn Outside) -> bool {
+        let Some((id, get)) = self.direct_gets.remove(&rest) else { return false };
+        if let Some(entry) = self.streams.get_mut(&id) {
+            entry.borrowing.unfinished_gets = entry.borrowing.unfinished_gets.saturating_sub(1);
+        }
+        self.send_direct(id, get, Borrower::Reader, out);
+        true
     }
 
     /// Sends the answer to a direct get, a bounded part at a time.
-    pub(super) fn send_direct(
+    fn send_direct(
         &mut self,
         id: u64,
         mut get: DirectGet,
@@ -213,11 +243,10 @@ impl JetStream {
             return;
         }
         let rest = self.next_id();
+        let Some(entry) = self.streams.get_mut(&id) else { return };
         self.direct_gets.insert(rest, (id, get));
-        match self.streams.get_mut(&id).filter(|entry| entry.rests()) {
-            Some(entry) => entry.waiting.push(rest),
-            None => self.queue_reader(id, rest),
-        }
+        entry.borrowing.unfinished_gets += 1;
+        if entry.rests() { entry.waiting.push(rest) } else { self.queue_reader(id, rest) }
     }
 
     /// Starts a task for the next lookup of a direct get: a short one, and a long one if that gives up.

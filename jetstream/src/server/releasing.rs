@@ -79,6 +79,10 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
+        // A consumer acknowledges each pending message that a limit has removed, and there may be millions.
+        if self.stream(stream).is_some_and(|stream| last < stream.state().first_seq) {
+            return;
+        }
         let range = Range { first, last, keeps_unwanted: false, prepared: None };
         self.release_range(stream, range, now, out);
     }

@@ -353,13 +353,15 @@ impl JetStream {
         let (account, old) = (entry.account.clone(), entry.stream.config().clone());
         self.control.assignments().assign(&account, &config);
         let changes_tier = old.num_replicas != config.num_replicas;
-        let becomes_interest =
-            old.retention != config.retention && config.retention == RetentionPolicy::Interest;
+        let changes_retention = old.retention != config.retention;
+        let becomes_interest = changes_retention && config.retention == RetentionPolicy::Interest;
         if let Some(entry) = self.streams.get_mut(&id) {
             entry.stream.adopt_config(config, now);
         }
         self.update_subscriptions(id, out);
-        self.adopt_stream_config(id);
+        if changes_retention {
+            self.adopt_retention(id);
+        }
         if becomes_interest {
             self.release_from(id, StreamSequence::ZERO, now, out);
         }

@@ -60,7 +60,7 @@ impl Outside for World {
             message.header.to_vec(),
             message.payload.to_vec(),
         ));
-        true
+        message.to != b"nobody"
     }
 
     fn send_system(&mut self, subject: &str, payload: &[u8]) {

@@ -29,6 +29,7 @@ const CONFLICTING: &str = "408 Bad Request";
 const NOT_FOUND: &str = "404 Message Not Found";
 const NO_RESULTS: &str = "404 No Results";
 const TOO_MANY: &str = "413 Too Many Results";
+const BUSY: &str = "429 Too Many Requests";
 
 /// The body of a request. Fields not named here are passed over.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
@@ -214,6 +215,18 @@ impl DirectGet {
     /// Whether the answer is complete.
     pub fn is_done(&self) -> bool {
         matches!(self.step, Step::Done)
+    }
+
+    /// Refuses a new request with status 429, unless one lookup answers it.
+    pub fn refuse_if_long(&mut self) {
+        if matches!(self.step, Step::Start(_)) {
+            self.step = Step::Status(status(BUSY));
+        }
+    }
+
+    /// Sends no more of the answer.
+    pub fn cancel(&mut self) {
+        self.step = Step::Done;
     }
 
     /// Whether it has listed the messages that it will send, so that the stream must not change until it is done.

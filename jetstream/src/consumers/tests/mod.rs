@@ -87,7 +87,7 @@ pub(super) fn purged(consumer: &mut Consumer, turn: &mut Turn<'_>, subject: Opti
     let filter = SubjectFilter::new(subject.unwrap_or_default());
     let left = turn.store.filtered_state(state.first_seq, &filter).expect("a state").first;
     let first = if left.is_zero() { state.last_seq.next() } else { left };
-    consumer.purged(turn, subject, first);
+    while !consumer.purged(turn, subject, first) {}
 }
 
 pub(super) fn stream(change: impl FnOnce(&mut StreamConfig)) -> StreamConfig {

@@ -608,3 +608,55 @@ fn searches_among_many_subjects_take_short_turns() {
         }
     }
 }
+
+/// A consumer without a limit had all its pending messages checked in one turn: half a second for a million.
+#[test]
+fn many_pending_messages_expire_and_are_removed_in_short_turns() {
+    check_many_pending("limits");
+    check_many_pending("workqueue");
+}
+
+fn check_many_pending(retention: &str) {
+    const PENDING: usize = 20_000;
+    const MOST_STEPS: u64 = 15_000;
+    let pending = |bench: &mut Bench| {
+        let info = bench.api("CONSUMER.INFO.s.c", "");
+        ["num_ack_pending", "num_redelivered"]
+            .map(|field| info[field].as_u64().unwrap_or(0) as usize)
+    };
+    let mut bench = Bench::new();
+    bench.create("o", r#","storage":"memory""#);
+    sized(
+        &mut bench,
+        "s",
+        &format!(r#","storage":"memory","retention":"{retention}""#),
+        PENDING,
+        2,
+    );
+    bench.consumer("s", "c", r#","max_ack_pending":-1"#);
+    bench.world.listeners.push("inbox".to_owned());
+    let pull = |bench: &mut Bench| {
+        bench.publish_in("$G", "$JS.API.CONSUMER.MSG.NEXT.s.c", "inbox", "", PENDING.to_string());
+        bench.settle();
+    };
+    pull(&mut bench);
+    bench.now = Timestamp::from_seconds(bench.now.seconds() + 31);
+    while bench.engine.next_deadline().is_some_and(|at| at <= bench.now) {
+        let Bench { engine, world, now, .. } = &mut bench;
+        assert!(steps::of(|| engine.tick(*now, world)).0 <= MOST_STEPS);
+        bench.settle();
+    }
+    pull(&mut bench);
+    assert_eq!(pending(&mut bench), [PENDING; 2]);
+
+    let limited = &*format!(
+        r#"{{"name":"s","subjects":["s.>"],"storage":"memory","retention":"{retention}","max_msgs":100}}"#
+    );
+    for (call, body, left) in
+        [("PURGE", r#"{"filter":"s.0"}"#, PENDING / 2), ("UPDATE", limited, 100)]
+    {
+        let longest = bench.longest_turn(&format!("$JS.API.STREAM.{call}.s"), "", body);
+        assert!(longest <= MOST_STEPS, "{call}: {longest} steps in one turn");
+        assert_eq!(pending(&mut bench), [left; 2], "{call}");
+    }
+}

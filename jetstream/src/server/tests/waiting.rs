@@ -2,6 +2,7 @@
 
 use super::sharding::facts;
 use super::*;
+use crate::server::reading::MOST_UNFINISHED;
 use crate::store::Access;
 use crate::types::StreamSequence;
 
@@ -723,4 +724,56 @@ fn messages_expire_while_one_get_after_the_other_needs_a_task() {
     assert!(watched.bench.got("answer").len() <= 3);
     watched.settle();
     assert_eq!(watched.bench.got("answer").len(), BLOCKS as usize);
+}
+
+#[test]
+fn unfinished_answers_to_gets_are_bounded_and_end_without_a_receiver() {
+    let mut bench = Bench::new();
+    bench.create("S", r#","allow_direct":true,"storage":"memory""#);
+    (0..2).for_each(|_| drop(bench.request("S", &"x".repeat(300_000))));
+    let get = |bench: &mut Bench, reply: &str, body: &str| {
+        bench.world.sent.clear();
+        bench.publish_in("$G", "$JS.API.DIRECT.GET.S", reply, "", body);
+        String::from_utf8_lossy(&bench.world.sent[0].2).contains("429 Too Many Requests")
+    };
+    let batch = r#"{"seq":1,"batch":2}"#;
+    get(&mut bench, "nobody", batch);
+    assert!(bench.world.sent.len() == 1 && !bench.engine.has_work());
+
+    assert!((0..MOST_UNFINISHED).all(|_| !get(&mut bench, "answer", batch)));
+    assert!(get(&mut bench, "answer", batch) && !get(&mut bench, "answer", r#"{"seq":1}"#));
+    assert!(!bench.engine.is_congested());
+    bench.world.is_turn_over = true;
+    (0..=MOST_UNFINISHED).for_each(|_| {
+        bench.engine.work(bench.now, &mut bench.world);
+        bench.world.sent.clear();
+    });
+    assert!(!get(&mut bench, "answer", batch));
+}
+
+/// A turn that ended among the readers left the stream before some of them in the queue, and one took the store again.
+#[test]
+fn a_refused_replica_has_the_store_before_the_next_reader() {
+    let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
+        bench.consumer("S", "a", r#","filter_subject":"*.7""#);
+        bench.consumer("S", "b", r#","filter_subject":"*.8""#);
+        add_blocks(bench, 4);
+    });
+    watched.bench.world.listeners.push("answer".to_owned());
+    watched.bench.after(60);
+    let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+    watched.ask("CONSUMER.MSG.NEXT.S.a", "1");
+    watched.ask("CONSUMER.MSG.NEXT.S.b", "1");
+    while watched.bench.engine.can_apply(id) {
+        watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
+    }
+    watched.bench.start_commit().iter().for_each(|job| watched.run(job));
+    let Bench { engine, world, now, .. } = &mut watched.bench;
+    let entry = Access::Read(StreamSequence::new(3 * IN_BLOCK + 5));
+    world.is_turn_over = true;
+    engine.work(*now, world);
+    assert!(engine.awaits_prefetch(id, entry, *now, world) && engine.can_apply(id));
+    world.is_turn_over = false;
+    engine.work(*now, world);
+    assert!(engine.can_apply(id), "a reader has the store again");
 }
