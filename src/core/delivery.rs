@@ -394,7 +394,29 @@ impl Fanout {
     }
 
     /// Delivers to the given matches.
+    #[inline]
     pub fn deliver_to(
+        &mut self,
+        stager: &mut Stager,
+        account: &Account,
+        matched: &Matches<Arc<Subscription>>,
+        origin: &Origin<'_>,
+        message: &Message<'_>,
+        share: Share<'_>,
+    ) -> Delivered {
+        // For one local client, preparing for links and imports would cost a tenth of the delivery.
+        if let ([sub], []) = (matched.plain(), matched.queues())
+            && let Destination::Client(client) = &sub.to
+            && !account.far.any()
+        {
+            let any = self.serve_client(stager, account, sub, client, origin, message, share);
+            return Delivered { any };
+        }
+        self.deliver_to_any(stager, account, matched, origin, message, share)
+    }
+
+    #[inline(never)]
+    fn deliver_to_any(
         &mut self,
         stager: &mut Stager,
         account: &Account,

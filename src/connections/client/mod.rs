@@ -297,7 +297,8 @@ impl Client {
         loop {
             let before = self.throttle.is_some().then(|| (self.parser.clone(), pos));
             match self.parser.next(bytes, &mut pos, &self.limits) {
-                Ok(Some(Op::Pub(publication))) => {
+                // By reference: a copy of what the parser has just written stalls the processor.
+                Ok(Some(Op::Pub(ref publication))) => {
                     if let Some(before) = before
                         && !self.within_rate(io, publication.subject, publication.payload.len())
                     {
@@ -307,10 +308,17 @@ impl Client {
                         break;
                     }
                     match self.mappings.clone() {
-                        None => self.publish(fanout, &mut own, io, input, &publication, trace),
+                        None => self.publish(fanout, &mut own, io, input, publication, trace),
                         Some(m) => {
-                            let p = &publication;
-                            self.publish_mapped(&m, fanout, &mut own, io, input, p, trace);
+                            self.publish_mapped(
+                                &m,
+                                fanout,
+                                &mut own,
+                                io,
+                                input,
+                                publication,
+                                trace,
+                            );
                         }
                     }
                     if !io.within_budget() {
