@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use thin_vec::ThinVec;
 
 /// The most entries of a page. Tests need many pages of few entries.
 const PAGE: usize = if cfg!(test) { 8 } else { 256 };
@@ -19,7 +20,8 @@ const KEPT: usize = 16;
 /// A map with the methods of `BTreeMap` that consumers need. Adding at the end and removing at the start are fastest.
 #[derive(Clone)]
 pub struct PagedMap<K, V> {
-    pages: Vec<Page<K, V>>,
+    /// One word, because every idle consumer has four maps.
+    pages: ThinVec<Page<K, V>>,
     len: usize,
 }
 
@@ -160,7 +162,7 @@ impl<K: Copy + Ord, V: Clone> PagedMap<K, V> {
         if self.first_key_value().is_none_or(|(first, _)| first >= key) {
             return PagedMap::default();
         }
-        let mut pages: Vec<_> = self.pages.drain(..self.page_of(key)).collect();
+        let mut pages: ThinVec<_> = self.pages.drain(..self.page_of(key)).collect();
         if let Some(page) = self.pages.first_mut() {
             let (Ok(count) | Err(count)) = page.search(key);
             if count == page.entries.len() {
@@ -222,7 +224,7 @@ impl<K: Copy + Ord, V: Clone> PagedMap<K, V> {
 
 impl<K, V> Default for PagedMap<K, V> {
     fn default() -> Self {
-        PagedMap { pages: Vec::new(), len: 0 }
+        PagedMap { pages: ThinVec::new(), len: 0 }
     }
 }
 

@@ -660,3 +660,10 @@ fn check_many_pending(retention: &str) {
         assert_eq!(pending(&mut bench), [left; 2], "{call}");
     }
 }
+
+/// The allocator's next size is a quarter larger, which an idle consumer would pay in full.
+#[test]
+fn a_consumer_fits_into_one_kibibyte() {
+    let size = size_of::<crate::server::ConsumerEntry>();
+    assert!(size <= 1024, "{size} bytes");
+}
