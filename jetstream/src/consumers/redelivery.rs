@@ -79,10 +79,7 @@ impl RedeliveryQueue {
     pub(super) fn check_invariants(&self) {
         let Some(Queue { by_ticket, tickets, .. }) = self.0.as_deref() else { return };
         assert!(!tickets.is_empty() && by_ticket.len() == tickets.len());
-        // The rest visits every message, and runs after every entry of a shard.
-        if tickets.len() <= 64 {
-            assert!(by_ticket.iter().all(|(ticket, at)| tickets.get(at) == Some(ticket)));
-        }
+        assert!(by_ticket.iter().all(|(ticket, at)| tickets.get(at) == Some(ticket)));
     }
 }
 
