@@ -6,7 +6,9 @@
 //! waiting for a processor: `spinning`, a thread that only computes, shows what the scheduler alone does. A witness that
 //! only sleeps, and shares nothing with the server, shows how long the machine itself stalled.
 //!
-//! The arguments `file`, `memory`, `reads`, `ids`, `pending` and `crowd` select groups of scenarios; without any, all run.
+//! The arguments `file`, `memory`, `reads`, `ids`, `pending`, `backlog`, `crowd` and `replicated` select groups of scenarios; without any, all run.
+
+mod replicated;
 
 use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, has_argument, start};
 use jetstream::api::responses::AccountLimits;
@@ -22,6 +24,8 @@ const ACCOUNTS: &str = "accounts { PROBES { jetstream: enabled }, BULK { jetstre
 const LARGE: &str = "LARGE";
 const SUBJECTS: usize = 1_000;
 const INTERVAL: Duration = Duration::from_millis(1);
+/// A consumer that has sent nothing for this long has sent everything.
+const QUIET: Duration = Duration::from_millis(500);
 const CHUNK_BYTES: usize = 128 << 10;
 
 struct Bench<'a> {
@@ -197,6 +201,23 @@ impl Publisher {
         Ok(())
     }
 
+    /// Creates or updates the consumer `c`, which has no limit on pending messages.
+    fn set_consumer(&mut self, fields: &str) -> Fallible<()> {
+        let config = format!(r#"{{"durable_name":"c","max_ack_pending":-1,{fields}}}"#);
+        let body = format!(r#"{{"stream_name":"{LARGE}","config":{config}}}"#);
+        self.ask_for(&format!("$JS.API.CONSUMER.CREATE.{LARGE}.c"), &body, 1)
+    }
+
+    /// Pulls messages from `c`, and returns the ack subject of the last.
+    fn pull(&mut self, messages: usize) -> Fallible<String> {
+        let next = format!("$JS.API.CONSUMER.MSG.NEXT.{LARGE}.c");
+        (1..messages / BURST).try_for_each(|_| self.ask_for(&next, &BURST.to_string(), BURST))?;
+        self.ask_for(&next, &(BURST - 1).to_string(), BURST - 1)?;
+        self.send(&next, b"1")?;
+        let [_, ack, _] = self.messages()?.pop().ok_or("no delivery")?;
+        Ok(String::from_utf8(ack)?)
+    }
+
     fn expect_messages(&mut self, messages: usize) -> Fallible<()> {
         let info = self.ask("INFO", "")?;
         if info["state"]["messages"] == messages { Ok(()) } else { Err(info.to_string().into()) }
@@ -265,6 +286,11 @@ fn set_accounts(server: &Server, accounts: Vec<AccountFacts>) -> Fallible<()> {
     Ok(is_done.recv()?)
 }
 
+fn is_wanted(group: &str) -> bool {
+    let groups = ["file", "memory", "reads", "ids", "pending", "backlog", "crowd", "replicated"];
+    has_argument(group) || !groups.into_iter().any(has_argument)
+}
+
 fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> Fallible<()> {
     let shards = server.jetstream().ok_or("JetStream does not run")?.shard_count();
     let account = |name| server.account(name).ok_or("no account");
@@ -291,8 +317,6 @@ fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> 
         Ok(())
     })?;
     let mut bulk = Publisher::new(server, &account("BULK")?, LARGE)?;
-    let groups = ["file", "memory", "reads", "ids", "pending", "crowd"];
-    let is_wanted = |group| has_argument(group) || !groups.into_iter().any(has_argument);
     if is_wanted("file") {
         in_files(&mut bench, &mut bulk, store, messages)?;
     }
@@ -307,6 +331,9 @@ fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> 
     }
     if is_wanted("pending") {
         with_pending(&mut bench, &mut bulk, (messages / 5).next_multiple_of(BURST), idle)?;
+    }
+    if is_wanted("backlog") {
+        with_backlogs(&mut bench, &mut bulk, (messages / 5).next_multiple_of(2 * BURST), idle)?;
     }
     if is_wanted("crowd") {
         crowds(&mut bench, bulk, (messages / 500).max(50))?;
@@ -451,14 +478,8 @@ fn with_pending(
 ) -> Fallible<()> {
     bulk.request("CREATE", &config("file"))?;
     bulk.fill(messages)?;
-    let config = r#"{"durable_name":"c","ack_policy":"explicit","max_ack_pending":-1,"ack_wait":5000000000}"#;
-    let body = format!(r#"{{"stream_name":"{LARGE}","config":{config}}}"#);
-    bulk.ask_for(&format!("$JS.API.CONSUMER.CREATE.{LARGE}.c"), &body, 1)?;
-    let pull = |bulk: &mut Publisher| {
-        let next = format!("$JS.API.CONSUMER.MSG.NEXT.{LARGE}.c");
-        (0..messages / BURST).try_for_each(|_| bulk.ask_for(&next, &BURST.to_string(), BURST))
-    };
-    bench.measure("pending/deliver", || pull(bulk))?;
+    bulk.set_consumer(r#""ack_policy":"explicit","ack_wait":5000000000"#)?;
+    bench.measure("pending/deliver", || bulk.pull(messages))?;
     bench.measure("pending/expire", || {
         std::thread::sleep(3 * idle);
         Ok(())
@@ -468,6 +489,64 @@ fn with_pending(
     })?;
     bench.measure("pending/purge", || bulk.request("PURGE", r#"{"filter":"large.0.*"}"#))?;
     bench.measure("pending/delete", || bulk.request("DELETE", ""))
+}
+
+/// Other work that visits all pending messages of a consumer, or all keys that it has to deliver.
+fn with_backlogs(
+    bench: &mut Bench<'_>,
+    bulk: &mut Publisher,
+    messages: usize,
+    idle: Duration,
+) -> Fallible<()> {
+    let server = bench.server;
+    let then_wait = |done: Fallible<()>| done.map(|()| std::thread::sleep(idle));
+    let delete = format!("$JS.API.CONSUMER.DELETE.{LARGE}.c");
+    let explicit =
+        r#""ack_policy":"explicit","ack_wait":600000000000,"filter_subject":"large.*.*""#;
+    bulk.request("CREATE", &config("file"))?;
+    bulk.fill_with_ids(messages)?;
+
+    bulk.set_consumer(&format!(r#"{explicit},"inactive_threshold":60000000000"#))?;
+    bulk.pull(messages)?;
+    let inactive = format!(r#"{explicit},"inactive_threshold":100000000"#);
+    bench.measure("backlog/inactivity", || then_wait(bulk.set_consumer(&inactive)))?;
+    let ordered = format!(r#"{explicit},"metadata":{{"max_ack_pending_per_subject":"1"}}"#);
+    bench.measure("backlog/order_per_key", || then_wait(bulk.set_consumer(&ordered)))?;
+    bench.measure("backlog/stop_account", || stop_account(server))?;
+    bench.measure("backlog/start_account", || then_wait(start_account(server)))?;
+    bulk.ask_for(&delete, "", 1)?;
+
+    let deliveries = bulk.client.subscribe(b"old", None, 3)?;
+    let push = |to: &str| format!(r#"{explicit},"deliver_subject":"{to}""#);
+    bulk.set_consumer(&push("old"))?;
+    while bulk.context.wait(Some(Instant::now() + idle.max(QUIET))) == Wake::Messages {
+        while let Some(batch) = bulk.context.next_batch() {
+            bulk.context.settle(batch);
+        }
+    }
+    deliveries.end();
+    bench.measure("backlog/new_deliver_subject", || then_wait(bulk.set_consumer(&push("new"))))?;
+    bulk.ask_for(&delete, "", 1)?;
+
+    bench.measure("backlog/last_per_subject", || {
+        bulk.set_consumer(&format!(r#"{explicit},"deliver_policy":"last_per_subject""#))
+    })?;
+    bench
+        .measure("backlog/purge_its_keys", || bulk.request("PURGE", r#"{"filter":"large.0.*"}"#))?;
+    bulk.request("DELETE", "")?;
+
+    // The stream skips every second sequence, which leaves as many gaps as messages.
+    bulk.request("CREATE", &config("memory").replace('}', r#","retention":"interest"}"#))?;
+    bulk.set_consumer(
+        r#""ack_policy":"all","ack_wait":600000000000,"filter_subject":"large.0.*""#,
+    )?;
+    bulk.fill(2 * messages)?;
+    let last = bulk.pull(messages)?;
+    bench.measure("backlog/acknowledge_all", || {
+        bulk.ask_for(&last, "+ACK", 1)?;
+        bulk.expect_messages(0)
+    })?;
+    bulk.request("DELETE", "")
 }
 
 /// One interest stream with `count` consumers, and a fifth as many small streams.
@@ -497,7 +576,8 @@ fn crowds(bench: &mut Bench<'_>, mut bulk: Publisher, count: usize) -> Fallible<
     }
     let limited = config.replace(r#""retention""#, r#""max_msgs":1000000,"retention""#);
     bench.measure("crowd/update", || bulk.request("UPDATE", &limited))?;
-    bulk.request("UPDATE", &config)?;
+    bulk.request("UPDATE", &config.replace("interest", "limits"))?;
+    bench.measure("crowd/retention", || bulk.request("UPDATE", &config))?;
     bench.measure("crowd/stop_account", || stop_account(server))?;
     bench.measure("crowd/start_account", || start_account(server))?;
     let archive = bench.measure("crowd/snapshot", || bulk.snapshot())?;
@@ -520,5 +600,6 @@ pub fn run(is_test: bool) -> Fallible<()> {
     let server = start(store.path(), ACCOUNTS)?;
     let outcome = scenarios(&server, store.path(), messages, idle);
     server.shutdown();
-    outcome
+    outcome?;
+    if is_wanted("replicated") { replicated::run(messages / 5, idle) } else { Ok(()) }
 }

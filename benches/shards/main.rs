@@ -6,6 +6,8 @@
 
 mod beside;
 mod scaling;
+#[path = "../support/mod.rs"]
+mod support;
 
 use nats_server::base::config::environment::ProcessEnvironment;
 use nats_server::base::config::options::Options;

@@ -120,6 +120,10 @@ impl Store for StandIn {
         self.storage
     }
 
+    fn is_lent(&self) -> bool {
+        true
+    }
+
     fn meter(&self) -> &ReadMeter {
         &self.meter
     }

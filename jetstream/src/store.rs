@@ -369,6 +369,11 @@ pub trait Store: Send {
     /// Counts the cost of a quick read; see [`crate::quick::quickly`].
     fn meter(&self) -> &ReadMeter;
 
+    /// Whether this stands in for a store that a task has, so that reads wait for the task.
+    fn is_lent(&self) -> bool {
+        false
+    }
+
     /// Whether `access` can do without loading or indexing a whole block.
     fn is_cached(&mut self, access: &Access<'_>) -> bool {
         let _ = access;

@@ -350,6 +350,9 @@ impl<'a> Reader<'a> {
         let start = self.at + 1;
         self.pass_string();
         let raw = self.json.get(start..self.at - 1).unwrap_or_default();
+        if !raw.contains(&b'\\') {
+            return String::from_utf8_lossy(raw).into_owned();
+        }
         let mut out: Vec<u8> = Vec::with_capacity(raw.len());
         let mut units: Vec<u16> = Vec::new();
         let mut at = 0;

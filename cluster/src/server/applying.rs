@@ -77,9 +77,10 @@ pub(super) fn awaits_blocks(stream: u64, message: &Agreed, turn: &mut Turn<'_>) 
 impl Cluster {
     /// Whether the next record of a group can be applied.
     pub(super) fn can_apply(&self, id: u64, engine: &JetStream) -> bool {
-        self.copies.get(&id).is_none_or(|copy| {
-            copy.failure.is_none() && copy.progress.is_idle() && engine.can_apply(copy.stream)
-        })
+        let Some(copy) = self.copies.get(&id) else {
+            return self.consumers.get(&id).is_none_or(|copy| copy.decoding.is_none());
+        };
+        copy.failure.is_none() && copy.progress.is_idle() && engine.can_apply(copy.stream)
     }
 
     /// Queues a snapshot for a replica to install, and drops its unfinished record and catch-up.

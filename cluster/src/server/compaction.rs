@@ -72,8 +72,12 @@ impl Cluster {
     pub(super) fn compact(&mut self, id: u64, turn: &mut Turn<'_>) {
         let Some((index, _)) = self.groups.compactable(id) else { return };
         if let Some(copy) = self.consumers.get_mut(&id) {
-            let state = turn.engine.state_of_consumer(copy.consumer, turn.now);
-            if let Some(state) = state.filter(|_| copy.failure.is_none()) {
+            if copy.failure.is_some() || copy.encoding.is_some() || copy.decoding.is_some() {
+                return;
+            }
+            if turn.engine.encodes_beside(copy.consumer, id, turn.now) {
+                (copy.operations, copy.encoding) = (0, Some(index));
+            } else if let Some(state) = turn.engine.state_of_consumer(copy.consumer, turn.now) {
                 copy.operations = 0;
                 self.install_snapshot(id, index, state.into(), turn);
             }
@@ -100,8 +104,9 @@ impl Cluster {
         }
     }
 
-    /// Installs the snapshots of streams whose stores are synced.
+    /// Installs the snapshots of streams whose stores are synced, and those of consumers that are encoded.
     pub(super) fn end_snapshots(&mut self, turn: &mut Turn<'_>) {
+        self.end_consumer_tasks(turn);
         while let Some((id, is_synced)) = turn.engine.take_reached() {
             let pending = self.replication.snapshots.remove(&id);
             if let Some(PendingSnapshot { index, state }) = pending.filter(|_| is_synced) {
@@ -110,7 +115,13 @@ impl Cluster {
         }
     }
 
-    fn install_snapshot(&mut self, id: u64, index: Index, state: Bytes, turn: &mut Turn<'_>) {
+    pub(super) fn install_snapshot(
+        &mut self,
+        id: u64,
+        index: Index,
+        state: Bytes,
+        turn: &mut Turn<'_>,
+    ) {
         self.groups.call(id, turn.time, turn.out, |raft, effects| {
             // A newer snapshot from the leader may have arrived meanwhile.
             let _refused = raft.snapshot(index, state, effects);

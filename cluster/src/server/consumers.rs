@@ -8,11 +8,11 @@ use super::{Cluster, Turn};
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::op::Op;
 use crate::raft::Time;
-use crate::raft::types::{EntryKind, PeerId, Record, Term};
+use crate::raft::types::{EntryKind, Index, PeerId, Record, Term};
 use crate::replica::consumer;
 use bytes::Bytes;
 use jetstream::consumers::ConsumerOp;
-use jetstream::server::Level;
+use jetstream::server::{ConsumerNews, DecodedState, Level};
 use jetstream::stream::Stream;
 use std::sync::Arc;
 
@@ -39,6 +39,10 @@ pub(super) struct ConsumerCopy {
     pub requests: Vec<Bytes>,
     /// Operations applied since the last snapshot.
     pub operations: usize,
+    /// The last entry in the snapshot that a task encodes.
+    pub encoding: Option<Index>,
+    /// The mark of the task that decodes a snapshot. Later entries wait for it.
+    pub decoding: Option<u64>,
 }
 
 impl Cluster {
@@ -74,6 +78,8 @@ impl Cluster {
             delivers: false,
             requests: Vec::new(),
             operations: 0,
+            encoding: None,
+            decoding: None,
         };
         self.replication.consumer_groups.insert(group.name.clone(), number);
         self.consumers.insert(number, copy);
@@ -99,8 +105,9 @@ impl Cluster {
                 }
             }
             News::Restore(snapshot) => {
-                self.restore_consumer(number, &snapshot.data, turn);
-                self.groups.applied(number, time, turn.out);
+                if self.restore_consumer(number, &snapshot.data, turn) {
+                    self.groups.applied(number, time, turn.out);
+                }
             }
             News::Leads(term) => {
                 (copy.leads, copy.leader) = (Some(term), Some(self.own));
@@ -130,8 +137,9 @@ impl Cluster {
         let Some(stream) = turn.engine.stream_of_consumer(id) else { return };
         let standing = turn.engine.stream(stream).map(Stream::standing).unwrap_or_default();
         // Where a new consumer starts depends on the stream's last message.
-        let is_ready =
-            standing.is_consistent && (standing.is_current || turn.engine.knows_consumer(id));
+        let is_ready = copy.decoding.is_none()
+            && standing.is_consistent
+            && (standing.is_current || turn.engine.knows_consumer(id));
         if copy.leads.is_none() || copy.delivers || copy.failure.is_some() || !is_ready {
             return;
         }
@@ -147,8 +155,51 @@ impl Cluster {
         }
     }
 
-    fn restore_consumer(&mut self, number: u64, state: &[u8], turn: &mut Turn<'_>) {
-        let Some(copy) = self.consumers.get(&number) else { return };
+    /// Returns whether the snapshot is restored; a large one is when a task has decoded it.
+    fn restore_consumer(&mut self, number: u64, state: &Bytes, turn: &mut Turn<'_>) -> bool {
+        let Some(copy) = self.consumers.get_mut(&number) else { return true };
+        let mark = turn.engine.next_id();
+        if turn.engine.decodes_beside(copy.consumer, mark, state) {
+            copy.decoding = Some(mark);
+            self.replication.decoding.insert(mark, number);
+            return false;
+        }
+        self.adopt_state(number, DecodedState::of(state), turn);
+        true
+    }
+
+    /// Handles the results of the engine's tasks for consumers.
+    pub(super) fn end_consumer_tasks(&mut self, turn: &mut Turn<'_>) {
+        while let Some(news) = turn.engine.take_consumer_news() {
+            match news {
+                ConsumerNews::Encoded(number, state) => {
+                    let copy = self.consumers.get_mut(&number);
+                    if let Some(index) = copy.and_then(|copy| copy.encoding.take()) {
+                        self.install_snapshot(number, index, state.into(), turn);
+                    }
+                }
+                ConsumerNews::Decoded(mark, state) => {
+                    // A newer snapshot may have come meanwhile.
+                    if let Some(number) = self.replication.decoding.remove(&mark)
+                        && self.consumers.get(&number).is_some_and(|it| it.decoding == Some(mark))
+                    {
+                        self.adopt_state(number, state, turn);
+                        self.groups.applied(number, turn.time, turn.out);
+                    }
+                }
+                ConsumerNews::NotLed(id, error) => {
+                    if let Some(number) = self.groups_of.get(&id).copied() {
+                        self.fail_consumer(number, error.to_string(), turn);
+                    }
+                }
+                ConsumerNews::Created => self.retry_blocked(turn),
+            }
+        }
+    }
+
+    fn adopt_state(&mut self, number: u64, state: DecodedState, turn: &mut Turn<'_>) {
+        let Some(copy) = self.consumers.get_mut(&number) else { return };
+        copy.decoding = None;
         if let Err(error) = turn.engine.restore_consumer_state(copy.consumer, state, turn.now) {
             self.fail_consumer(number, error.to_string(), turn);
         }
@@ -188,7 +239,8 @@ impl Cluster {
                 // A leader sends its state to new replicas.
                 EntryKind::Snapshot if !copy.delivers => {
                     ops.clear();
-                    let restored = turn.engine.restore_consumer_state(id, &entry.data, turn.now);
+                    let state = DecodedState::of(&entry.data);
+                    let restored = turn.engine.restore_consumer_state(id, state, turn.now);
                     failure = restored.err().map(|error| error.to_string());
                 }
                 _ => {}

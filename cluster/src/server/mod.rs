@@ -50,7 +50,7 @@ mod watching;
 mod work;
 
 pub use compaction::Compaction;
-pub use control::{DegradedStream, GroupReport, MetaReport, PeerReport};
+pub use control::{DegradedStream, GroupReport, HealthCheck, MetaReport, PeerReport};
 pub use meta::MetaCompaction;
 pub use repair::{RepairCounts, Scrub};
 pub use settings::Settings;

@@ -17,12 +17,14 @@ use crate::raft::{State, Time};
 use jetstream::config::RetentionPolicy;
 use jetstream::server::Level;
 use jetstream::stream::Standing;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// How often busy and troubled replicas are checked.
 const INTERVAL: Time = Time::from_millis(250);
 /// How often all replicas are checked.
 const SWEEP_INTERVAL: Time = Time::from_secs(1);
+/// The most replicas that a sweep checks in one turn.
+const SWEPT_AT_ONCE: usize = 256;
 /// How long a replica still counts as current: a busy follower is often an entry behind, and a change of leader
 /// takes a moment.
 const CURRENT_FOR: Time = Time::from_millis(750);
@@ -43,6 +45,8 @@ pub(super) struct Replication {
     pub reviewing: BTreeSet<u64>,
     /// Snapshots that wait for the syncs of their streams' stores.
     pub snapshots: BTreeMap<u64, PendingSnapshot>,
+    /// Consumers whose snapshots a task decodes, by the mark of the task.
+    pub decoding: BTreeMap<u64, u64>,
     /// Replicas that are catching up, by their inboxes.
     pub inboxes: BTreeMap<String, u64>,
     /// Catch-ups of other servers' replicas, by the subjects of their acknowledgements.
@@ -60,6 +64,8 @@ pub(super) struct Replication {
     /// Replicas that were busy or troubled at the last check.
     watched: BTreeSet<u64>,
     sweep_due: Time,
+    /// Replicas that the current sweep has not reached yet.
+    unswept: VecDeque<u64>,
     /// Counts the sweeps, to spread the snapshots of idle groups over them.
     sweeps: u64,
 }
@@ -69,7 +75,8 @@ impl Replication {
     pub fn deadline(&self) -> Time {
         let requests = if self.new_requests.is_empty() { Time::MAX } else { self.requests_due };
         let acks = if self.lingering.is_empty() { Time::MAX } else { self.linger_until };
-        self.check_due.min(requests).min(acks)
+        let check = if self.unswept.is_empty() { self.check_due } else { Time::ZERO };
+        check.min(requests).min(acks)
     }
 }
 
@@ -78,10 +85,11 @@ impl Cluster {
     pub(super) fn watch_replicas(&mut self, turn: &mut Turn<'_>) {
         self.share_requests(turn);
         if turn.time < self.replication.check_due {
-            return;
+            return self.sweep_part(turn);
         }
         self.replication.check_due = turn.time + INTERVAL;
-        let is_sweep = self.replication.sweep_due <= turn.time;
+        let is_sweep =
+            self.replication.sweep_due <= turn.time && self.replication.unswept.is_empty();
         if is_sweep || !self.groups.reaches_leaders(turn.out) {
             // First, or a leader that has moved to another account would be taken for one that is gone.
             for id in self.replica_groups() {
@@ -108,12 +116,19 @@ impl Cluster {
         self.copies.keys().chain(self.consumers.keys()).copied().collect()
     }
 
-    /// Checks all replicas, and takes the snapshots that are due.
+    /// Begins to check all replicas.
     fn sweep(&mut self, turn: &mut Turn<'_>) {
         self.replication.sweep_due = turn.time + SWEEP_INTERVAL;
         self.replication.sweeps += 1;
+        self.replication.unswept = self.replica_groups().into();
+        self.sweep_part(turn);
+    }
+
+    /// Checks the next replicas of a sweep, and takes the snapshots that are due.
+    fn sweep_part(&mut self, turn: &mut Turn<'_>) {
         let period = self.settings.compaction.interval.div_duration_f64(SWEEP_INTERVAL) as u64;
-        for id in self.replica_groups() {
+        for _ in 0..SWEPT_AT_ONCE {
+            let Some(id) = self.replication.unswept.pop_front() else { return };
             self.watch(id, turn);
             if self.replication.sweeps.wrapping_add(id).is_multiple_of(period.max(1)) {
                 self.compact(id, turn);

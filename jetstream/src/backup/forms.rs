@@ -132,7 +132,7 @@ impl ConsumerBackup {
         let pending: BTreeMap<u64, PendingForm> = pending
             .range(..=last)
             .map(|(stream, delivery)| {
-                let PendingDelivery { sequence, timestamp } = *delivery;
+                let PendingDelivery { sequence, timestamp } = delivery;
                 let form = PendingForm { sequence: sequence.get(), timestamp: timestamp.nanos() };
                 (stream.get(), form)
             })

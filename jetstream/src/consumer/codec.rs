@@ -14,6 +14,7 @@
 use super::state::{ConsumerState, PendingDelivery};
 use crate::error::{StoreError, StoreResult};
 use crate::filestore::record::MAX_SEQUENCE;
+use crate::steps;
 use crate::time::Timestamp;
 use crate::types::SequencePair;
 use crate::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
@@ -25,6 +26,7 @@ const SECOND: i64 = 1_000_000_000;
 /// The encoded state. `now` becomes the base of the times.
 pub fn encode(state: &ConsumerState, now: Timestamp) -> Vec<u8> {
     let mut out = Vec::with_capacity(32 + state.pending.len() * 6 + state.redelivered.len() * 4);
+    steps::count(state.entries());
     out.extend_from_slice(&[MAGIC, VERSION]);
     let floor = state.ack_floor;
     put_uvarint(&mut out, floor.consumer.get());
@@ -59,6 +61,7 @@ pub fn decode(bytes: &[u8]) -> StoreResult<ConsumerState> {
     if !(1..=VERSION).contains(version) {
         return Err(StoreError::UnsupportedVersion(*version));
     }
+    steps::count(input.len());
     decode_fields(input, *version).ok_or(StoreError::CorruptState)
 }
 

@@ -79,9 +79,6 @@ impl ConsumerFiles {
         created: DateTime,
         config: &ConsumerConfig,
     ) -> StoreResult<(Self, ConsumerState)> {
-        directory.disk.create_dir_all(&directory.path.join(name)).map_err(|error| {
-            StoreError::Other(format!("could not create consumer directory - {error}"))
-        })?;
         let mut files = ConsumerFiles {
             directory,
             name: name.into(),
@@ -93,6 +90,11 @@ impl ConsumerFiles {
             is_fresh: false,
         };
         let is_new = !files.exists(META);
+        if is_new {
+            files.directory.disk.create_dir_all(&files.path()).map_err(|error| {
+                StoreError::Other(format!("could not create consumer directory - {error}"))
+            })?;
+        }
         let opened = if is_new && !files.exists(STATE) {
             files.create(config).map(|()| ConsumerState::default())
         } else {
@@ -218,19 +220,9 @@ impl ConsumerFiles {
         self.has_state
     }
 
-    /// The content of `meta.inf` in the clear.
-    pub(super) fn meta_json(&self, config: &ConsumerConfig) -> StoreResult<Vec<u8>> {
-        encode_meta(&self.name, self.created, config)
-    }
-
-    /// The name of the consumer's directory.
-    pub(super) fn directory_name(&self) -> String {
-        self.name.to_string()
-    }
-
     /// `meta.inf` as it is stored, and its checksum.
     fn meta_files(&mut self, config: &ConsumerConfig) -> StoreResult<[(&'static str, Vec<u8>); 2]> {
-        let json = self.meta_json(config)?;
+        let json = encode_meta(&self.name, self.created, config)?;
         let bytes = self.seal(json);
         let hash = NamedHash::new(&format!("{}/{}", self.directory.stream, self.name));
         let sum: String = hash.sum(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();

@@ -13,16 +13,15 @@
 pub mod codec;
 pub mod files;
 pub mod paged_map;
+pub mod pending_map;
 pub mod state;
 
 use crate::clock::ClockStep;
 use crate::config::ConsumerConfig;
 use crate::disk::DiskJob;
 use crate::error::{StoreError, StoreResult};
-use crate::store::ConsumerSnapshot;
 use crate::time::{DateTime, Timestamp};
-use crate::types::{ConsumerSequence, StreamSequence};
-use bytes::Bytes;
+use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
 use files::{ConsumerDirectory, ConsumerFiles};
 use state::{ConsumerState, PendingDelivery};
 use std::sync::Arc;
@@ -138,16 +137,6 @@ impl ConsumerStore {
         Ok(codec::encode(&self.state, now))
     }
 
-    /// What a snapshot of its stream holds of it; `None` for a consumer in memory.
-    pub fn snapshot(&self, now: Timestamp) -> Option<ConsumerSnapshot> {
-        let files = self.files.as_ref()?;
-        Some(ConsumerSnapshot {
-            name: files.directory_name(),
-            meta: files.meta_json(&self.config).ok()?.into(),
-            state: self.encoded_state(now).map(Bytes::from).map_err(|error| error.to_string()),
-        })
-    }
-
     /// Sets where the consumer starts, which is to be written at once.
     ///
     /// # Errors
@@ -206,10 +195,23 @@ impl ConsumerStore {
         self.changed(changed, result)
     }
 
-    /// Forgets a pending message that is gone from the stream, and returns its delivery. The floor stays.
+    /// Forgets a message that is gone from the stream, and returns its delivery if it was pending. The floor stays.
     pub fn remove_pending(&mut self, stream: StreamSequence) -> Option<PendingDelivery> {
         let removed = self.state.pending.remove(&stream);
-        self.changed(removed.is_some(), removed)
+        let was_redelivered = self.state.redelivered.remove(&stream).is_some();
+        self.changed(removed.is_some() || was_redelivered, removed)
+    }
+
+    /// Moves the last delivery and the floor forward, and forgets the pending messages up to that floor.
+    pub fn advance(&mut self, delivered: SequencePair, floor: SequencePair) {
+        self.state.advance(delivered, floor);
+        self.changed(true, ());
+    }
+
+    /// Moves the times of the pending messages by `nanos`.
+    pub fn shift_pending(&mut self, nanos: i64) {
+        self.state.pending.shift(nanos);
+        self.changed(!self.state.pending.is_empty(), ());
     }
 
     /// Forgets the redeliveries of messages below `sequence`; 0 forgets none.

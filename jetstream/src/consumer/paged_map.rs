@@ -20,7 +20,7 @@ const KEPT: usize = 16;
 /// A map with the methods of `BTreeMap` that consumers need. Adding at the end and removing at the start are fastest.
 #[derive(Clone)]
 pub struct PagedMap<K, V> {
-    /// One word, because every idle consumer has four maps.
+    /// One word, because every idle consumer has five maps.
     pages: ThinVec<Page<K, V>>,
     len: usize,
 }
@@ -67,6 +67,9 @@ impl<K: Copy + Ord, V: Clone> PagedMap<K, V> {
 
     /// The position of the page that has `key`, or would get it.
     fn page_of(&self, key: &K) -> usize {
+        if self.pages.last().is_some_and(|last| last.bound <= *key) {
+            return self.pages.len() - 1;
+        }
         self.pages.partition_point(|page| page.bound <= *key).saturating_sub(1)
     }
 
@@ -215,11 +218,6 @@ impl<K: Copy + Ord, V: Clone> PagedMap<K, V> {
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.iter().map(|(_, value)| value)
     }
-
-    /// The values, to change them.
-    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
-        self.pages.iter_mut().flat_map(|page| page.entries_mut()).map(|(_, value)| value)
-    }
 }
 
 impl<K, V> Default for PagedMap<K, V> {
@@ -293,8 +291,7 @@ mod tests {
                         let kept = model.split_off(&key);
                         check(&map.take_below(&key), &std::mem::replace(&mut model, kept));
                     }
-                    17 => map.values_mut().chain(model.values_mut()).for_each(|old| *old += 1),
-                    18 => copy = (map.clone(), model.clone()),
+                    17 | 18 => copy = (map.clone(), model.clone()),
                     _ => {
                         let (low, high) = (key.min(other), key.max(other));
                         prop_assert!(map.range(low..high).eq(model.range(low..high)));

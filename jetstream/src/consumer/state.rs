@@ -1,6 +1,7 @@
 //! The state of a consumer and the rules by which it changes (spec 06 §10.3).
 
 use super::paged_map::PagedMap;
+use super::pending_map::PendingMap;
 use crate::config::{AckPolicy, ConsumerConfig};
 use crate::error::{StoreError, StoreResult};
 use crate::filestore::record::MAX_SEQUENCE;
@@ -24,7 +25,7 @@ pub struct ConsumerState {
     /// Everything up to here is acknowledged.
     pub ack_floor: SequencePair,
     /// What is delivered above the floor and not acknowledged.
-    pub pending: PagedMap<StreamSequence, PendingDelivery>,
+    pub pending: PendingMap,
     /// How often messages were delivered again.
     pub redelivered: PagedMap<StreamSequence, u64>,
 }
@@ -68,6 +69,19 @@ impl ConsumerState {
         self.ack_floor.stream = sequence;
     }
 
+    pub(super) fn advance(&mut self, delivered: SequencePair, floor: SequencePair) {
+        for (own, other) in [(&mut self.delivered, delivered), (&mut self.ack_floor, floor)] {
+            own.consumer = own.consumer.max(other.consumer);
+            own.stream = own.stream.max(other.stream);
+        }
+        self.pending.take_below(&self.ack_floor.stream.next());
+    }
+
+    /// How many entries it has. Encoding takes time in proportion.
+    pub fn entries(&self) -> usize {
+        self.pending.len() + self.redelivered.len()
+    }
+
     /// Returns whether the state changed; so do the functions below.
     pub(super) fn update_starting(&mut self, policy: AckPolicy, sequence: StreamSequence) -> bool {
         if sequence <= self.delivered.stream {
@@ -100,8 +114,8 @@ impl ConsumerState {
             if stream > self.delivered.stream {
                 let delivery = PendingDelivery { sequence: consumer, timestamp };
                 self.pending.insert(stream, delivery);
-            } else if let Some(pending) = self.pending.get_mut(&stream) {
-                pending.timestamp = timestamp;
+            } else {
+                self.pending.set_time(stream, timestamp);
             }
         } else {
             self.ack_floor.consumer = self.ack_floor.consumer.max(consumer);

@@ -85,7 +85,7 @@ fn redelivery_keeps_the_first_delivery_and_refreshes_its_time() {
     deliver(&mut store, 2, 2, 1).expect("valid");
     let later = Timestamp::from_seconds(1_700_000_100);
     store.update_delivered(3.into(), 1.into(), 2, later).expect("valid");
-    let first = *state(&store).pending.get(&1.into()).expect("pending");
+    let first = state(&store).pending.get(&1.into()).expect("pending");
     assert_eq!(first, PendingDelivery { sequence: 1.into(), timestamp: later });
     assert_eq!(state(&store).redelivered, [(1.into(), 1)].into());
     assert_eq!(state(&store).delivered, pair(3, 2));

@@ -169,11 +169,9 @@ impl Consumer {
     /// Handles `+WPI`: restarts the ack wait.
     fn progress_update(&mut self, stream: StreamSequence, now: Timestamp) {
         if !self.is_parked(stream)
-            && let Some(pending) = self.progress.pending.get_mut(&stream)
+            && let Some(pending) = self.progress.pending.set_time(stream, now)
         {
-            pending.timestamp = now;
-            let consumer = pending.sequence;
-            self.record_delivered(consumer, stream, 1, now, now);
+            self.record_delivered(pending.sequence, stream, 1, now, now);
         }
     }
 
@@ -213,13 +211,12 @@ impl Consumer {
         self.redelivery.remove(stream);
         let count = self.progress.redeliveries(stream).saturating_add(1);
         let ack_wait = self.config().ack_wait;
-        let Some(pending) = self.progress.pending.get_mut(&stream) else { return };
         // Shift the timestamp so that the ack wait expires after the delay.
         let nanos = now.nanos().saturating_sub(ack_wait).saturating_add(delay);
         // Time 0 would mark it as held.
-        pending.timestamp = Timestamp::from_nanos(if nanos == 0 { 1 } else { nanos });
-        let (consumer, timestamp) = (pending.sequence, pending.timestamp);
-        self.record_delivered(consumer, stream, count, timestamp, now);
+        let timestamp = Timestamp::from_nanos(if nanos == 0 { 1 } else { nanos });
+        let Some(pending) = self.progress.pending.set_time(stream, timestamp) else { return };
+        self.record_delivered(pending.sequence, stream, count, timestamp, now);
         self.expect_ack(stream, timestamp);
     }
 
@@ -237,7 +234,7 @@ impl Consumer {
         stream: StreamSequence,
         reason: &str,
     ) {
-        let Some(pending) = self.progress.pending.get(&stream).copied() else { return };
+        let Some(pending) = self.progress.pending.get(&stream) else { return };
         let deliveries = self.progress.redeliveries(stream).max(1);
         let named = Named { stream, consumer: pending.sequence, deliveries };
         if self.is_held(stream) {
@@ -258,10 +255,11 @@ impl Consumer {
         self.forget_pending(stream);
         self.progress.redelivered.remove(&stream);
         self.redelivery.remove(stream);
+        self.record_dropped(&[stream]);
         if is_first {
             self.progress.raise_floor(pending.sequence, stream);
+            self.record_floor();
         }
-        self.record_state("deleted message");
         let delivery = named.about();
         self.advise(Event::Terminated { delivery, reason: reason.to_owned() }, turn.now);
     }

@@ -6,28 +6,15 @@
 //! late when it leads. It cannot simply cut them off at the present, because a NAK with a delay is recorded as a
 //! delivery in the future.
 
+use super::passes::Pass;
 use super::replicated::Agreement;
-use super::subject_order::NEVER_DELIVERED;
 use super::{Consumer, Mode};
 use crate::clock::ClockStep;
+use crate::consumer::pending_map::NEVER_DELIVERED;
 use crate::consumer::state::ConsumerState;
 use crate::error::StoreResult;
 use crate::time::Timestamp;
 use crate::types::ConsumerSequence;
-
-/// The time of a pending message, `nanos` later.
-pub(super) fn moved(time: Timestamp, nanos: i64) -> Timestamp {
-    if time == NEVER_DELIVERED {
-        return time;
-    }
-    Timestamp::from_nanos(time.nanos().saturating_add(nanos))
-}
-
-fn move_pending(state: &mut ConsumerState, nanos: i64) {
-    for pending in state.pending.values_mut() {
-        pending.timestamp = moved(pending.timestamp, nanos);
-    }
-}
 
 impl Agreement {
     /// Learns how far the leader's clock is ahead from a delivery. One with a new consumer sequence carries the
@@ -44,18 +31,11 @@ impl Agreement {
         }
     }
 
-    fn clock_stepped(&mut self, step: ClockStep) {
-        let mut nanos = 0;
-        step.shift_nanos([&mut nanos]);
+    fn clock_stepped(&mut self, nanos: i64) {
         if self.asleep {
             self.clock_offset = self.clock_offset.saturating_add(nanos).min(0);
         }
-        if let Some(mut state) = self.store.state().ok().filter(|s| !s.pending.is_empty()).cloned()
-        {
-            move_pending(&mut state, nanos);
-            // Other times cannot make a state invalid.
-            let _ = self.store.force_update(state, Timestamp::ZERO);
-        }
+        self.store.shift_pending(nanos);
     }
 }
 
@@ -72,7 +52,7 @@ impl Consumer {
     ) -> StoreResult<()> {
         if let (Some(agreement), Some(written)) = (&mut self.agreement, written) {
             agreement.clock_offset = now.nanos().saturating_sub(written.nanos()).min(0);
-            move_pending(&mut state, agreement.clock_offset);
+            state.pending.shift(agreement.clock_offset);
         }
         self.restore_agreement(state)
     }
@@ -98,14 +78,18 @@ impl Consumer {
             }
         }
         self.store.clock_stepped(step);
+        for pass in &mut self.passes {
+            if let Pass::FindActivity { latest, .. } = pass {
+                step.shift([latest]);
+            }
+        }
+        let mut nanos = 0;
+        step.shift_nanos([&mut nanos]);
         if let Some(agreement) = &mut self.agreement {
-            agreement.clock_stepped(step);
+            agreement.clock_stepped(nanos);
         }
-        if !self.progress.pending.is_empty() {
-            let times = self.progress.pending.values_mut().map(|pending| &mut pending.timestamp);
-            step.shift(times.filter(|time| **time != NEVER_DELIVERED));
-            // After a restart the times on disk are compared with the clock as it is now.
-            self.record_state("setting the clock");
-        }
+        self.progress.pending.shift(nanos);
+        // After a restart the times on disk are compared with the clock as it is now.
+        self.store.shift_pending(nanos);
     }
 }

@@ -1,12 +1,13 @@
 //! Counting a consumer's pending messages (spec 07b §B11). Counting by subject is slow in a large stream, so the
 //! driver runs it on another thread.
 //!
-//! After a change that cannot be tracked incrementally, [`Consumer::is_uncounted`] asks for a recount and
+//! After a change that cannot be tracked incrementally, [`Consumer::needs_task`] asks for a recount and
 //! [`Consumer::take_count`] takes the result. A count needed for an API response is computed before the request is
 //! applied: [`Consumer::prepare_count`].
 
-use super::pending::CHECKED_AT_ONCE;
+use super::passes::CHECKED_AT_ONCE;
 use super::start::MAX_START;
+use super::subject_order::IndexState;
 use super::{Consumer, Turn};
 use crate::config::{ConsumerConfig, DeliverPolicy};
 use crate::error::StoreResult;
@@ -48,10 +49,10 @@ impl Count {
         all
     }
 
-    /// Whether that may take long.
+    /// Whether that may take long, or wait for a task that has the store.
     pub fn takes_long(&self, store: &dyn Store) -> bool {
         let is_by_subject = !self.filter.is_all() || self.last_per_subject;
-        is_by_subject && store.fast_state().messages >= LARGE
+        store.is_lent() || (is_by_subject && store.fast_state().messages >= LARGE)
     }
 }
 
@@ -61,18 +62,25 @@ impl Consumer {
         Count { from, filter: self.filter.clone(), last_per_subject }
     }
 
-    /// Whether `num_pending` must be recounted.
-    pub fn is_uncounted(&self) -> bool {
-        self.uncounted && !self.closed
+    /// Whether the driver must run [`Consumer::wanted_count`] or [`Consumer::take_indexing`] before anything else happens
+    /// to the consumer or its stream.
+    pub fn needs_task(&self) -> bool {
+        (self.uncounted || self.index_state == IndexState::Wanted) && !self.closed
     }
 
     /// The count that the driver should run, if any.
     pub fn wanted_count(&self) -> Option<Count> {
-        self.is_uncounted().then(|| self.count_from(self.progress.next_stream))
+        (self.uncounted && !self.closed).then(|| self.count_from(self.progress.next_stream))
     }
 
-    /// Applies the result of a count.
+    /// Applies the result of [`Consumer::wanted_count`], unless the consumer wants another by now.
     pub fn take_count(&mut self, counted: Counted) {
+        if self.wanted_count().is_some_and(|wanted| wanted == counted.count) {
+            self.set_count(counted);
+        }
+    }
+
+    fn set_count(&mut self, counted: Counted) {
         self.uncounted = false;
         self.set_pending(counted.pending);
     }
@@ -109,7 +117,7 @@ impl Consumer {
         let count = self.count_from(self.progress.next_stream);
         if let Some(prepared) = self.prepared.as_ref().filter(|known| known.count == count) {
             let counted = Counted::clone(prepared);
-            self.take_count(counted);
+            self.set_count(counted);
         } else if count.takes_long(turn.store) {
             self.uncounted = true;
         } else {
@@ -120,7 +128,7 @@ impl Consumer {
     /// Counts the messages to be delivered anew.
     pub(super) fn count_pending(&mut self, turn: &mut Turn<'_>) {
         let counted = self.count_from(self.progress.next_stream).of(turn.store);
-        self.take_count(counted);
+        self.set_count(counted);
     }
 
     fn set_pending(&mut self, pending: StoreResult<Pending>) {
@@ -141,9 +149,10 @@ impl Consumer {
         }
     }
 
-    /// The number of pending and redelivered entries, which one call checks when messages are removed.
+    /// The number of entries that one call checks when messages are removed.
     pub fn deliveries_under_way(&self) -> usize {
-        self.progress.pending.len().min(CHECKED_AT_ONCE)
-            + self.progress.redelivered.len().min(CHECKED_AT_ONCE)
+        let listed = self.skip_list.as_ref().map_or(0, |list| list.sequences.len());
+        let lengths = [self.progress.pending.len(), self.progress.redelivered.len(), listed];
+        lengths.into_iter().map(|len| len.min(CHECKED_AT_ONCE)).sum()
     }
 }

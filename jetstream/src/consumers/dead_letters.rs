@@ -14,10 +14,17 @@ use super::acks::{Named, UNACKED_DELETED};
 use super::advisory::Event;
 use super::delivering::is_gone;
 use super::info::DeadLetterInfo;
+use super::passes::{CHECKED_AT_ONCE, Pass};
+use super::reading::Reading;
 use super::{Consumer, ConsumerEffect, Turn};
 use crate::clock::ClockStep;
+use crate::error::StoreResult;
+use crate::filter::SubjectFilter;
 use crate::headers;
 use crate::message::StoredMessage;
+use crate::quick::ALLOWANCE;
+use crate::steps;
+use crate::store::Store;
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use bytes::Bytes;
@@ -57,21 +64,26 @@ pub(super) struct DeadLetters {
     /// Reply subjects are this and the message's sequence.
     reply_prefix: String,
     /// Invariant: all of them are pending.
-    unsettled: BTreeMap<StreamSequence, Failure>,
+    unsettled: Unsettled,
     /// To be published. New ones go before repeated ones, so that messages which the target refuses
     /// do not hold up others. Both queues may name messages that were settled since.
     new: VecDeque<StreamSequence>,
     repeated: VecDeque<StreamSequence>,
     /// Oldest first.
     in_flight: VecDeque<Attempt>,
+    /// How the next message is loaded.
+    pub(super) reading: Reading,
     stored: u64,
     failed_attempts: u64,
     last_error: String,
     last_warning: Option<Timestamp>,
 }
 
+/// Dead letters by their messages.
+pub(super) type Unsettled = BTreeMap<StreamSequence, Failure>;
+
 /// Why a message is a dead letter.
-struct Failure {
+pub(super) struct Failure {
     deliveries: u64,
     /// The reason that came with TERM; `None` at `max_deliver`.
     terminated: Option<String>,
@@ -87,14 +99,16 @@ struct Attempt {
 }
 
 impl DeadLetters {
-    fn has_room(&self) -> bool {
+    fn can_publish(&self) -> bool {
         let bytes: usize = self.in_flight.iter().map(|attempt| attempt.bytes).sum();
-        self.in_flight.len() < MAX_IN_FLIGHT && bytes < MAX_IN_FLIGHT_BYTES
+        self.in_flight.len() < MAX_IN_FLIGHT
+            && bytes < MAX_IN_FLIGHT_BYTES
+            && !self.reading.is_wanted()
     }
 
     /// When [`Consumer::publish_dead_letters`] has something to do.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
-        if !(self.new.is_empty() && self.repeated.is_empty()) && self.has_room() {
+        if !(self.new.is_empty() && self.repeated.is_empty()) && self.can_publish() {
             return Some(Timestamp::from_nanos(1));
         }
         self.in_flight.front().map(|attempt| attempt.retry_at)
@@ -138,15 +152,30 @@ impl Consumer {
             self.dead_letters = Some(Box::new(DeadLetters { reply_prefix, ..Default::default() }));
         } else if !is_wanted && let Some(letters) = self.dead_letters.take() {
             self.effect(ConsumerEffect::DeadLetterReplies(None));
-            // They end as they would have without dead letters.
-            for (sequence, failure) in letters.unsettled {
-                if failure.terminated.is_some() {
-                    self.settle_dead_letter(turn, sequence, &failure);
-                } else {
-                    self.progress.note_redelivery(sequence);
-                    self.give_up(sequence, failure.deliveries.saturating_add(1), turn.now);
-                }
+            self.end_dead_letters(turn, letters.unsettled);
+        }
+    }
+
+    /// A part of [`Pass::EndDeadLetters`]: the messages end as they would have without dead letters.
+    pub(super) fn end_dead_letters(&mut self, turn: &mut Turn<'_>, mut unsettled: Unsettled) {
+        for _ in 0..CHECKED_AT_ONCE {
+            let Some((sequence, failure)) = unsettled.pop_first() else { return };
+            steps::count(1);
+            if failure.terminated.is_some() {
+                self.settle_dead_letter(turn, sequence, &failure);
+            } else if self.progress.pending.contains_key(&sequence) {
+                self.redelivery.remove(sequence);
+                self.progress.note_redelivery(sequence);
+                self.give_up(sequence, failure.deliveries.saturating_add(1), turn.now);
             }
+        }
+        self.passes.push(Pass::EndDeadLetters(unsettled));
+    }
+
+    /// Lets the next dead letter load its block, if the driver has not taken that lookup.
+    pub(super) fn insist_on_dead_letter(&mut self) {
+        if let Some(letters) = &mut self.dead_letters {
+            letters.reading.take_wanted();
         }
     }
 
@@ -228,22 +257,38 @@ impl Consumer {
                 }
             }
         }
+        let mut allowance = ALLOWANCE;
         for _ in 0..MAX_IN_FLIGHT {
-            let Some(letters) = self.dead_letters.as_mut().filter(|all| all.has_room()) else {
+            let Some(letters) = self.dead_letters.as_mut().filter(|all| all.can_publish()) else {
                 return;
             };
             let next = letters.new.pop_front().or_else(|| letters.repeated.pop_front());
             let Some(sequence) = next else { return };
-            if letters.unsettled.contains_key(&sequence) {
-                self.publish_dead_letter(turn, sequence);
+            if !letters.unsettled.contains_key(&sequence) {
+                continue;
             }
+            let wanted = (&SubjectFilter::All, sequence);
+            let load = |store: &mut dyn Store| store.load(sequence);
+            let Some(loaded) = letters.reading.look_up(turn.store, &mut allowance, wanted, load)
+            else {
+                letters.new.push_front(sequence);
+                // The driver looks for slow reads among the consumers that are ready.
+                self.ready |= letters.reading.is_wanted();
+                return;
+            };
+            self.publish_dead_letter(turn, sequence, loaded);
         }
     }
 
-    fn publish_dead_letter(&mut self, turn: &mut Turn<'_>, sequence: StreamSequence) {
+    fn publish_dead_letter(
+        &mut self,
+        turn: &mut Turn<'_>,
+        sequence: StreamSequence,
+        loaded: StoreResult<StoredMessage>,
+    ) {
         let retry_at = turn.now.saturating_add(RETRY_AFTER);
         let mut attempt = Attempt { sequence, bytes: 0, retry_at, is_refused: false };
-        match turn.store.load(sequence) {
+        match loaded {
             Ok(message) => {
                 let Some(letter) = self.dead_letter_of(&message) else { return };
                 attempt.bytes = letter.header.len() + letter.payload.len();

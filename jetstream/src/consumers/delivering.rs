@@ -2,16 +2,18 @@
 //!
 //! A message is counted as delivered only once it is certain to be sent, so nothing ever has to be rolled back.
 
+use super::passes::{CHECKED_AT_ONCE, Pass};
 use super::reading::SEARCHED_AT_ONCE;
-use super::subject_order::NEVER_DELIVERED;
 use super::waiting::Served;
 use super::{Consumer, ConsumerEffect, Delivery, Mode, Turn};
 use crate::config::AckPolicy;
+use crate::consumer::pending_map::NEVER_DELIVERED;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::headers;
 use crate::message::StoredMessage;
 use crate::quick::ALLOWANCE;
+use crate::steps;
 use crate::store::{Lookup, Search, Store};
 use crate::time::Timestamp;
 use crate::types::{ConsumerSequence, StreamSequence};
@@ -57,6 +59,17 @@ struct Allowance {
     search: u64,
     /// For [`crate::quick::quickly`].
     quick: u64,
+    /// Messages that are given up, or found to be gone.
+    passed: usize,
+}
+
+impl Allowance {
+    /// Counts a message that was passed over.
+    fn pass(&mut self) -> Result<(), Stall> {
+        steps::count(1);
+        self.passed = self.passed.checked_sub(1).ok_or(Stall::Searching)?;
+        Ok(())
+    }
 }
 
 /// Where a message comes from.
@@ -102,7 +115,9 @@ impl Consumer {
             return delivered;
         }
         let mut replies = BytesMut::new();
-        let mut allowance = Allowance { search: SEARCHED_AT_ONCE, quick: ALLOWANCE };
+        let mut allowance =
+            Allowance { search: SEARCHED_AT_ONCE, quick: ALLOWANCE, passed: CHECKED_AT_ONCE };
+        self.insist_on_dead_letter();
         while delivered.messages < budget.messages && delivered.bytes < budget.bytes {
             match self.deliver_next(turn, &mut replies, &mut allowance) {
                 Ok(bytes) => {
@@ -239,13 +254,7 @@ impl Consumer {
             Origin::SkipList => {
                 self.num_pending -= 1;
                 self.progress.next_stream = sequence.next();
-                if let Some(list) = &mut self.skip_list {
-                    list.sequences.pop_front();
-                    if list.sequences.is_empty() {
-                        self.progress.next_stream = list.resume.max(sequence).next();
-                        self.skip_list = None;
-                    }
-                }
+                self.skip(sequence);
             }
             Origin::Stream => {
                 self.num_pending -= 1;
@@ -311,12 +320,13 @@ impl Consumer {
                 Ok(message) => return Ok(Candidate { message, count: 1, origin: Origin::Held }),
                 Err(error) if is_gone(&error) => {
                     self.terminate_gone(turn, sequence, super::acks::UNACKED_DELETED);
+                    allowance.pass()?;
                 }
                 Err(error) => return Err(self.lookup_failed(&error, turn.store)),
             }
         }
         while let Some(sequence) =
-            self.skip_list.as_ref().and_then(|list| list.sequences.front().copied())
+            self.skip_list.as_ref().and_then(|list| list.sequences.keys().next().copied())
         {
             match self.load(turn, sequence, allowance)? {
                 Ok(message) => {
@@ -331,6 +341,7 @@ impl Consumer {
                     if !is_gone(&error) {
                         return Err(self.lookup_failed(&error, turn.store));
                     }
+                    allowance.pass()?;
                 }
             }
         }
@@ -371,13 +382,16 @@ impl Consumer {
     /// Passes over a message of the skip list.
     pub(super) fn skip(&mut self, sequence: StreamSequence) -> bool {
         let Some(list) = &mut self.skip_list else { return false };
-        let Ok(at) = list.sequences.binary_search(&sequence) else { return false };
-        list.sequences.remove(at);
-        if list.sequences.is_empty() {
+        let was_listed = list.sequences.remove(&sequence).is_some();
+        self.end_empty_skip_list();
+        was_listed
+    }
+
+    /// Goes on with the stream once the skip list is used up.
+    pub(super) fn end_empty_skip_list(&mut self) {
+        if let Some(list) = self.skip_list.take_if(|list| list.sequences.is_empty()) {
             self.progress.next_stream = self.progress.next_stream.max(list.resume.next());
-            self.skip_list = None;
         }
-        true
     }
 
     /// The next message that is due again and may be delivered.
@@ -386,6 +400,10 @@ impl Consumer {
         turn: &mut Turn<'_>,
         allowance: &mut Allowance,
     ) -> Result<Option<Candidate>, Stall> {
+        if self.redelivery.has_stale() {
+            self.redelivery.remove_stale();
+            return Err(Stall::Searching);
+        }
         while let Some(sequence) = self.redelivery.front() {
             if sequence > turn.visible {
                 // An earlier leader has delivered it, and this server's replica of the stream is behind.
@@ -394,6 +412,7 @@ impl Consumer {
             let count = self.progress.next_count(sequence);
             if self.gave_up_redelivery(sequence, count, turn.now) {
                 self.redelivery.remove(sequence);
+                allowance.pass()?;
                 continue;
             }
             match self.load(turn, sequence, allowance)? {
@@ -407,8 +426,14 @@ impl Consumer {
                         return Err(self.lookup_failed(&error, turn.store));
                     }
                     self.terminate_gone(turn, sequence, super::acks::UNACKED_DELETED);
+                    allowance.pass()?;
                 }
             }
+        }
+        if self.passes.iter().any(|pass| matches!(pass, Pass::Redeliver { .. })) {
+            // More are about to be queued, and go before new messages.
+            self.continue_passes(turn);
+            return Err(Stall::Searching);
         }
         Ok(None)
     }

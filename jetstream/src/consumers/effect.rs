@@ -1,5 +1,6 @@
 //! What a consumer asks its driver to do.
 
+use super::acknowledged::Acknowledged;
 use super::advisory::Advisory;
 use super::dead_letters::DeadLetter;
 use super::replicated::ConsumerOp;
@@ -38,6 +39,8 @@ pub enum ConsumerEffect {
         /// The last of them.
         last: StreamSequence,
     },
+    /// Like [`ConsumerEffect::Acked`], for more messages than one turn can handle. A follower emits it too.
+    AckedMany(Box<Acknowledged>),
     /// The consumer's filters changed, so the stream must recheck which messages are needed. Only emitted for
     /// interest streams.
     InterestChanged {

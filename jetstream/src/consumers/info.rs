@@ -152,14 +152,13 @@ impl Consumer {
             (delivered, ack_floor) = (state.delivered, state.ack_floor);
         }
         let remaining = self.pause_remaining(turn.now);
-        let is_redelivered = |count: &&i64| **count > 0;
         // Without redeliveries, the count would only show messages that reached `max_deliver`.
         let num_redelivered = if config.max_deliver == 1 {
             0
         } else if let Some(state) = agreed {
             state.redelivered.len()
         } else {
-            self.progress.redelivered.values().filter(is_redelivered).count()
+            self.progress.redelivered.len()
         };
         ConsumerInfo {
             cluster: None,

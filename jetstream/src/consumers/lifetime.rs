@@ -1,11 +1,12 @@
 //! A consumer's inactivity timeout, pausing, stopping and deletion (spec 07b §B8, §B10).
 
 use super::advisory::{Event, is_after};
+use super::passes::{CHECKED_AT_ONCE, Pass};
 use super::pulling::ended;
 use super::{Consumer, ConsumerEffect, Mode, Turn};
-use crate::consumer::state::PendingDelivery;
 use crate::disk::DiskJob;
 use crate::error::StoreResult;
+use crate::steps;
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use std::sync::Arc;
@@ -42,6 +43,7 @@ impl Consumer {
 
     /// Restarts the inactivity timer, if there is a threshold.
     pub(super) fn restart_inactivity(&mut self, now: Timestamp) {
+        self.passes.retain(|pass| !matches!(pass, Pass::FindActivity { .. }));
         let threshold = self.inactive_threshold();
         self.delete_deadline = (!threshold.is_zero()).then(|| now.saturating_add(threshold));
     }
@@ -58,43 +60,56 @@ impl Consumer {
 
     /// Requests deletion if the consumer has been inactive for too long.
     pub(super) fn check_inactivity(&mut self, turn: &mut Turn<'_>) {
+        self.check_inactivity_from(turn, StreamSequence::ZERO, Timestamp::ZERO);
+    }
+
+    /// A part of [`Pass::FindActivity`].
+    pub(super) fn check_inactivity_from(
+        &mut self,
+        turn: &mut Turn<'_>,
+        from: StreamSequence,
+        mut latest: Timestamp,
+    ) {
         self.delete_deadline = None;
-        if self.inactive_threshold().is_zero() {
+        let threshold = self.inactive_threshold();
+        let last_used = match &self.mode {
+            _ if threshold.is_zero() => return,
+            Mode::Push(push) if push.active => return,
+            Mode::Push(_) => return self.effect(ConsumerEffect::Delete),
+            Mode::Pull(pull) => pull.last_used,
+        };
+        self.delete_deadline = self.in_use_until(turn, last_used);
+        if self.delete_deadline.is_some() {
             return;
         }
-        match &self.mode {
-            Mode::Push(push) if push.active => return,
-            Mode::Push(_) => {}
-            Mode::Pull(pull) => {
-                let last_used = pull.last_used;
-                self.delete_deadline = self.next_look(turn, last_used);
+        // A client may still be processing a message, so count inactivity from the end of its ack wait.
+        for (checked, (stream, pending)) in self.progress.pending.range(from..).enumerate() {
+            if checked == CHECKED_AT_ONCE {
+                return self.passes.push(Pass::FindActivity { from: *stream, latest });
+            }
+            steps::count(1);
+            if !self.redelivery.contains(*stream) {
+                let wait = self.wait_for(*stream).unwrap_or_default().saturating_add(threshold);
+                latest = latest.max(pending.timestamp.saturating_add(wait));
             }
         }
-        if self.delete_deadline.is_none() {
+        if latest > turn.now {
+            self.delete_deadline = Some(latest);
+        } else {
             self.effect(ConsumerEffect::Delete);
         }
     }
 
-    /// When to look again at a consumer that is still in use; `None` when it is not.
-    fn next_look(&mut self, turn: &mut Turn<'_>, last_used: Timestamp) -> Option<Timestamp> {
+    /// When to look again at a pull consumer that has had requests lately; `None` if it has not.
+    fn in_use_until(&mut self, turn: &mut Turn<'_>, last_used: Timestamp) -> Option<Timestamp> {
         let threshold = self.inactive_threshold();
         let due = last_used.saturating_add(threshold);
         if due > turn.now {
             return Some(due);
         }
         self.check_waiting(turn.interest, turn.now, true);
-        if matches!(&self.mode, Mode::Pull(pull) if !pull.waiting.is_empty()) {
-            return Some(turn.now.saturating_add(threshold));
-        }
-        // A client may still be processing a message, so count inactivity from the end of its ack wait.
-        let expected = |(stream, pending): (&StreamSequence, &PendingDelivery)| {
-            let wait = self.wait_for(*stream).unwrap_or_default();
-            pending.timestamp.saturating_add(wait).saturating_add(threshold)
-        };
-        let is_with_client =
-            |(stream, _): &(&StreamSequence, &PendingDelivery)| !self.redelivery.contains(**stream);
-        let at_work = self.progress.pending.iter().filter(is_with_client);
-        at_work.map(expected).max().filter(|due| *due > turn.now)
+        let has_requests = matches!(&self.mode, Mode::Pull(pull) if !pull.waiting.is_empty());
+        has_requests.then(|| turn.now.saturating_add(threshold))
     }
 
     /// Sets the deadline at which a pause ends.

@@ -32,6 +32,7 @@ pub mod info;
 pub mod pull_request;
 pub mod subjects;
 
+mod acknowledged;
 mod acks;
 mod confirming;
 mod counting;
@@ -40,6 +41,7 @@ mod delivering;
 mod flow_control;
 mod lifetime;
 mod pacing;
+mod passes;
 mod pending;
 mod priority;
 mod progress;
@@ -74,6 +76,7 @@ use confirming::Confirmations;
 use dead_letters::DeadLetters;
 use flow_control::FlowControl;
 use pacing::Pacing;
+use passes::Pass;
 use progress::Progress;
 use reading::Reading;
 pub use reading::SlowRead;
@@ -83,9 +86,11 @@ use start::SkipList;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use subject_order::SubjectOrder;
+use subject_order::{IndexState, SubjectOrder};
+use thin_vec::ThinVec;
 use waiting::WaitingQueue;
 
+pub use acknowledged::Acknowledged;
 pub use counting::{Count, Counted};
 pub use dead_letters::DeadLetter;
 pub use delivering::{Budget, Delivered};
@@ -93,6 +98,7 @@ pub use effect::{ConsumerEffect, Delivery};
 pub use index::FilterIndex;
 pub use info::ConsumerInfo;
 pub use replicated::ConsumerOp;
+pub use subject_order::Indexing;
 use subjects::Names;
 pub use subjects::{AckFormat, ConsumerContext};
 
@@ -166,6 +172,8 @@ pub struct Consumer {
     skip_list: Option<Box<SkipList>>,
     /// The pending messages by subject, with `max_ack_pending_per_subject`.
     subject_order: Option<Box<SubjectOrder>>,
+    /// Whether a task must rebuild that index.
+    index_state: IndexState,
     /// Pending messages on their way to the `dead_letter_subject`, if there is one.
     dead_letters: Option<Box<DeadLetters>>,
     /// Messages still to be delivered. May be negative while the count is out of date.
@@ -188,10 +196,10 @@ pub struct Consumer {
     caught_up: bool,
     /// When to check pending messages for an expired ack wait.
     pending_deadline: Option<Timestamp>,
-    /// Where an unfinished search for expired messages goes on; zero if there is none.
-    expiry_cursor: StreamSequence,
-    /// The same for messages that were purged, or removed in bulk.
+    /// Where the search for messages that were purged, or removed in bulk, goes on; zero if none is unfinished.
     removal_cursor: StreamSequence,
+    /// Other unfinished work on all pending messages.
+    passes: ThinVec<Pass>,
     /// The inactive threshold, with jitter; zero for none.
     inactive_nanos: u64,
     /// When to look whether it is still in use.
@@ -268,6 +276,7 @@ impl Consumer {
             redelivery: RedeliveryQueue::default(),
             skip_list: None,
             subject_order: None,
+            index_state: IndexState::Current,
             dead_letters: None,
             num_pending: 0,
             counted_through: StreamSequence::ZERO,
@@ -280,8 +289,8 @@ impl Consumer {
             ready: true,
             caught_up: false,
             pending_deadline: None,
-            expiry_cursor: StreamSequence::ZERO,
             removal_cursor: StreamSequence::ZERO,
+            passes: ThinVec::new(),
             inactive_nanos: 0,
             delete_deadline: None,
             pause_deadline: None,
@@ -306,7 +315,7 @@ impl Consumer {
         if consumer.config().sourcing && !consumer.config().direct && !takes_over {
             consumer.reset_to(turn, None).map_err(|error| StoreError::Other(error.to_string()))?;
         }
-        consumer.start(turn, new.active);
+        consumer.start(turn, new.active, new.recovering);
         if !new.recovering {
             consumer.advise(Event::Created, turn.now);
             consumer.advise_if_paused(turn.now);
@@ -335,13 +344,17 @@ impl Consumer {
         Ok(())
     }
 
-    /// Sets up the indexes, counts and timers.
-    fn start(&mut self, turn: &mut Turn<'_>, active: bool) {
+    /// Sets up the indexes, counts and timers. One that is `recovering` starts within a turn, and leaves slow work for later.
+    fn start(&mut self, turn: &mut Turn<'_>, active: bool, recovering: bool) {
         self.index_subjects(turn);
         self.configure_dead_letters(turn);
         self.forget_removed_redeliveries(turn);
-        self.count_pending(turn);
-        while !self.check_floor(turn) {}
+        if recovering {
+            self.recount(turn);
+        } else {
+            self.count_pending(turn);
+        }
+        self.drop_gone(turn);
         if !self.progress.pending.is_empty() {
             // Check sooner than usual, in case the clients that held messages are gone.
             let jitter = Duration::from_millis(500 + self.random.below(1_000));
@@ -423,7 +436,8 @@ impl Consumer {
             }
         };
         [
-            self.expiry_deadline(),
+            self.pending_deadline,
+            self.has_passes().then_some(Timestamp::ZERO),
             self.delete_deadline,
             self.pause_deadline,
             self.pacing.as_ref().and_then(|pacing| pacing.deadline()),
@@ -451,8 +465,11 @@ impl Consumer {
         if is_due(self.pacing.as_ref().and_then(|pacing| pacing.deadline())) {
             self.ready = true;
         }
-        if is_due(self.expiry_deadline()) {
-            self.check_pending(turn);
+        if self.has_passes() {
+            self.continue_passes(turn);
+        } else if is_due(self.pending_deadline) {
+            self.pending_deadline = None;
+            self.check_pending(turn, StreamSequence::ZERO);
         }
         self.publish_dead_letters(turn);
         match &self.mode {
@@ -561,6 +578,12 @@ impl Consumer {
         }
     }
 
+    /// Records the last delivery and the floor, after pending messages were dropped.
+    fn record_floor(&mut self) {
+        self.propose_dropped();
+        self.store.advance(self.progress.delivered(), self.progress.floor);
+    }
+
     fn effect(&mut self, effect: ConsumerEffect) {
         self.effects.push_back(effect);
     }
@@ -614,25 +637,16 @@ impl Consumer {
         }
     }
 
-    /// Like [`Consumer::release`], for ascending sequences. Gaps are left out: this consumer did not deliver those
-    /// messages, and they may be waiting for a future one.
-    fn release_all(&mut self, acknowledged: Vec<StreamSequence>) {
-        if self.retention == RetentionPolicy::Limits {
+    /// Like [`Consumer::release`], for an acknowledgement of many messages.
+    fn release_all(&mut self, mut acknowledged: Acknowledged) {
+        if self.retention == RetentionPolicy::Limits || self.agreement.is_some() {
             return;
         }
-        let mut run: Option<(StreamSequence, StreamSequence)> = None;
-        for stream in acknowledged {
-            run = match run {
-                Some((first, last)) if last.next() == stream => Some((first, stream)),
-                Some((first, last)) => {
-                    self.release(first, last);
-                    Some((stream, stream))
-                }
-                None => Some((stream, stream)),
-            };
-        }
-        if let Some((first, last)) = run {
+        for (first, last) in acknowledged.take_part() {
             self.release(first, last);
+        }
+        if !acknowledged.is_empty() {
+            self.effect(ConsumerEffect::AckedMany(Box::new(acknowledged)));
         }
     }
 
@@ -660,6 +674,7 @@ impl Consumer {
 
     /// Drops what refers to a message that was taken out of the pending ones.
     fn forget_pending(&mut self, sequence: StreamSequence) {
+        self.progress.unreached.remove(&sequence);
         self.free_subject(sequence);
         if let Some(letters) = &mut self.dead_letters {
             letters.forget(sequence);
@@ -691,7 +706,9 @@ impl Consumer {
         if cfg!(debug_assertions) && !self.is_silent() {
             self.progress.check_invariants();
             self.redelivery.check_invariants();
-            if let Some(order) = &self.subject_order {
+            if let Some(order) = &self.subject_order
+                && self.index_state == IndexState::Current
+            {
                 assert_eq!(order.len(), self.progress.pending.len());
             }
             if let Mode::Pull(pull) = &self.mode {

@@ -3,8 +3,9 @@
 
 use super::acks::DELETED_BY_LIMITS;
 use super::advisory::Event;
-use super::subject_order::NEVER_DELIVERED;
+use super::passes::{CHECKED_AT_ONCE, Pass};
 use super::{Consumer, Turn};
+use crate::consumer::pending_map::{NEVER_DELIVERED, moved};
 use crate::steps;
 use crate::time::Timestamp;
 use crate::types::{SequencePair, StreamSequence};
@@ -14,8 +15,6 @@ use std::time::Duration;
 const GRANULARITY: Duration = Duration::from_millis(1);
 /// The time allowed per pending message: with many of them, checks run less often than every millisecond.
 const COST_OF_LOOKING: Duration = Duration::from_nanos(100);
-/// The most pending messages that one call checks or gives up.
-pub(super) const CHECKED_AT_ONCE: usize = 2_048;
 /// An ack floor this far behind the stream's first message is corrected.
 const FLOOR_DRIFT: u64 = 50;
 
@@ -43,27 +42,21 @@ impl Consumer {
         self.pending_deadline = self.pending_deadline.into_iter().chain([deadline]).min();
     }
 
-    /// When [`Consumer::check_pending`] is due.
-    pub(super) fn expiry_deadline(&self) -> Option<Timestamp> {
-        if self.expiry_cursor.is_zero() { self.pending_deadline } else { Some(Timestamp::ZERO) }
-    }
-
-    /// Queues messages that were not acknowledged in time for redelivery. Many are checked in several calls.
-    pub(super) fn check_pending(&mut self, turn: &mut Turn<'_>) {
-        let from = std::mem::take(&mut self.expiry_cursor);
-        if from.is_zero() {
-            self.pending_deadline = None;
-        }
+    /// A part of [`Pass::Expire`]: queues messages that were not acknowledged in time for redelivery.
+    pub(super) fn check_pending(&mut self, turn: &mut Turn<'_>, from: StreamSequence) {
         if self.ack_wait().is_none() {
             return;
         }
         let now = turn.now;
-        self.drop_outdated_pending(turn);
+        if !self.drop_outdated_pending(turn) {
+            return self.passes.push(Pass::Expire { from });
+        }
+        let mut rest = None;
         let mut expired = Vec::new();
         let mut next: Option<Timestamp> = None;
         for (checked, (stream, pending)) in self.progress.pending.range(from..).enumerate() {
             if checked == CHECKED_AT_ONCE {
-                self.expiry_cursor = *stream;
+                rest = Some(*stream);
                 break;
             }
             steps::count(1);
@@ -90,9 +83,8 @@ impl Consumer {
             let offset = waited(&self.progress);
             for stream in &expired {
                 self.redelivery.push(*stream);
-                if let Some(pending) = self.progress.pending.get_mut(stream) {
-                    let nanos = pending.timestamp.nanos().saturating_add(offset);
-                    pending.timestamp = Timestamp::from_nanos(nanos);
+                if let Some(pending) = self.progress.pending.get(stream) {
+                    self.progress.pending.set_time(*stream, moved(pending.timestamp, offset));
                 }
                 let wait = self.wait_for(*stream).unwrap_or_default();
                 next = next.into_iter().chain([now.saturating_add(wait)]).min();
@@ -102,12 +94,12 @@ impl Consumer {
         if self.progress.pending.is_empty() {
             self.redelivery.clear();
             self.progress.floor = self.progress.delivered();
-            (self.pending_deadline, self.expiry_cursor) = (None, StreamSequence::ZERO);
+            self.pending_deadline = None;
             return;
         }
         next.into_iter().for_each(|deadline| self.check_pending_by(deadline));
-        if !self.expiry_cursor.is_zero() {
-            return;
+        if let Some(from) = rest {
+            return self.passes.push(Pass::Expire { from });
         }
         // Messages queued for redelivery are checked when they would expire again.
         let looked = COST_OF_LOOKING
@@ -117,22 +109,26 @@ impl Consumer {
         self.pending_deadline = Some(self.pending_deadline.unwrap_or(usual).max(earliest));
     }
 
-    /// Forgets pending messages that are below the floor, or below the stream's first message.
-    fn drop_outdated_pending(&mut self, turn: &mut Turn<'_>) {
+    /// Forgets pending messages that are below the floor, or below the stream's first message. False if there are
+    /// more of them, and it must be called again.
+    fn drop_outdated_pending(&mut self, turn: &mut Turn<'_>) -> bool {
         let first = turn.store.fast_state().first_seq.max(self.progress.floor.stream.next());
-        let mut dropped = false;
-        for (&stream, pending) in self.progress.pending.take_below(&first).iter() {
+        let next = self.progress.pending.range(..first).nth(CHECKED_AT_ONCE).map(|(next, _)| *next);
+        let dropped = self.progress.pending.take_below(&next.unwrap_or(first));
+        steps::count(dropped.len());
+        for (&stream, pending) in dropped.iter() {
+            self.record_dropped(&[stream]);
             self.progress.redelivered.remove(&stream);
             self.redelivery.remove(stream);
             self.forget_pending(stream);
             let floor = &mut self.progress.floor;
             floor.stream = floor.stream.max(stream);
             floor.consumer = floor.consumer.max(pending.sequence);
-            dropped = true;
         }
-        if dropped {
-            self.record_state("check pending");
+        if !dropped.is_empty() {
+            self.record_floor();
         }
+        next.is_none()
     }
 
     /// Gives up an expired message if it has reached `max_deliver`.
@@ -145,7 +141,7 @@ impl Consumer {
         }
         let Some(max) = self.max_deliver() else { return false };
         // A delivery that reached nobody does not count, so the message is not given up for it.
-        if self.progress.redelivered.get(&stream) == Some(&-1) {
+        if self.progress.unreached.contains_key(&stream) {
             return false;
         }
         let count = self.progress.redeliveries(stream).max(1);
@@ -156,7 +152,7 @@ impl Consumer {
             self.advise(Event::MaxDeliver { stream_seq: stream.get(), deliveries: count }, now);
         }
         self.give_up(stream, count.saturating_add(1), now);
-        self.progress.redelivered.insert(stream, i64::try_from(count).unwrap_or(i64::MAX));
+        self.progress.redelivered.insert(stream, count);
         true
     }
 
@@ -200,18 +196,42 @@ impl Consumer {
 
     /// Delivers all pending messages again: their client changed.
     pub(super) fn expire_all_pending(&mut self, now: Timestamp) {
-        let pending: Vec<StreamSequence> = self.progress.pending.keys().copied().collect();
-        for stream in pending {
+        self.passes.retain(|pass| !matches!(pass, Pass::Redeliver { .. }));
+        self.redeliver_part(StreamSequence::ZERO, self.progress.delivered().stream, now);
+    }
+
+    /// A part of [`Pass::Redeliver`].
+    pub(super) fn redeliver_part(
+        &mut self,
+        from: StreamSequence,
+        through: StreamSequence,
+        now: Timestamp,
+    ) {
+        let rest = self.progress.pending.range(from..=through).map(|(stream, _)| *stream);
+        let mut part: Vec<StreamSequence> = rest.take(CHECKED_AT_ONCE + 1).collect();
+        if part.len() > CHECKED_AT_ONCE {
+            self.passes.extend(part.pop().map(|from| Pass::Redeliver { from, through }));
+        }
+        steps::count(part.len());
+        for stream in part {
             let is_with_client = !self.redelivery.contains(stream) && !self.is_parked(stream);
             if is_with_client && !self.gave_up_expired(stream, now) {
                 self.redelivery.push(stream);
-                if let Some(pending) = self.progress.pending.get_mut(&stream) {
-                    pending.timestamp = now;
-                }
+                self.progress.pending.set_time(stream, now);
                 self.expect_ack(stream, now);
             }
         }
         self.ready = true;
+    }
+
+    /// A part of [`Pass::DropGone`].
+    pub(super) fn drop_gone(&mut self, turn: &mut Turn<'_>) {
+        let before = self.progress.pending.len();
+        if !self.check_floor(turn) && self.progress.pending.len() < before {
+            self.passes.push(Pass::DropGone);
+        }
+        // A purge that comes before the next part must begin at the start.
+        self.removal_cursor = StreamSequence::ZERO;
     }
 
     /// Corrects the ack floor after bulk removals: messages below the stream's first are no longer pending. False if

@@ -6,7 +6,9 @@
 //! Invariants ([`Progress::check_invariants`]): the floors are below what comes next; a message
 //! is pending only if it was delivered.
 
+use super::acknowledged::Acknowledged;
 use crate::consumer::paged_map::PagedMap;
+use crate::consumer::pending_map::PendingMap;
 use crate::consumer::state::{ConsumerState, PendingDelivery};
 use crate::time::Timestamp;
 use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
@@ -21,10 +23,11 @@ pub(super) struct Progress {
     /// Everything up to here is acknowledged.
     pub(super) floor: SequencePair,
     /// Messages delivered and not acknowledged.
-    pub(super) pending: PagedMap<StreamSequence, PendingDelivery>,
-    /// How often messages were delivered again. -1 tells that the only delivery of a message
-    /// reached nobody, so that the next one is its first.
-    pub(super) redelivered: PagedMap<StreamSequence, i64>,
+    pub(super) pending: PendingMap,
+    /// How often messages were delivered again; never 0.
+    pub(super) redelivered: PagedMap<StreamSequence, u64>,
+    /// Pending messages whose only delivery reached nobody, so that the next one is their first.
+    pub(super) unreached: PagedMap<StreamSequence, ()>,
 }
 
 impl Progress {
@@ -40,9 +43,6 @@ impl Progress {
 
     /// A consumer as its store remembers it.
     pub(super) fn restored(state: &ConsumerState) -> Self {
-        let count = |(sequence, count): (&StreamSequence, &u64)| {
-            (*sequence, i64::try_from(*count).unwrap_or(i64::MAX))
-        };
         // The state comes from a file: what contradicts itself is read so that nothing is skipped
         // that could be pending.
         let last = state.pending.last_key_value().map(|(last, _)| *last).unwrap_or_default();
@@ -58,20 +58,18 @@ impl Progress {
                 consumer: state.ack_floor.consumer.min(delivered.consumer),
             },
             pending: state.pending.clone(),
-            redelivered: state.redelivered.iter().map(count).collect(),
+            redelivered: state.redelivered.clone(),
+            unreached: PagedMap::default(),
         }
     }
 
     /// What a store is to remember.
     pub(super) fn to_state(&self) -> ConsumerState {
-        let count = |(sequence, count): (&StreamSequence, &i64)| {
-            u64::try_from(*count).ok().filter(|count| *count > 0).map(|count| (*sequence, count))
-        };
         ConsumerState {
             delivered: self.delivered(),
             ack_floor: self.floor,
             pending: self.pending.clone(),
-            redelivered: self.redelivered.iter().filter_map(count).collect(),
+            redelivered: self.redelivered.clone(),
         }
     }
 
@@ -85,30 +83,30 @@ impl Progress {
 
     /// How often a message was delivered again so far.
     pub(super) fn redeliveries(&self, sequence: StreamSequence) -> u64 {
-        let count = self.redelivered.get(&sequence).copied().unwrap_or(0);
-        u64::try_from(count).unwrap_or(0)
+        self.redelivered.get(&sequence).copied().unwrap_or(0)
     }
 
     /// The count of the next delivery of a message that was delivered before.
     pub(super) fn next_count(&self, sequence: StreamSequence) -> u64 {
-        let count = self.redelivered.get(&sequence).copied().unwrap_or(0);
-        u64::try_from(count.saturating_add(2)).unwrap_or(1)
+        if self.unreached.contains_key(&sequence) {
+            return 1;
+        }
+        self.redeliveries(sequence).saturating_add(2)
     }
 
     /// Notes a delivery of a message that was delivered before.
     pub(super) fn note_redelivery(&mut self, sequence: StreamSequence) {
-        self.change_redeliveries(sequence, 1);
+        if self.unreached.remove(&sequence).is_none() {
+            self.redelivered.insert(sequence, self.redeliveries(sequence).saturating_add(1));
+        }
     }
 
     /// Takes back a delivery that reached nobody.
     pub(super) fn forget_delivery(&mut self, sequence: StreamSequence) {
-        self.change_redeliveries(sequence, -1);
-    }
-
-    fn change_redeliveries(&mut self, sequence: StreamSequence, by: i64) {
-        match self.redelivered.get(&sequence).unwrap_or(&0).saturating_add(by).max(-1) {
-            0 => drop(self.redelivered.remove(&sequence)),
-            count => self.redelivered.insert(sequence, count),
+        match self.redeliveries(sequence) {
+            0 => self.unreached.insert(sequence, ()),
+            1 => drop(self.redelivered.remove(&sequence)),
+            count => self.redelivered.insert(sequence, count - 1),
         }
     }
 
@@ -145,21 +143,12 @@ impl Progress {
         }
     }
 
-    /// Acknowledges everything up to a delivery; returns, in order, the messages that were delivered and
-    /// not acknowledged before: those that are pending, and those that were given up.
-    pub(super) fn acknowledge_up_to(&mut self, floor: SequencePair) -> Vec<StreamSequence> {
+    /// Acknowledges everything up to a delivery.
+    pub(super) fn acknowledge_up_to(&mut self, floor: SequencePair) -> Acknowledged {
         self.floor = floor;
         let above = floor.stream.next();
-        let mut acknowledged: Vec<StreamSequence> =
-            self.pending.take_below(&above).keys().copied().collect();
-        let redelivered = self.redelivered.take_below(&above);
-        if !redelivered.is_empty() {
-            acknowledged.extend(redelivered.keys());
-            // This sort merges the two ascending runs in one pass.
-            acknowledged.sort();
-            acknowledged.dedup();
-        }
-        acknowledged
+        self.unreached.take_below(&above);
+        Acknowledged::new(self.pending.take_below(&above), self.redelivered.take_below(&above))
     }
 
     /// Rolls the state back to `last` after the stream lost its tail (spec 06 §10.3).
@@ -171,6 +160,7 @@ impl Progress {
         }
         self.pending = self.pending.take_below(&last.next());
         self.redelivered = self.redelivered.take_below(&last.next());
+        self.unreached.clear();
         let highest = self.pending.values().map(|pending| pending.sequence).max();
         match self.pending.last_key_value().zip(highest) {
             Some(((stream, _), consumer)) => {
@@ -190,6 +180,7 @@ impl Progress {
         if let Some((last, _)) = self.pending.last_key_value() {
             assert!(*last < self.next_stream, "{last} is pending before it was delivered");
         }
+        assert!(self.unreached.keys().all(|stream| self.pending.contains_key(stream)));
     }
 }
 
@@ -252,7 +243,7 @@ mod tests {
         let mut progress = progress(&[(2, 20), (3, 30)], (4, 31), (1, 19));
         progress.redelivered.insert(20.into(), 3);
         assert_eq!(Progress::restored(&progress.to_state()), progress);
-        progress.redelivered.insert(30.into(), -1);
+        progress.forget_delivery(30.into());
         assert_eq!(progress.to_state().redelivered.len(), 1);
     }
 

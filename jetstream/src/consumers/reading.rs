@@ -41,6 +41,24 @@ impl SlowRead {
 }
 
 impl Reading {
+    pub(super) fn is_wanted(&self) -> bool {
+        matches!(self, Reading::Wanted(_))
+    }
+
+    /// Takes the lookup that has given up, if any. The next one does not give up.
+    pub(super) fn take_wanted(&mut self) -> Option<SlowRead> {
+        match std::mem::take(self) {
+            Reading::Wanted(read) => {
+                *self = Reading::Prepared;
+                Some(*read)
+            }
+            other => {
+                *self = other;
+                None
+            }
+        }
+    }
+
     /// Runs `read`, which looks for `filter` from `start` on. `None` if it must be repeated in a later turn.
     pub(super) fn look_up<T>(
         &mut self,
@@ -63,23 +81,15 @@ impl Reading {
 }
 
 impl Consumer {
-    /// Whether [`Consumer::deliver`] has given up a lookup. If the driver does not take it, the next call makes it.
+    /// Whether a lookup has given up. If the driver does not take it, the next [`Consumer::deliver`] makes it.
     pub fn has_slow_read(&self) -> bool {
-        matches!(self.reading, Reading::Wanted(_))
+        self.reading.is_wanted()
+            || self.dead_letters.as_ref().is_some_and(|letters| letters.reading.is_wanted())
     }
 
     /// Takes that lookup, to run it in a task.
     pub fn take_slow_read(&mut self) -> Option<SlowRead> {
-        match std::mem::take(&mut self.reading) {
-            Reading::Wanted(read) => {
-                self.reading = Reading::Prepared;
-                Some(*read)
-            }
-            other => {
-                self.reading = other;
-                None
-            }
-        }
+        self.reading.take_wanted().or_else(|| self.dead_letters.as_mut()?.reading.take_wanted())
     }
 
     /// Takes the result of [`SlowRead::run`], unless the consumer has moved or changed its filter since.

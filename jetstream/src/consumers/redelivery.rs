@@ -2,7 +2,9 @@
 //!
 //! A late acknowledgement can remove a message from any position, so each has a ticket that tells its place.
 
+use super::passes::CHECKED_AT_ONCE;
 use crate::consumer::paged_map::PagedMap;
+use crate::steps;
 use crate::types::StreamSequence;
 
 /// A queue without duplicates. Invariant: what is boxed has members.
@@ -14,6 +16,8 @@ struct Queue {
     by_ticket: PagedMap<u64, StreamSequence>,
     tickets: PagedMap<StreamSequence, u64>,
     next_ticket: u64,
+    /// Messages that have left `tickets` in bulk, and are still in `by_ticket`.
+    stale: Vec<PagedMap<StreamSequence, u64>>,
 }
 
 impl RedeliveryQueue {
@@ -38,7 +42,11 @@ impl RedeliveryQueue {
 
     /// The message that is next.
     pub(super) fn front(&self) -> Option<StreamSequence> {
-        self.0.as_ref()?.by_ticket.first_key_value().map(|(_, sequence)| *sequence)
+        let Queue { by_ticket, tickets, stale, .. } = self.0.as_deref()?;
+        let is_queued = |(ticket, sequence): &(&u64, &StreamSequence)| {
+            stale.is_empty() || tickets.get(sequence) == Some(ticket)
+        };
+        by_ticket.iter().find(is_queued).map(|(_, sequence)| *sequence)
     }
 
     /// Takes the message out that is next.
@@ -66,7 +74,29 @@ impl RedeliveryQueue {
         if queue.tickets.is_empty() {
             return self.clear();
         }
-        for ticket in gone.values() {
+        if !gone.is_empty() {
+            queue.stale.push(gone);
+            self.remove_stale();
+        }
+    }
+
+    /// Whether [`RedeliveryQueue::keep_from`] has left work. [`RedeliveryQueue::front`] is slow until that is done.
+    pub(super) fn has_stale(&self) -> bool {
+        self.0.as_ref().is_some_and(|queue| !queue.stale.is_empty())
+    }
+
+    /// Does a part of that work.
+    pub(super) fn remove_stale(&mut self) {
+        let Some(queue) = &mut self.0 else { return };
+        let Some(mut part) = queue.stale.pop() else { return };
+        let end = part.keys().nth(CHECKED_AT_ONCE).copied();
+        if let Some(end) = end {
+            let mut rest = part;
+            part = rest.take_below(&end);
+            queue.stale.push(rest);
+        }
+        steps::count(part.len());
+        for ticket in part.values() {
             queue.by_ticket.remove(ticket);
         }
     }
@@ -77,9 +107,12 @@ impl RedeliveryQueue {
 
     /// Checks what the structure relies on.
     pub(super) fn check_invariants(&self) {
-        let Some(Queue { by_ticket, tickets, .. }) = self.0.as_deref() else { return };
-        assert!(!tickets.is_empty() && by_ticket.len() == tickets.len());
-        assert!(by_ticket.iter().all(|(ticket, at)| tickets.get(at) == Some(ticket)));
+        let Some(Queue { by_ticket, tickets, stale, .. }) = self.0.as_deref() else { return };
+        let all = || stale.iter().chain([tickets]);
+        assert!(!tickets.is_empty() && by_ticket.len() == all().map(PagedMap::len).sum::<usize>());
+        assert!(
+            all().flat_map(PagedMap::iter).all(|(at, ticket)| by_ticket.get(ticket) == Some(at))
+        );
     }
 }
 
@@ -87,6 +120,21 @@ impl RedeliveryQueue {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn many_messages_leave_in_parts_and_are_not_delivered_meanwhile() {
+        let (mut queue, last) = (RedeliveryQueue::default(), 3 * CHECKED_AT_ONCE as u64);
+        (1..=last).for_each(|number| queue.push(number.into()));
+        queue.keep_from(last.into());
+        for _ in 0..2 {
+            assert!(queue.has_stale());
+            assert_eq!((queue.front(), queue.len()), (Some(last.into()), 1));
+            queue.check_invariants();
+            queue.remove_stale();
+        }
+        assert!(!queue.has_stale());
+        assert_eq!(queue.pop(), Some(last.into()));
+    }
 
     proptest! {
         #[test]

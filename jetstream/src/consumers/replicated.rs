@@ -4,12 +4,14 @@
 //! follows from a change until the RAFT group has committed it. Every replica keeps the committed state
 //! ([`Consumer::apply_agreed`]), and the next leader starts from it. Followers are asleep: they do nothing else.
 
-use super::clock::moved;
-use super::{Consumer, ConsumerEffect, Mode};
+use super::passes::CHECKED_AT_ONCE;
+use super::{Acknowledged, Consumer, ConsumerEffect, Mode};
 use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy};
 use crate::consumer::ConsumerStore;
+use crate::consumer::pending_map::moved;
 use crate::consumer::state::ConsumerState;
 use crate::error::StoreResult;
+use crate::steps;
 use crate::time::Timestamp;
 use crate::types::{ConsumerSequence, StreamSequence};
 use bytes::Bytes;
@@ -57,6 +59,12 @@ pub(super) struct Agreement {
     pub(super) clock_offset: i64,
 }
 
+/// Whether an acknowledgement of all messages up to `last` covers too many for one turn.
+fn has_many(state: &ConsumerState, last: StreamSequence) -> bool {
+    state.pending.range(..=last).nth(CHECKED_AT_ONCE).is_some()
+        || state.redelivered.range(..=last).nth(CHECKED_AT_ONCE).is_some()
+}
+
 impl Consumer {
     /// Makes the consumer replicated, as a follower if `asleep`. `state` is the committed state.
     ///
@@ -78,8 +86,9 @@ impl Consumer {
             self.propose(ConsumerOp::Skip(self.progress.next_stream));
         } else if self.config().sourcing && self.progress.delivered().consumer.is_zero() {
             self.propose(ConsumerOp::Reset(self.progress.floor.stream.next(), Bytes::new()));
-        } else if let Some(before) = self.agreed_state().cloned() {
-            self.propose_acks_since(&before);
+        } else if let Some(before) = self.agreed_state() {
+            let dropped = self.dropped_since(before);
+            self.propose_drops(dropped);
         }
         self.effects.extend(started);
         Ok(())
@@ -89,9 +98,10 @@ impl Consumer {
     /// removed them. The log has no other operation for that.
     pub(super) fn propose_dropped(&mut self) {
         if self.agreement.is_some()
-            && let Ok(before) = self.store.state().cloned()
+            && let Ok(before) = self.store.state()
         {
-            self.propose_acks_since(&before);
+            let dropped = self.dropped_since(before);
+            self.propose_drops(dropped);
         }
     }
 
@@ -104,15 +114,21 @@ impl Consumer {
         }
     }
 
-    fn propose_acks_since(&mut self, before: &ConsumerState) {
-        let pending = self.progress.pending.clone();
-        let mut left = pending.keys().peekable();
-        for (stream, delivery) in before.pending.iter() {
-            while left.next_if(|other| *other < stream).is_some() {}
-            if left.peek() != Some(&stream) {
-                self.propose_drop(*stream, delivery.sequence);
-            }
-        }
+    /// The messages that were pending `before`, and are not now.
+    fn dropped_since(&self, before: &ConsumerState) -> Vec<(StreamSequence, ConsumerSequence)> {
+        // Nothing was added, so the search can end after so many. They are mostly the first ones.
+        let count = before.pending.len().saturating_sub(self.progress.pending.len());
+        let mut left = self.progress.pending.keys().peekable();
+        let dropped = before.pending.iter().filter(|(stream, _)| {
+            steps::count(1);
+            while left.next_if(|other| other < stream).is_some() {}
+            left.peek() != Some(stream)
+        });
+        dropped.take(count).map(|(stream, delivery)| (*stream, delivery.sequence)).collect()
+    }
+
+    fn propose_drops(&mut self, dropped: Vec<(StreamSequence, ConsumerSequence)>) {
+        dropped.into_iter().for_each(|(stream, consumer)| self.propose_drop(stream, consumer));
     }
 
     fn propose_drop(&mut self, stream: StreamSequence, consumer: ConsumerSequence) {
@@ -153,9 +169,9 @@ impl Consumer {
         agreement.store.state().ok().filter(|_| agreement.store.has_state())
     }
 
-    /// The committed state, encoded for a snapshot.
-    pub fn encoded_agreement(&self, now: Timestamp) -> Option<Vec<u8>> {
-        self.agreement.as_ref()?.store.encoded_state(now).ok()
+    /// The store of the committed state, if the consumer is replicated.
+    pub fn agreement(&self) -> Option<&ConsumerStore> {
+        self.agreement.as_ref().map(|agreement| &agreement.store)
     }
 
     /// Takes over the state of a snapshot.
@@ -184,7 +200,8 @@ impl Consumer {
         }
     }
 
-    /// Applies a committed operation. For interest and work-queue streams, returns the messages that it acknowledges.
+    /// Applies a committed operation. For interest and work-queue streams, returns the messages that it acknowledges,
+    /// or emits [`ConsumerEffect::AckedMany`] for them.
     pub fn apply_agreed(&mut self, op: &ConsumerOp, now: Timestamp) -> Vec<StreamSequence> {
         let (retention, policy) = (self.retention, self.config().ack_policy);
         let Some(agreement) = &mut self.agreement else { return Vec::new() };
@@ -212,6 +229,15 @@ impl Consumer {
                             let was_delivered = state.pending.contains_key(stream)
                                 || state.redelivered.contains_key(stream);
                             gone.extend(was_delivered.then_some(*stream));
+                        }
+                        AckPolicy::All | AckPolicy::FlowControl if has_many(state, *stream) => {
+                            let ConsumerState { mut pending, mut redelivered, .. } = state.clone();
+                            let above = stream.next();
+                            let all = Acknowledged::new(
+                                pending.take_below(&above),
+                                redelivered.take_below(&above),
+                            );
+                            self.effects.push_back(ConsumerEffect::AckedMany(Box::new(all)));
                         }
                         AckPolicy::All | AckPolicy::FlowControl => {
                             gone.extend(state.pending.range(..=*stream).map(|(stream, _)| *stream));

@@ -1,6 +1,7 @@
 //! Resetting a consumer to another sequence (spec 07b §B9).
 
 use super::info::ResetResponse;
+use super::passes::Pass;
 use super::progress::Progress;
 use super::replicated::ConsumerOp;
 use super::{Consumer, Turn};
@@ -8,6 +9,7 @@ use crate::api_error::{ApiError, ErrorKind};
 use crate::api_level;
 use crate::config::{DeliverPolicy, RetentionPolicy};
 use crate::gojson;
+use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use bytes::Bytes;
 use parser::json_input::{self, Kind, Value};
@@ -94,6 +96,7 @@ impl Consumer {
         let first = self.restart(sequence);
         self.progress = Progress::starting_at(first);
         self.redelivery.clear();
+        self.passes.retain(|pass| matches!(pass, Pass::FindActivity { .. }));
         self.skip_list = None;
         self.index_subjects(turn);
         if let Some(letters) = &mut self.dead_letters {
@@ -125,6 +128,13 @@ impl Consumer {
         Ok(first)
     }
 
+    /// The time that a reset to a given sequence looks up in the stream, if any.
+    pub fn time_of_reset_check(&self) -> Option<Timestamp> {
+        let config = self.config();
+        let time = config.opt_start_time.map(|time| time.to_timestamp()).unwrap_or_default();
+        (config.deliver_policy == DeliverPolicy::ByStartTime).then_some(time)
+    }
+
     fn check_reset(
         &self,
         turn: &mut Turn<'_>,
@@ -138,8 +148,8 @@ impl Consumer {
             }
             DeliverPolicy::ByStartSequence => Ok(()),
             DeliverPolicy::ByStartTime => {
-                let time = config.opt_start_time.map(|time| time.to_timestamp());
-                let first = turn.store.sequence_from_time(time.unwrap_or_default());
+                let time = self.time_of_reset_check().unwrap_or_default();
+                let first = turn.store.sequence_from_time(time);
                 if sequence < first { Err("below start time") } else { Ok(()) }
             }
             _ => Err("not allowed"),

@@ -2,20 +2,22 @@
 
 use super::progress::Progress;
 use super::{Consumer, Turn};
-use crate::config::DeliverPolicy;
+use crate::config::{ConsumerConfig, DeliverPolicy};
+use crate::consumer::paged_map::PagedMap;
 use crate::error::StoreResult;
 use crate::filestore::record::MAX_SEQUENCE;
 use crate::filter::SubjectFilter;
 use crate::types::StreamSequence;
-use std::collections::VecDeque;
 
 /// The last message of each subject, as it was when the consumer was made.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct SkipList {
     /// The stream's last sequence at that time; delivery continues after it.
     pub(super) resume: StreamSequence,
-    /// The messages still to be delivered, ascending.
-    pub(super) sequences: VecDeque<StreamSequence>,
+    /// The messages still to be delivered.
+    pub(super) sequences: PagedMap<StreamSequence, ()>,
+    /// Where the check for purged messages goes on; zero if none is unfinished.
+    pub(super) purge_cursor: StreamSequence,
 }
 
 /// The highest start sequence: one past the last that a stream can have. A stored state with a higher one could not
@@ -23,6 +25,11 @@ pub(super) struct SkipList {
 pub(super) const MAX_START: StreamSequence = StreamSequence::new(MAX_SEQUENCE + 1);
 
 impl Consumer {
+    /// Whether creating a consumer with this configuration searches the stream, for its start or its pending count.
+    pub fn searches_at_start(config: &ConsumerConfig) -> bool {
+        config.filters().next().is_some() || config.deliver_policy == DeliverPolicy::ByStartTime
+    }
+
     /// Finds the first message, and remembers it.
     pub(super) fn select_start(&mut self, turn: &mut Turn<'_>) -> StoreResult<()> {
         let state = turn.store.fast_state();
@@ -66,11 +73,13 @@ impl Consumer {
                 let filters: Vec<SubjectFilter> =
                     self.filter.parts().into_iter().cloned().collect();
                 let last = turn.store.multi_last_sequences(&filters, StreamSequence::ZERO, 0)?;
-                let sequences: VecDeque<StreamSequence> = last.into();
-                let first = sequences.front().copied();
+                let first = last.first().copied();
                 if first.is_some() {
-                    let resume = state.last_seq;
-                    self.skip_list = Some(Box::new(SkipList { resume, sequences }));
+                    self.skip_list = Some(Box::new(SkipList {
+                        resume: state.last_seq,
+                        sequences: last.into_iter().map(|sequence| (sequence, ())).collect(),
+                        purge_cursor: StreamSequence::ZERO,
+                    }));
                 }
                 first.unwrap_or(state.last_seq)
             }

@@ -2,7 +2,7 @@
 
 use super::acks::UNACKED_DELETED;
 use super::delivering::is_gone;
-use super::pending::CHECKED_AT_ONCE;
+use super::passes::CHECKED_AT_ONCE;
 use super::{Consumer, Turn};
 use crate::error::StoreError;
 use crate::quick::quickly;
@@ -125,8 +125,8 @@ impl Consumer {
             },
         };
         if kind != Purged::Nothing {
-            if from.is_zero() {
-                self.drop_purged_skips(turn, first);
+            if from.is_zero() && !self.drop_purged_skips(turn, first) {
+                return false;
             }
             if let Some(next) = self.drop_purged(turn, from, first, kind == Purged::Some) {
                 self.removal_cursor = next;
@@ -207,8 +207,8 @@ impl Consumer {
     /// Moves the floor up to the deliveries that a purge has left.
     fn end_purge(&mut self) {
         let progress = &mut self.progress;
-        if let Some(awaited) = progress.pending.values().map(|pending| pending.sequence).min() {
-            progress.floor.consumer = progress.floor.consumer.max(awaited.previous());
+        if let Some((_, awaited)) = progress.pending.first_key_value() {
+            progress.floor.consumer = progress.floor.consumer.max(awaited.sequence.previous());
         } else {
             progress.floor = progress.delivered();
         }
@@ -216,14 +216,20 @@ impl Consumer {
         self.record_state("purge");
     }
 
-    /// Of the last messages of each subject, those that were purged are not delivered.
-    fn drop_purged_skips(&mut self, turn: &mut Turn<'_>, first: StreamSequence) {
-        let Some(list) = &mut self.skip_list else { return };
-        list.sequences.retain(|stream| *stream >= first && absence(turn.store, *stream).is_none());
-        if list.sequences.is_empty() {
-            self.progress.next_stream = self.progress.next_stream.max(list.resume.next());
-            self.skip_list = None;
+    /// Of the last messages of each subject, those that were purged are not delivered. False if more are to be checked.
+    fn drop_purged_skips(&mut self, turn: &mut Turn<'_>, first: StreamSequence) -> bool {
+        let Some(list) = &mut self.skip_list else { return true };
+        list.sequences.take_below(&first);
+        let rest = list.sequences.range(list.purge_cursor..).map(|(stream, ())| *stream);
+        let part: Vec<StreamSequence> = rest.take(CHECKED_AT_ONCE).collect();
+        steps::count(part.len());
+        for stream in part.iter().filter(|stream| absence(turn.store, **stream).is_some()) {
+            list.sequences.remove(stream);
         }
+        let next = part.get(CHECKED_AT_ONCE - 1).map(|last| last.next());
+        list.purge_cursor = next.unwrap_or_default();
+        self.end_empty_skip_list();
+        next.is_none()
     }
 }
 

@@ -8,15 +8,15 @@
 //! pending messages and is rebuilt from them. Its size depends on them alone, not on how many
 //! subjects the stream has.
 
+use super::passes::CHECKED_AT_ONCE;
 use super::{Consumer, Turn};
-use crate::time::Timestamp;
+use crate::consumer::paged_map::PagedMap;
+use crate::consumer::pending_map::{NEVER_DELIVERED, PendingMap};
+use crate::quick::{ALLOWANCE, quickly};
+use crate::steps;
+use crate::store::Store;
 use crate::types::StreamSequence;
 use ahash::RandomState;
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
-
-/// The delivery time of a held message: the epoch, which survives the rounding to seconds in files.
-pub(super) const NEVER_DELIVERED: Timestamp = Timestamp::from_nanos(0);
 
 /// The hash of a subject. Two subjects with one hash would share a limit, which keeps the order of both.
 type Key = u64;
@@ -30,13 +30,52 @@ pub(super) struct SubjectOrder {
     max_held: usize,
     hasher: RandomState,
     /// The key of every pending message.
-    keys: HashMap<StreamSequence, Key, RandomState>,
+    keys: PagedMap<StreamSequence, Key>,
     /// Slots taken by delivered and released messages; never 0.
-    taken: HashMap<Key, u32, RandomState>,
+    taken: PagedMap<Key, u32>,
     /// Held messages without a slot.
-    blocked: BTreeSet<(Key, StreamSequence)>,
+    blocked: PagedMap<(Key, StreamSequence), ()>,
     /// Held messages that have got a slot, and are delivered before new ones.
-    released: BTreeSet<StreamSequence>,
+    released: PagedMap<StreamSequence, ()>,
+}
+
+/// Whether a consumer's [`SubjectOrder`] matches its configuration.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IndexState {
+    Current,
+    /// Building it takes long, and the driver has not taken that yet.
+    Wanted,
+    /// A task builds it.
+    Building,
+}
+
+/// The work of building a consumer's index of subjects, which reads all its pending messages.
+pub struct Indexing {
+    order: SubjectOrder,
+    pending: PendingMap,
+}
+
+impl Indexing {
+    /// Builds the index, for [`Consumer::take_index`].
+    #[must_use]
+    pub fn run(mut self, store: &mut dyn Store) -> Indexing {
+        let mut held = Vec::new();
+        for (sequence, pending) in self.pending.iter() {
+            steps::count(1);
+            // A message that is gone blocks no subject, and is given up when it is loaded.
+            let subject = store.subject_for_sequence(*sequence);
+            let key = subject.map_or(sequence.get(), |subject| self.order.key(&subject));
+            if pending.timestamp == NEVER_DELIVERED {
+                held.push((*sequence, key));
+            } else {
+                self.order.delivered(*sequence, key);
+            }
+        }
+        for (sequence, key) in held {
+            self.order.hold(sequence, key);
+        }
+        self
+    }
 }
 
 impl SubjectOrder {
@@ -59,51 +98,51 @@ impl SubjectOrder {
 
     /// The held message to deliver next.
     pub(super) fn next_released(&self) -> Option<StreamSequence> {
-        self.released.first().copied()
+        self.released.keys().next().copied()
     }
 
     /// Notes the first delivery of a message.
     pub(super) fn delivered(&mut self, sequence: StreamSequence, key: Key) {
-        if !self.released.remove(&sequence) {
+        if self.released.remove(&sequence).is_none() {
             self.keys.insert(sequence, key);
-            *self.taken.entry(key).or_default() += 1;
+            self.take_slot(key);
         }
+    }
+
+    fn take_slot(&mut self, key: Key) {
+        self.taken.insert(key, self.taken.get(&key).map_or(1, |taken| taken + 1));
     }
 
     /// Notes a held message; those of one key must come in the stream's order.
     pub(super) fn hold(&mut self, sequence: StreamSequence, key: Key) {
         self.keys.insert(sequence, key);
         if self.is_at_limit(key) {
-            self.blocked.insert((key, sequence));
+            self.blocked.insert((key, sequence), ());
         } else {
-            *self.taken.entry(key).or_default() += 1;
-            self.released.insert(sequence);
+            self.take_slot(key);
+            self.released.insert(sequence, ());
         }
     }
 
     /// A message is not pending any more: its slot goes to the next message of its subject.
     fn remove(&mut self, sequence: StreamSequence) {
         let Some(key) = self.keys.remove(&sequence) else { return };
-        if self.blocked.remove(&(key, sequence)) {
+        if self.blocked.remove(&(key, sequence)).is_some() {
             return;
         }
         self.released.remove(&sequence);
-        let Entry::Occupied(mut taken) = self.taken.entry(key) else { return };
+        let Some(&taken) = self.taken.get(&key) else { return };
         // After the limit was lowered, more slots may be taken than there are.
-        let is_free = self.limit.is_none_or(|limit| *taken.get() <= limit);
+        let is_free = self.limit.is_none_or(|limit| taken <= limit);
         let of_key = (key, StreamSequence::ZERO)..=(key, StreamSequence::MAX);
-        match self.blocked.range(of_key).next().copied().filter(|_| is_free) {
+        let next = self.blocked.range(of_key).next().map(|(next, ())| *next);
+        match next.filter(|_| is_free) {
             Some(next) => {
                 self.blocked.remove(&next);
-                self.released.insert(next.1);
+                self.released.insert(next.1, ());
             }
-            None if *taken.get() > 1 => *taken.get_mut() -= 1,
-            None => drop(taken.remove()),
-        }
-        if self.keys.is_empty() {
-            // Gives back the memory of a burst, but spares small tables the allocation.
-            self.keys.shrink_to(16);
-            self.taken.shrink_to(16);
+            None if taken > 1 => self.taken.insert(key, taken - 1),
+            None => drop(self.taken.remove(&key)),
         }
     }
 
@@ -114,42 +153,53 @@ impl SubjectOrder {
 }
 
 impl Consumer {
-    /// Builds the index from the configuration and the pending messages, if it is needed.
+    /// Builds the index from the configuration and the pending messages, if it is needed. If that takes long, the driver
+    /// is asked to.
     pub(super) fn index_subjects(&mut self, turn: &mut Turn<'_>) {
-        let limit = self.config().max_ack_pending_per_subject();
-        let is_held = |timestamp: Timestamp| timestamp == NEVER_DELIVERED;
         let pending = &self.progress.pending;
-        self.subject_order = None;
-        if limit.is_none() && !pending.values().any(|pending| is_held(pending.timestamp)) {
+        let is_needed = self.config().max_ack_pending_per_subject().is_some()
+            || pending.values().any(|pending| pending.timestamp == NEVER_DELIVERED);
+        if !is_needed {
+            (self.subject_order, self.index_state) = (None, IndexState::Current);
             return;
         }
-        let [a, b, c, d] = [(); 4].map(|()| self.random.below(u64::MAX));
-        let hasher = RandomState::with_seeds(a, b, c, d);
-        let mut order = SubjectOrder {
-            limit,
-            max_held: usize::try_from(self.config().max_held_messages()).unwrap_or(usize::MAX),
-            keys: HashMap::with_hasher(hasher.clone()),
-            taken: HashMap::with_hasher(hasher.clone()),
-            hasher,
-            blocked: BTreeSet::new(),
-            released: BTreeSet::new(),
-        };
-        let mut held = Vec::new();
-        for (sequence, pending) in pending.iter() {
-            // A message that is gone blocks no subject, and is given up when it is loaded.
-            let subject = turn.store.subject_for_sequence(*sequence);
-            let key = subject.map_or(sequence.get(), |subject| order.key(&subject));
-            if is_held(pending.timestamp) {
-                held.push((*sequence, key));
-            } else {
-                order.delivered(*sequence, key);
+        self.index_state = IndexState::Wanted;
+        let is_short =
+            pending.is_empty() || (pending.len() <= CHECKED_AT_ONCE && !turn.store.is_lent());
+        if is_short && let Some(indexing) = self.take_indexing() {
+            match quickly(turn.store, &mut { ALLOWANCE }, |store| indexing.run(store)) {
+                Some(built) => self.take_index(built),
+                None => self.index_state = IndexState::Wanted,
             }
         }
-        for (sequence, key) in held {
-            order.hold(sequence, key);
+    }
+
+    /// The index that the driver should build, if any.
+    pub fn take_indexing(&mut self) -> Option<Indexing> {
+        if self.index_state != IndexState::Wanted {
+            return None;
         }
-        self.subject_order = Some(Box::new(order));
-        self.ready = true;
+        self.index_state = IndexState::Building;
+        let [a, b, c, d] = [(); 4].map(|()| self.random.below(u64::MAX));
+        let order = SubjectOrder {
+            limit: self.config().max_ack_pending_per_subject(),
+            max_held: usize::try_from(self.config().max_held_messages()).unwrap_or(usize::MAX),
+            hasher: RandomState::with_seeds(a, b, c, d),
+            keys: PagedMap::default(),
+            taken: PagedMap::default(),
+            blocked: PagedMap::default(),
+            released: PagedMap::default(),
+        };
+        Some(Indexing { order, pending: self.progress.pending.clone() })
+    }
+
+    /// Takes the result of [`Indexing::run`], unless the consumer wants another by now.
+    pub fn take_index(&mut self, built: Indexing) {
+        if self.index_state == IndexState::Building {
+            self.index_state = IndexState::Current;
+            self.subject_order = Some(Box::new(built.order));
+            self.ready = true;
+        }
     }
 
     /// Pending messages that no client has got yet.

@@ -66,7 +66,7 @@ pub(super) struct WaitingQueue {
     /// Whether they are ordered by rank.
     ranked: bool,
     /// Requests that end when there is nothing to deliver.
-    no_wait: usize,
+    no_wait: u32,
     /// Not later than the first moment at which something is due.
     deadline: Option<Timestamp>,
 }
@@ -130,7 +130,7 @@ impl WaitingQueue {
         if self.is_full() {
             return Err(Full);
         }
-        self.no_wait += usize::from(request.no_wait);
+        self.no_wait += u32::from(request.no_wait);
         self.deadline = self.deadline.into_iter().chain(request.deadline()).min();
         self.insert(request);
         Ok(())
@@ -170,7 +170,7 @@ impl WaitingQueue {
 
     fn note_removed(&mut self, removed: Option<&WaitingRequest>) {
         let no_wait = removed.is_some_and(|request| request.no_wait);
-        self.no_wait = self.no_wait.saturating_sub(usize::from(no_wait));
+        self.no_wait = self.no_wait.saturating_sub(u32::from(no_wait));
         if self.requests.is_empty() {
             // An idle consumer holds no memory for requests.
             self.requests = VecDeque::new();
@@ -214,7 +214,7 @@ impl WaitingQueue {
     /// Then the deadline is exact.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&mut WaitingRequest) -> bool) {
         self.requests.retain_mut(&mut keep);
-        self.no_wait = self.requests.iter().filter(|request| request.no_wait).count();
+        self.no_wait = self.requests.iter().map(|request| u32::from(request.no_wait)).sum();
         self.deadline = self.requests.iter().filter_map(WaitingRequest::deadline).min();
         if self.requests.is_empty() {
             self.requests = VecDeque::new();
@@ -235,7 +235,7 @@ impl WaitingQueue {
     /// Checks what the structure relies on.
     pub(super) fn check_invariants(&self) {
         assert!(self.requests.len() <= self.max.max(1));
-        assert_eq!(self.no_wait, self.requests.iter().filter(|r| r.no_wait).count());
+        assert_eq!(self.no_wait as usize, self.requests.iter().filter(|r| r.no_wait).count());
         assert!(!self.ranked || self.requests.iter().is_sorted_by_key(WaitingRequest::rank));
         let due = self.requests.iter().filter_map(WaitingRequest::deadline).min();
         assert!(due.is_none_or(|due| self.deadline.is_some_and(|deadline| deadline <= due)));

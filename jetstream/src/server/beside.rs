@@ -18,7 +18,7 @@ use super::{Incoming, JetStream, Level, NoRequester, Outside, Requester, Target,
 use crate::api_error::ErrorKind;
 use crate::config::{ConsumerConfig, StorageType};
 use crate::consumers::reset::sequence_of;
-use crate::consumers::{Count, Counted};
+use crate::consumers::{Count, Counted, Indexing};
 use crate::disk::DiskJob;
 use crate::error::StoreResult;
 use crate::lent::LentStore;
@@ -254,7 +254,7 @@ enum Then {
     Purged(PurgeRequest),
     /// A part of a replica was checked.
     Scrubbed,
-    /// Consumers' pending messages were counted.
+    /// Consumers' pending messages were counted or indexed.
     Counted,
     /// The last message on the subjects that a publisher refers to was looked up.
     FoundLast,
@@ -265,6 +265,9 @@ enum Then {
     /// A function gets the task's result, after the store has returned.
     Call(Continuation),
 }
+
+/// The results of [`Then::Counted`], by consumer.
+type Surveyed = (Vec<(u64, Counted)>, Vec<(u64, Indexing)>);
 
 type Continuation = Box<dyn FnOnce(&mut JetStream, &Task, Timestamp, &mut dyn Outside) + Send>;
 
@@ -460,6 +463,21 @@ impl JetStream {
         self.queue_task(LongWork { account, task, lent: None, then, is_short: true });
     }
 
+    /// Starts a task that computes for long and needs no store; `then` gets the result.
+    pub(super) fn compute<T: Send + 'static>(
+        &mut self,
+        account: String,
+        work: impl FnOnce() -> T + Send + 'static,
+        then: impl FnOnce(&mut JetStream, T) + Send + 'static,
+    ) {
+        let then = Then::Call(Box::new(move |engine, task, _, _| {
+            if let Some(done) = task.take() {
+                then(engine, done);
+            }
+        }));
+        self.start_task(account, Task::new(work), None, then);
+    }
+
     fn start_task(
         &mut self,
         account: String,
@@ -549,10 +567,22 @@ impl JetStream {
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
         then: impl FnOnce(&mut JetStream, T, Timestamp, &mut dyn Outside) + Send + 'static,
     ) -> bool {
+        !self.streams.get(&id).is_none_or(Unit::rests)
+            && self.lend_to_catch_up(cost, id, work, then)
+    }
+
+    /// Like [`JetStream::with_lent_store_at`], also while the stream lags. False while the store is lent.
+    pub(super) fn lend_to_catch_up<T: Send + 'static>(
+        &mut self,
+        cost: Cost,
+        id: u64,
+        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
+        then: impl FnOnce(&mut JetStream, T, Timestamp, &mut dyn Outside) + Send + 'static,
+    ) -> bool {
         let Some(account) = self.streams.get(&id).map(|entry| entry.account.clone()) else {
             return false;
         };
-        let Some(lent) = self.lend(id) else { return false };
+        let Some(lent) = self.lend_now(id) else { return false };
         let store = lent.clone();
         let then = Then::Call(Box::new(move |engine, task, now, out| {
             if let Some(done) = task.take::<Option<T>>().flatten() {
@@ -819,6 +849,11 @@ impl JetStream {
             let task = Task::new(move || store.with(last));
             return self.start_task(account, task, Some((id, lent)), Then::FoundLast);
         }
+        if let Some(access) = entry.stream.take_wanted_access() {
+            let load = move |store: &mut dyn Store| store.prefetch(&access);
+            self.lend_to_catch_up(Cost::Waits, id, load, |_, (), _, _| {});
+            return;
+        }
         // A consumer that checks its pending messages in parts relies on an unchanged stream.
         if entry.stream.has_more() && entry.news.is_none() {
             entry.stream.next_part(now);
@@ -843,7 +878,11 @@ impl JetStream {
         lags(self, true);
         self.pump_stream(id, now, out);
         let Some(entry) = self.streams.get_mut(&id) else { return };
-        if entry.is_cut_short || entry.stream.has_more() || self.count_beside(id) {
+        if entry.is_cut_short
+            || entry.stream.has_more()
+            || self.count_beside(id)
+            || self.start_beside(id, now)
+        {
             return;
         }
         lags(self, false);
@@ -887,7 +926,7 @@ impl JetStream {
         }
     }
 
-    /// Starts a task that counts the pending messages of a stream's consumers, where that takes long. Returns whether
+    /// Starts a task that counts or indexes the pending messages of a stream's consumers, where that takes long. Returns whether
     /// it started one.
     fn count_beside(&mut self, id: u64) -> bool {
         let Some(entry) = self.streams.get_mut(&id) else { return false };
@@ -896,17 +935,22 @@ impl JetStream {
         }
         let uncounted = std::mem::take(&mut entry.uncounted);
         let account = entry.account.clone();
-        let consumers = &entry.consumers;
-        let wanted = uncounted.into_iter().filter_map(|consumer| {
-            Some((consumer, consumers.get(&consumer)?.consumer.wanted_count()?))
-        });
-        let wanted: Vec<(u64, Count)> = wanted.collect();
-        if wanted.is_empty() {
+        let (mut counts, mut indexes) = (Vec::new(), Vec::new());
+        for id in uncounted {
+            let Some(found) = entry.consumers.get_mut(&id) else { continue };
+            counts.extend(found.consumer.wanted_count().map(|count| (id, count)));
+            indexes.extend(found.consumer.take_indexing().map(|indexing| (id, indexing)));
+        }
+        if counts.is_empty() && indexes.is_empty() {
             return false;
         }
         let Some(lent) = self.lend_now(id) else { return false };
         let store = lent.clone();
-        let task = Task::new(move || store.with(|store| Count::all(wanted, store)));
+        let survey = move |store: &mut dyn Store| -> Surveyed {
+            let counted = Count::all(counts, store);
+            (counted, indexes.into_iter().map(|(id, index)| (id, index.run(store))).collect())
+        };
+        let task = Task::new(move || store.with(survey));
         self.start_task(account, task, Some((id, lent)), Then::Counted);
         true
     }
@@ -936,13 +980,24 @@ impl JetStream {
         let Some(entry) = self.streams.consumer(id) else { return false };
         let Ok(sequence) = sequence_of(&message.payload) else { return false };
         let (stream, count) = (entry.stream, entry.consumer.count_of_reset(sequence));
-        let takes_long = |entry: &mut Unit| count.takes_long(entry.stream.store());
+        let time = sequence.and(entry.consumer.time_of_reset_check());
+        let takes_long = |entry: &mut Unit| {
+            count.takes_long(entry.stream.store()) || (time.is_some() && entry.is_large())
+        };
         if !self.streams.get_mut(&stream).is_some_and(takes_long) {
             return false;
         }
         let Some(lent) = self.lend(stream) else { return false };
         let store = lent.clone();
-        let task = Task::new(move || store.with(|store| Box::new(count.of(store)) as Done));
+        let prepare = move |store: &mut dyn Store| -> Done {
+            let counted = count.of(store);
+            // The reset repeats this lookup, and finds its block loaded.
+            if let Some(time) = time {
+                store.sequence_from_time(time);
+            }
+            Box::new(counted)
+        };
+        let task = Task::new(move || store.with(prepare));
         self.waiting_bytes += size(message);
         let (message, requester) = (message.clone(), Value::Null);
         let then = Then::Request { message, requester, read: None, reads: false };
@@ -979,10 +1034,15 @@ impl JetStream {
     }
 
     fn take_counts(&mut self, task: &Task) {
-        let counted = task.take::<Option<Vec<(u64, Counted)>>>().flatten();
-        for (consumer, counted) in counted.unwrap_or_default() {
+        let (counts, indexes) = task.take::<Option<Surveyed>>().flatten().unwrap_or_default();
+        for (consumer, counted) in counts {
             if let Some(entry) = self.streams.consumer_mut(consumer) {
                 entry.consumer.take_count(counted);
+            }
+        }
+        for (consumer, built) in indexes {
+            if let Some(entry) = self.streams.consumer_mut(consumer) {
+                entry.consumer.take_index(built);
             }
         }
     }

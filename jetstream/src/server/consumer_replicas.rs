@@ -2,16 +2,19 @@
 //!
 //! A leader sends deliveries and confirmations once the RAFT group has committed the proposals before them.
 
+use super::beside::Cost;
 use super::commit::{Job, Owner};
 use super::consumers::unsubscribe;
 use super::files::open_consumer;
 use super::held::HeldAnswer;
-use super::{ClientId, ConsumerEntry, JetStream, Level, Outgoing, Outside, Unit};
+use super::{ClientId, ConsumerEntry, Handover, JetStream, Level, Outgoing, Outside, Unit};
 use crate::config::{AckPolicy, ConsumerConfig, StorageType};
 use crate::consumer::ConsumerStore;
 use crate::consumer::codec;
-use crate::consumers::{AlwaysInterested, ConsumerEffect, ConsumerInfo, ConsumerOp};
+use crate::consumer::state::ConsumerState;
+use crate::consumers::{AlwaysInterested, Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp};
 use crate::error::{StoreError, StoreResult};
+use crate::store::Store;
 use crate::stream::Stream;
 use crate::time::{DateTime, Timestamp};
 use crate::types::StreamSequence;
@@ -24,6 +27,35 @@ const MAX_UNCOMMITTED: u64 = 16_384;
 const FULL_ENTRY: usize = 512;
 /// The status that ends the pull requests of a former leader.
 const LEADERSHIP_CHANGE: &[u8] = b"NATS/1.0 409 Leadership Change\r\n\r\n";
+
+/// The entries from which a task encodes or decodes a state, and about the bytes of each.
+const LARGE_STATE: usize = 4_096;
+const ENTRY_BYTES: usize = 4;
+
+/// The result of a task for a replicated consumer.
+pub enum ConsumerNews {
+    /// See [`JetStream::encodes_beside`].
+    Encoded(u64, Vec<u8>),
+    /// See [`JetStream::decodes_beside`].
+    Decoded(u64, DecodedState),
+    /// The consumer with this id could not find its start: see [`JetStream::lead_consumer`].
+    NotLed(u64, StoreError),
+    /// A task of [`JetStream::host_consumer`] has ended, and the call can be repeated.
+    Created,
+}
+
+/// A consumer's snapshot, decoded.
+pub struct DecodedState {
+    state: StoreResult<ConsumerState>,
+    written: Option<Timestamp>,
+}
+
+impl DecodedState {
+    /// Decodes a snapshot. An error shows when it is restored.
+    pub fn of(encoded: &[u8]) -> DecodedState {
+        DecodedState { state: codec::decode(encoded), written: codec::encoded_at(encoded) }
+    }
+}
 
 /// A consumer leader's proposals, and the effects and answers that wait for their commit.
 #[derive(Default)]
@@ -129,7 +161,9 @@ impl ConsumerEntry {
 }
 
 impl JetStream {
-    /// Starts or stops delivering a consumer's messages. A former leader ends the pull requests that it holds.
+    /// Starts or stops delivering a consumer's messages. A former leader ends the pull requests that it holds. A new
+    /// consumer that must search for its start sleeps until a task has done so, and reports an error of that with
+    /// [`JetStream::take_consumer_news`].
     ///
     /// # Errors
     /// When reading messages to find the consumer's start fails.
@@ -140,12 +174,72 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> StoreResult<()> {
-        let Some(entry) = self.streams.consumer_mut(id) else { return Ok(()) };
+        let Some(unit) = self.streams.of_consumer_mut(id) else { return Ok(()) };
+        let (is_lent, is_large) = (unit.is_lent(), unit.is_large());
+        let Some(entry) = unit.consumers.get_mut(&id) else { return Ok(()) };
+        entry.handover = Handover::None;
         if entry.consumer.is_asleep() != leads {
             return Ok(());
         }
+        let stream = entry.stream;
+        let is_slow = is_lent || (is_large && Consumer::searches_at_start(entry.consumer.config()));
+        if leads && is_slow && entry.consumer.agreed_state().is_none() {
+            entry.handover = Handover::Elected;
+            unit.unstarted.push_back(id);
+            self.lag(stream);
+            return Ok(());
+        }
+        let start = self.successor_of(id, leads, now)?;
+        let consumer = start(self.replica(stream).ok_or(StoreError::Closed)?.store())?;
+        self.replace_consumer(id, consumer, now, out);
+        Ok(())
+    }
+
+    /// Starts a task for the next elected consumer of a stream that must search for its start. Returns whether it did.
+    pub(super) fn start_beside(&mut self, stream: u64, now: Timestamp) -> bool {
+        let is_elected = |engine: &JetStream, id: u64| {
+            let entry = engine.streams.consumer(id);
+            entry.is_some_and(|it| it.handover == Handover::Elected && !it.consumer.is_closed())
+        };
+        while let Some(id) =
+            self.streams.get_mut(&stream).and_then(|unit| unit.unstarted.pop_front())
+        {
+            if !is_elected(self, id) {
+                continue;
+            }
+            let start = self.successor_of(id, true, now);
+            let search = move |store: &mut dyn Store| start?(store);
+            return self.lend_to_catch_up(
+                Cost::Grows,
+                stream,
+                search,
+                move |engine, made, now, out| {
+                    let led = match made {
+                        _ if !is_elected(engine, id) => Ok(()),
+                        // Another leader has chosen the start meanwhile.
+                        _ if engine.knows_consumer(id) => engine.lead_consumer(id, true, now, out),
+                        made => {
+                            made.map(|consumer| engine.replace_consumer(id, consumer, now, out))
+                        }
+                    };
+                    if let Err(error) = led {
+                        engine.for_cluster.consumers.push_back(ConsumerNews::NotLed(id, error));
+                    }
+                },
+            );
+        }
+        false
+    }
+
+    /// Returns the function that creates a replica anew, as leader or follower, from its committed state.
+    fn successor_of(
+        &mut self,
+        id: u64,
+        leads: bool,
+        now: Timestamp,
+    ) -> StoreResult<impl FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send + use<>> {
+        let entry = self.streams.consumer(id).ok_or(StoreError::Closed)?;
         let state = entry.consumer.agreed_state().cloned();
-        let requests = entry.open_requests();
         let (stream, name) = (entry.stream, entry.consumer.name().to_owned());
         let (config, created) = (entry.consumer.config().clone(), entry.consumer.created());
         let mut store = ConsumerStore::in_memory(&name, config)?;
@@ -154,14 +248,29 @@ impl JetStream {
         if let Some(state) = state.clone().filter(|_| leads) {
             store.force_update(state, now)?;
         }
-        let messages = self.streams.get_mut(&stream).ok_or(StoreError::Closed)?;
-        let mut consumer = found.start(messages.stream.store(), store, &AlwaysInterested)?;
-        let is_new = state.is_none();
-        consumer.replicate(state, !leads)?;
-        let account = messages.account.clone();
-        let Some(entry) = self.streams.consumer_mut(id) else { return Ok(()) };
+        Ok(move |messages: &mut dyn Store| {
+            let mut consumer = found.start(messages, store, &AlwaysInterested)?;
+            consumer.replicate(state, !leads)?;
+            Ok(consumer)
+        })
+    }
+
+    /// Puts the result of [`JetStream::successor_of`] in place.
+    fn replace_consumer(
+        &mut self,
+        id: u64,
+        mut consumer: Consumer,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        let Some(unit) = self.streams.of_consumer_mut(id) else { return };
+        let account = unit.account.clone();
+        let Some(entry) = unit.consumers.get_mut(&id) else { return };
+        let (leads, is_new) = (!consumer.is_asleep(), consumer.agreed_state().is_none());
+        let requests = entry.open_requests();
         consumer.inherit_activity(&entry.consumer);
         entry.consumer = consumer;
+        entry.handover = Handover::None;
         entry.unsent = leads.then(Box::default);
         self.end_requests(id, &requests, out);
         if leads {
@@ -177,7 +286,6 @@ impl JetStream {
             unsubscribe(id, &account, out);
         }
         self.pump_consumer(id, now, out);
-        Ok(())
     }
 
     /// Tells the clients of pull requests that a former leader held to ask again.
@@ -330,21 +438,62 @@ impl JetStream {
     pub fn state_of_consumer(&self, id: u64, now: Timestamp) -> Option<Vec<u8>> {
         let consumer = &self.streams.consumer(id)?.consumer;
         // An empty state would be mistaken for one that starts at the first message.
-        consumer.agreed_state().and_then(|_| consumer.encoded_agreement(now))
+        consumer.agreed_state().map(|state| codec::encode(state, now))
+    }
+
+    /// Starts a task that does what [`JetStream::state_of_consumer`] does, if the state is large. Returns whether it did;
+    /// [`ConsumerNews::Encoded`] then follows with `mark`.
+    pub fn encodes_beside(&mut self, id: u64, mark: u64, now: Timestamp) -> bool {
+        let state = self.streams.consumer(id).and_then(|entry| entry.consumer.agreed_state());
+        let state = state.filter(|state| state.entries() > LARGE_STATE).cloned();
+        let Some((state, (account, ..))) =
+            state.and_then(|state| Some((state, self.place_of_consumer(id)?)))
+        else {
+            return false;
+        };
+        self.compute(
+            account,
+            move || codec::encode(&state, now),
+            move |engine, encoded| {
+                engine.for_cluster.consumers.push_back(ConsumerNews::Encoded(mark, encoded));
+            },
+        );
+        true
+    }
+
+    /// Starts a task that decodes a consumer's snapshot, if that is large. Returns whether it did;
+    /// [`ConsumerNews::Decoded`] then follows with `mark`.
+    pub fn decodes_beside(&mut self, id: u64, mark: u64, encoded: &Bytes) -> bool {
+        let place =
+            self.place_of_consumer(id).filter(|_| encoded.len() > LARGE_STATE * ENTRY_BYTES);
+        let (Some((account, ..)), encoded) = (place, encoded.clone()) else { return false };
+        self.compute(
+            account,
+            move || DecodedState::of(&encoded),
+            move |engine, decoded| {
+                engine.for_cluster.consumers.push_back(ConsumerNews::Decoded(mark, decoded));
+            },
+        );
+        true
+    }
+
+    /// The result of a task for a replicated consumer.
+    pub fn take_consumer_news(&mut self) -> Option<ConsumerNews> {
+        self.for_cluster.consumers.pop_front()
     }
 
     /// Restores a consumer's state from a snapshot.
     ///
     /// # Errors
-    /// When it cannot be read, or contradicts itself.
+    /// When it could not be read, or contradicts itself.
     pub fn restore_consumer_state(
         &mut self,
         id: u64,
-        state: &[u8],
+        decoded: DecodedState,
         now: Timestamp,
     ) -> StoreResult<()> {
         let entry = self.streams.consumer_mut(id).ok_or(StoreError::Closed)?;
-        entry.consumer.restore_snapshot(codec::decode(state)?, codec::encoded_at(state), now)?;
+        entry.consumer.restore_snapshot(decoded.state?, decoded.written, now)?;
         self.review_for_consumer(id);
         Ok(())
     }

@@ -7,10 +7,12 @@ use super::held::{Awaited, HeldAnswer};
 use super::planning::{complete_consumer, is_wanted_as_it_is};
 use super::pump::Listeners;
 use super::schedule::Asset;
-use super::{ClientId, ConsumerEntry, Delivery, Incoming, JetStream, Level, Outside, Target, Unit};
+use super::{
+    ClientId, ConsumerEntry, Delivery, Handover, Incoming, JetStream, Level, Outside, Target, Unit,
+};
 use crate::api::requests::ConsumerAction;
 use crate::api_error::{ApiError, ErrorKind};
-use crate::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
+use crate::config::{ConsumerConfig, RetentionPolicy};
 use crate::consumer::ConsumerStore;
 use crate::consumer::files::ConsumerDirectory;
 use crate::consumers::config::{ConsumerLimits, admission};
@@ -87,6 +89,28 @@ impl Found {
 }
 
 impl Unit {
+    /// Tells the next consumer of a new retention policy, and the stream of that consumer's filters. Returns how many
+    /// filters that were; `None` if all consumers know.
+    pub(super) fn tell_retention(&mut self) -> Option<usize> {
+        let id = self.unaware.pop()?;
+        let (retention, mut told) = (self.stream.config().retention, 1);
+        let count = self.consumers.len().saturating_sub(self.direct_consumers) as u64;
+        if let Some(entry) = self.consumers.get_mut(&id) {
+            entry.consumer.follow_retention(retention);
+            if retention == RetentionPolicy::Interest {
+                for filter in filters_of(entry.consumer.config()) {
+                    self.stream.note_interest(filter.as_bytes(), true, count);
+                    told += 1;
+                }
+            }
+        }
+        if self.unaware.is_empty() {
+            self.unaware = Vec::new();
+            self.stream.complete_interest();
+        }
+        Some(told)
+    }
+
     /// Records a consumer that was updated or recovered with deliveries in flight: these may not match its current
     /// filters.
     fn note_refiltered(&mut self, id: u64) {
@@ -157,9 +181,7 @@ impl JetStream {
         let directory = self.consumer_directory(stream_id).ok_or_else(not_found)?;
         let (storage, disk) = (stream.storage, self.disk.clone());
         let found = self.new_consumer(stream_id, &name, created, now).ok_or_else(not_found)?;
-        // Without a filter, most consumers know their start and their pending count without a search.
-        let policy = config.deliver_policy;
-        let searches = config.filters().next().is_some() || policy == DeliverPolicy::ByStartTime;
+        let searches = Consumer::searches_at_start(&config);
         let cost = self.cost_on(stream_id, searches, has_files(storage, &config));
         let made = self.on_store_at(cost, request, stream_id, move |store| {
             // Remove the leftovers of an interrupted creation.
@@ -350,6 +372,18 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> StoreResult<u64> {
+        self.add_consumer_as(stream_id, consumer, Handover::None, now, out)
+    }
+
+    /// Like [`JetStream::add_consumer`], for one that may have to wait for the cluster.
+    pub(super) fn add_consumer_as(
+        &mut self,
+        stream_id: u64,
+        consumer: Consumer,
+        handover: Handover,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> StoreResult<u64> {
         let id = self.next_id();
         steps::count(STEPS_OF_A_CONSUMER);
         let (is_asleep, config) = (consumer.is_asleep(), consumer.config().clone());
@@ -358,8 +392,9 @@ impl JetStream {
             stream: stream_id,
             consumer,
             queued: false,
-            answers: Vec::new(),
+            answers: Default::default(),
             unannounced: false,
+            handover,
             unsent: None,
         };
         self.streams.insert_consumer(id, entry).ok_or(StoreError::Closed)?;
@@ -448,32 +483,12 @@ impl JetStream {
         }
     }
 
-    /// Gives a stream the filters of all its consumers.
-    pub(super) fn tell_interest(&mut self, stream_id: u64) {
-        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
-        let mut filters: Vec<&[u8]> = Vec::new();
-        // Only interest streams use the filters, and other streams may have very many consumers.
-        if stream.stream.config().retention == RetentionPolicy::Interest {
-            for config in stream.consumers.values().map(|entry| entry.consumer.config()) {
-                if config.filters().next().is_none() {
-                    filters.push(b"");
-                }
-                filters.extend(config.filters().map(str::as_bytes));
-            }
-        }
-        let count = stream.consumers.len().saturating_sub(stream.direct_consumers);
-        stream.stream.set_interest(filters, count as u64);
-    }
-
-    /// Updates a stream's consumers after its retention has changed.
+    /// Has [`JetStream::pump_stream`] update a stream's consumers after its retention has changed.
     pub(super) fn adopt_retention(&mut self, stream_id: u64) {
         if let Some(stream) = self.streams.get_mut(&stream_id) {
-            let retention = stream.stream.config().retention;
-            for entry in stream.consumers.values_mut() {
-                entry.consumer.follow_retention(retention);
-            }
+            stream.unaware = stream.consumer_ids.values().copied().collect();
+            stream.stream.restart_interest(stream.unaware.is_empty());
         }
-        self.tell_interest(stream_id);
     }
 
     /// Deletes a consumer whose stream still exists.

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use thin_vec::ThinVec;
 
 /// What an answer waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -123,7 +124,7 @@ impl Answer {
 }
 
 /// Takes the answers that are due after a job has finished. `is_behind` means that another sync is needed.
-pub(super) fn take_due(answers: &mut Vec<HeldAnswer>, is_behind: bool) -> Vec<HeldAnswer> {
+pub(super) fn take_due(answers: &mut ThinVec<HeldAnswer>, is_behind: bool) -> ThinVec<HeldAnswer> {
     let is_due = |answer: &mut HeldAnswer| {
         answer.jobs = answer.jobs.saturating_sub(1);
         !is_behind || answer.jobs == 0
@@ -131,7 +132,7 @@ pub(super) fn take_due(answers: &mut Vec<HeldAnswer>, is_behind: bool) -> Vec<He
     let due = answers.extract_if(.., is_due).collect();
     if answers.is_empty() {
         // Free the buffer: consumers are many, and most hold an answer only once.
-        *answers = Vec::new();
+        *answers = ThinVec::new();
     }
     due
 }
@@ -205,7 +206,7 @@ impl JetStream {
     /// Sends answers that were held.
     pub(super) fn release(
         &mut self,
-        answers: Vec<HeldAnswer>,
+        answers: ThinVec<HeldAnswer>,
         failed: Option<&str>,
         out: &mut dyn Outside,
     ) {
@@ -216,7 +217,7 @@ impl JetStream {
     }
 
     /// Drops answers whose changes may not be durable.
-    pub(super) fn drop_held(&mut self, answers: Vec<HeldAnswer>) {
+    pub(super) fn drop_held(&mut self, answers: ThinVec<HeldAnswer>) {
         self.held_answers = self.held_answers.saturating_sub(answers.len());
     }
 
@@ -237,8 +238,10 @@ impl JetStream {
 
     fn add_removal(&mut self, account: &str, unlinking: Option<Arc<DiskJob>>) -> u64 {
         let id = self.next_id();
-        self.removals
-            .insert(id, Removal { account: account.to_owned(), answers: Vec::new(), unlinking });
+        self.removals.insert(
+            id,
+            Removal { account: account.to_owned(), answers: Default::default(), unlinking },
+        );
         id
     }
 
@@ -292,7 +295,7 @@ impl JetStream {
 /// Streams or consumers that are being removed from the disk.
 pub(super) struct Removal {
     account: String,
-    answers: Vec<HeldAnswer>,
+    answers: ThinVec<HeldAnswer>,
     /// What removes the files once their directory is durably hidden.
     unlinking: Option<Arc<DiskJob>>,
 }

@@ -6,7 +6,7 @@ use super::beside::Phase;
 use super::files::open_consumer;
 use super::held::{Awaited, HeldAnswer};
 use super::info::Shown;
-use super::{JetStream, Level, Outside, layout};
+use super::{ConsumerNews, Handover, JetStream, Level, Outside, layout};
 use crate::api::responses::Response;
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
@@ -46,6 +46,12 @@ pub enum Announcement {
     Exists,
     /// It was updated.
     Updated,
+}
+
+/// Logs why a consumer was not created, and returns the error for its client.
+fn not_created(name: &str, error: &StoreError, out: &mut dyn Outside) -> ApiError {
+    out.log(Level::Error, &format!("Error creating consumer '{name}': {error}"));
+    ErrorKind::ConsumerCreate.with("error creating store for consumer")
 }
 
 impl JetStream {
@@ -197,6 +203,9 @@ impl JetStream {
     /// until the cluster drives it. Returns the consumer's id.
     /// A consumer that has no state on this server yet starts with `initial`.
     ///
+    /// A task creates a consumer that must search a large stream: the result is then `None`, and the call must be repeated
+    /// once the stream [`can_apply`](JetStream::can_apply).
+    ///
     /// # Errors
     /// When its files cannot be created or read, or the update is not allowed.
     #[expect(clippy::too_many_arguments, reason = "`now` and `out` come with every call")]
@@ -210,18 +219,28 @@ impl JetStream {
         initial: Option<ConsumerState>,
         now: Timestamp,
         out: &mut dyn Outside,
-    ) -> Result<u64, ApiError> {
+    ) -> Result<Option<u64>, ApiError> {
         if let Some(id) = self.hosted_consumer(stream, name) {
+            if let Some(entry) = self.streams.consumer_mut(id)
+                && entry.handover == Handover::Created
+            {
+                entry.handover = Handover::None;
+                self.pump_consumer(id, now, out);
+            }
             if self.streams.consumer(id).is_some_and(|entry| *entry.consumer.config() != config) {
                 self.change_consumer(id, config, Consumer::follow_config, now, out)?;
                 if self.streams.consumer(id).is_some_and(|entry| entry.consumer.is_replica()) {
                     self.store_replica_config(id, now, out);
                 }
             }
-            return Ok(id);
+            return Ok(Some(id));
         }
         let not_found = || ApiError::from(ErrorKind::StreamNotFound);
-        let entry = self.streams.get(&stream).ok_or_else(not_found)?;
+        let entry = self.streams.get_mut(&stream).ok_or_else(not_found)?;
+        if let Some(error) = entry.failed_update.take() {
+            return Err(not_created(name, &error, out));
+        }
+        let is_slow = entry.is_large() && !entry.rests() && Consumer::searches_at_start(&config);
         let (account, parent) = (entry.account.clone(), entry.name.clone());
         let storage = entry.stream.config().storage;
         let stored = self.stored_consumer(&account, &parent, name);
@@ -234,6 +253,17 @@ impl JetStream {
         let directory = self.consumer_directory(stream).ok_or_else(not_found)?;
         let mut found = self.new_consumer(stream, name, created, now).ok_or_else(not_found)?;
         (found.recovering, found.asleep) = (is_there && !is_copy, is_copy);
+        if is_slow && !is_copy && !is_there && initial.is_none() {
+            let name = name.to_owned();
+            let create = move |store: &mut dyn Store| {
+                let own = open_consumer(&directory, storage, &name, created, config)?;
+                found.start(store, own, &AlwaysInterested)
+            };
+            self.with_lent_store(stream, create, move |engine, made, now, out| {
+                engine.add_created(stream, made, now, out);
+            });
+            return Ok(None);
+        }
         let open = || open_consumer(&directory, storage, name, created, config.clone());
         // A replica's state is in its log. Any state in its files predates the log.
         let earlier = (is_copy && is_there).then(open).and_then(Result::ok);
@@ -258,14 +288,31 @@ impl JetStream {
             let id = self.add_consumer(stream, made, now, out)?;
             if saves { self.save_consumer(id, now).map(|()| id) } else { Ok(id) }
         });
-        let id = added.map_err(|error: StoreError| {
-            out.log(Level::Error, &format!("Error creating consumer '{name}': {error}"));
-            ErrorKind::ConsumerCreate.with("error creating store for consumer")
-        })?;
+        let id = added.map_err(|error| not_created(name, &error, out))?;
         if is_copy && !saves && stored.is_none_or(|stored| !is_there || stored.config != config) {
             self.store_replica_config(id, now, out);
         }
-        Ok(id)
+        Ok(Some(id))
+    }
+
+    /// Adds the consumer that a task of [`JetStream::host_consumer`] has created. That happens at once, so that it misses
+    /// no change of its stream.
+    fn add_created(
+        &mut self,
+        stream: u64,
+        made: StoreResult<Consumer>,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) {
+        self.for_cluster.consumers.push_back(ConsumerNews::Created);
+        if self.streams.get(&stream).is_none_or(|entry| entry.phase() == Phase::Ending) {
+            return;
+        }
+        let added =
+            made.and_then(|made| self.add_consumer_as(stream, made, Handover::Created, now, out));
+        if let Some(entry) = self.streams.get_mut(&stream) {
+            entry.failed_update = added.err();
+        }
     }
 
     /// Opens the files of a consumer that is a replica, with the state that its group has committed.

@@ -99,6 +99,7 @@ use ahash::RandomState;
 use api::Delayed;
 use beside::{LongWork, Meanwhile, Tasks, Upkeep, Waiting};
 use consumer_replicas::Unsent;
+pub use consumer_replicas::{ConsumerNews, DecodedState};
 use control::Control;
 use creating::Creation;
 use files::{Files, Opened};
@@ -116,6 +117,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 use streams::SubjectChanges;
+use thin_vec::ThinVec;
 use units::Units;
 use usage::ServerUsage;
 
@@ -164,7 +166,7 @@ struct Unit {
     /// The stream's creation is not durable yet.
     is_new: bool,
     /// Answers of the API that wait for a sync.
-    answers: Vec<HeldAnswer>,
+    answers: ThinVec<HeldAnswer>,
     /// The number of publish answers that wait for a sync.
     held: usize,
     /// Consumers and other work that wait for the stream: the next message is not durable yet, or a task has the store.
@@ -181,13 +183,17 @@ struct Unit {
     is_cut_short: bool,
     /// The notification that the remaining consumers must get first.
     news: Option<Box<News>>,
-    /// Consumers whose pending messages must be counted, which takes long.
+    /// Consumers that have not been told of a new retention policy yet.
+    unaware: Vec<u64>,
+    /// Consumers whose pending messages must be counted or indexed, which takes long.
     uncounted: BTreeSet<u64>,
+    /// New replicated consumers that lead once a task has found their start.
+    unstarted: VecDeque<u64>,
     /// What its info shows of the cluster, if there is one.
     cluster: Option<Box<StreamView>>,
     /// Consumers that have left it because it is being unloaded.
     closing: Closing,
-    /// Why a task has failed to apply a committed configuration, until the cluster asks.
+    /// Why a task has failed to apply a committed configuration or to create a consumer, until the cluster asks.
     failed_update: Option<StoreError>,
     /// What a task has removed from its replica, until the cluster asks.
     removed: Option<Box<replicas::Removed>>,
@@ -215,14 +221,26 @@ struct ConsumerEntry {
     /// It waits for its turn to deliver, or for a sync of its stream.
     queued: bool,
     /// API answers that wait for its state to be written.
-    answers: Vec<HeldAnswer>,
+    answers: ThinVec<HeldAnswer>,
     /// The answer to its creation has not been sent, so it delivers nothing yet: the client may not read before it has
     /// the answer, and messages that are not acknowledged in time are redelivered.
     unannounced: bool,
+    /// What the cluster waits for, or the consumer waits for from the cluster.
+    handover: Handover,
     /// On the leader of a replicated consumer: the proposals, and the output that waits for their commit.
     unsent: Option<Box<Unsent>>,
     /// What its info shows of the cluster, if there is one.
     cluster: Option<Box<ClusterInfo>>,
+}
+
+/// A consumer's state while a task starts it for the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Handover {
+    None,
+    /// A task has created it. It delivers nothing until [`JetStream::host_consumer`] has returned it.
+    Created,
+    /// It is elected, and sleeps until a task has found its start.
+    Elected,
 }
 
 /// One shard of a server's JetStream. See the module for how to drive it.

@@ -2,8 +2,9 @@
 
 use super::beside::Task;
 use super::commit::Owner;
+use super::releasing::Release;
 use super::schedule::Asset;
-use super::{ClientId, ConsumerEntry, JetStream, Level, Outgoing, Outside, Target};
+use super::{ClientId, ConsumerEntry, Handover, JetStream, Level, Outgoing, Outside, Target};
 use crate::consumers::{Budget, ConsumerEffect, ReplyInterest, Turn};
 use crate::error::StoreError;
 use crate::filter::SubjectFilter;
@@ -81,13 +82,16 @@ impl JetStream {
     /// Carries out a stream's pending effects.
     pub(super) fn pump_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
+        let (mut told, mut sent) = (0, 0);
+        while !entry.unaware.is_empty() && told < TOLD_AT_ONCE {
+            told += entry.tell_retention().unwrap_or(0) * COST_OF_REMOVAL;
+        }
         let (consumers, ready, waiting) =
             (&mut entry.consumers, &mut self.ready, &mut entry.waiting);
         let visible = entry.stream.committed_sequence();
         let mut follow = Follow::default();
         // Consumers that may have effects of their own now.
         let mut touched: Vec<u64> = Vec::new();
-        let (mut told, mut sent) = (0, 0);
         entry.is_cut_short = false;
         loop {
             if told >= TOLD_AT_ONCE || sent >= SENT_AT_ONCE {
@@ -299,6 +303,7 @@ impl JetStream {
     /// Carries out a consumer's pending effects.
     pub(super) fn pump_consumer(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let mut acked: Vec<(StreamSequence, StreamSequence)> = Vec::new();
+        let mut acked_in_bulk = Vec::new();
         let mut review = None;
         let mut delete = false;
         let is_clustered = self.settings.clustered.is_some();
@@ -362,6 +367,7 @@ impl JetStream {
                 // `next_effect` has already taken the proposals.
                 ConsumerEffect::Propose(_) => {}
                 ConsumerEffect::Acked { first, last } => acked.push((first, last)),
+                ConsumerEffect::AckedMany(all) => acked_in_bulk.push(all),
                 ConsumerEffect::InterestChanged { from } => review = Some(from),
                 ConsumerEffect::Delete if is_clustered && !entry.consumer.config().direct => {
                     self.for_cluster.unused.push_back(id);
@@ -381,16 +387,22 @@ impl JetStream {
                 self.for_cluster.proposers.insert(id);
             }
         }
-        let is_uncounted = entry.consumer.is_uncounted();
+        let needs_task = entry.consumer.needs_task();
         if entry.consumer.is_ready() && !entry.queued && !entry.awaits_quorum() {
             entry.queued = true;
             self.ready.push_back(id);
         }
-        if is_uncounted && stream.uncounted.insert(id) {
+        if needs_task && stream.uncounted.insert(id) {
             self.lag(stream_id);
         }
         for (first, last) in acked {
             self.release_acked(stream_id, first, last, now, out);
+        }
+        for all in acked_in_bulk {
+            // Only the stream's leader proposes removals.
+            if self.stream(stream_id).is_some_and(|found| !found.is_replicated() || found.leads()) {
+                self.release_later(stream_id, Release::Acknowledged(all));
+            }
         }
         if let Some(from) = review {
             self.release_from(stream_id, from, now, out);
@@ -435,7 +447,8 @@ impl JetStream {
             if let Some(stream) = self.streams.of_consumer_mut(id)
                 && let Some(entry) = stream.consumers.get_mut(&id)
             {
-                if entry.unannounced || entry.awaits_quorum() {
+                if entry.unannounced || entry.handover == Handover::Created || entry.awaits_quorum()
+                {
                     entry.queued = false;
                     continue;
                 }

@@ -5,6 +5,7 @@
 use super::beside::Cost;
 use super::{JetStream, Level, Outside, Unit};
 use crate::config::RetentionPolicy;
+use crate::consumers::Acknowledged;
 use crate::consumers::index::filters as filters_of;
 use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
@@ -18,10 +19,11 @@ use sublist::gsl::SimpleSublist;
 const RELEASED_AT_ONCE: usize = 250;
 
 /// Messages that are still to be checked.
-#[derive(Clone, Copy)]
 pub(super) enum Release {
     /// A range of sequences.
     Range(Range),
+    /// What is left of an acknowledgement of many messages.
+    Acknowledged(Box<Acknowledged>),
     /// Those whose subjects no consumer takes. A task finds them.
     Unwanted,
     /// No messages, but a task.
@@ -144,6 +146,14 @@ impl JetStream {
     ) {
         match release {
             Release::Range(range) => self.release_range(id, range, now, out),
+            Release::Acknowledged(mut all) => {
+                for (first, last) in all.take_part() {
+                    self.release_acked(id, first, last, now, out);
+                }
+                if !all.is_empty() {
+                    self.release_later(id, Release::Acknowledged(all));
+                }
+            }
             Release::Preparation(Preparation::Sync) => self.prepare_removal_beside(id),
             Release::Preparation(Preparation::Load(sequence)) => {
                 let load = move |store: &mut dyn Store| store.prefetch(&Access::Remove(sequence));

@@ -25,7 +25,9 @@ use crate::api_error::ErrorKind;
 use crate::backup::{BackupWriter, ConsumerBackup};
 use crate::clock::ClockStep;
 use crate::config::{StorageType, StreamConfig};
+use crate::consumer::codec;
 use crate::consumer::files::encode_meta;
+use crate::consumer::state::ConsumerState;
 use crate::consumers::Consumer;
 use crate::disk::DiskJob;
 use crate::error::StoreResult;
@@ -238,7 +240,7 @@ const CAPTURED_AT_ONCE: usize = 256;
 
 /// Copies of consumers for an archive.
 enum Captured {
-    Tar(Vec<store::ConsumerSnapshot>),
+    Tar(Vec<TarEntry>),
     Backup(Vec<StoreResult<ConsumerBackup>>),
 }
 
@@ -248,10 +250,10 @@ impl Captured {
     }
 
     /// Adds a consumer, unless it serves a mirror or source: those recreate theirs.
-    fn add(&mut self, consumer: &Consumer, now: Timestamp) {
+    fn add(&mut self, consumer: &Consumer) {
         match self {
             _ if consumer.config().direct => {}
-            Captured::Tar(entries) => entries.extend(tar_entry(consumer, now)),
+            Captured::Tar(entries) => entries.extend(TarEntry::of(consumer)),
             Captured::Backup(backups) => backups.push(consumer.store().state().map(|own| {
                 // A follower has only the state that its group has committed.
                 let state = consumer.agreed_state().unwrap_or(own).clone();
@@ -262,17 +264,29 @@ impl Captured {
     }
 }
 
-/// A consumer's entry in a tar backup; `None` for a consumer in memory. A replica has its state in its RAFT log, and no
-/// files to take it from.
-fn tar_entry(consumer: &Consumer, now: Timestamp) -> Option<store::ConsumerSnapshot> {
-    let (name, config) = (consumer.name(), consumer.config());
-    match consumer.encoded_agreement(now) {
-        Some(state) if !config.mem_storage => Some(store::ConsumerSnapshot {
-            name: name.to_owned(),
-            meta: encode_meta(name, consumer.created(), config).ok()?.into(),
-            state: Ok(state.into()),
-        }),
-        _ => consumer.store().snapshot(now),
+/// A consumer's entry in a tar backup, with a state that is not encoded yet: that can take long.
+struct TarEntry {
+    name: String,
+    meta: Vec<u8>,
+    state: StoreResult<ConsumerState>,
+}
+
+impl TarEntry {
+    /// `None` for a consumer in memory. A replica has its state in its RAFT log, and no files.
+    fn of(consumer: &Consumer) -> Option<TarEntry> {
+        let (name, config, own) = (consumer.name(), consumer.config(), consumer.store());
+        if !own.is_in_files() && (!consumer.is_replica() || config.mem_storage) {
+            return None;
+        }
+        let state = consumer.agreement().unwrap_or(own).state().cloned();
+        let meta = encode_meta(name, consumer.created(), config).ok()?;
+        Some(TarEntry { name: name.to_owned(), meta, state })
+    }
+
+    fn encode(self, now: Timestamp) -> store::ConsumerSnapshot {
+        let state = self.state.map(|state| codec::encode(&state, now).into());
+        let state = state.map_err(|error| error.to_string());
+        store::ConsumerSnapshot { name: self.name, meta: self.meta.into(), state }
     }
 }
 
@@ -384,16 +398,15 @@ impl JetStream {
         allowance: Option<Allowance>,
         now: Timestamp,
     ) -> Outcome<Taken> {
-        let consumers = match self.consumers_for(request, stream, asked, true, now) {
+        let consumers = match self.consumers_for(request, stream, asked, true) {
             Captured::Tar(entries) => entries,
             Captured::Backup(_) => Vec::new(),
         };
-        let wanted =
-            store::SnapshotRequest { check_messages: asked.check_messages, consumers, now };
-        self.change_store(request, stream, move |store| Taken {
-            allowance,
-            dir: None,
-            archive: store.snapshot(wanted),
+        let check_messages = asked.check_messages;
+        self.change_store(request, stream, move |store| {
+            let consumers = consumers.into_iter().map(|entry| entry.encode(now)).collect();
+            let wanted = store::SnapshotRequest { check_messages, consumers, now };
+            Taken { allowance, dir: None, archive: store.snapshot(wanted) }
         })
     }
 
@@ -414,7 +427,7 @@ impl JetStream {
         })?;
         let entry = self.streams.get(&stream).ok_or(ErrorKind::StreamNotFound)?;
         let created = entry.stream.created();
-        let consumers = match self.consumers_for(request, stream, asked, false, now) {
+        let consumers = match self.consumers_for(request, stream, asked, false) {
             Captured::Backup(backups) => backups.into_iter().collect(),
             Captured::Tar(_) => Ok(Vec::new()),
         };
@@ -453,11 +466,11 @@ impl JetStream {
         let mut captured = Some(Captured::new(self.is_tar(entry.stream.config())));
         let mut left = entry.consumer_ids.values().copied().collect::<Vec<u64>>().into_iter();
         self.suspend(id, beside::Phase::Starting);
-        let part = move |engine: &mut JetStream, now, _: &mut dyn Outside| {
+        let part = move |engine: &mut JetStream, _, _: &mut dyn Outside| {
             let entries =
                 left.by_ref().take(CAPTURED_AT_ONCE).filter_map(|id| engine.streams.consumer(id));
             if let Some(captured) = &mut captured {
-                entries.for_each(|entry| captured.add(&entry.consumer, now));
+                entries.for_each(|entry| captured.add(&entry.consumer));
             }
             if left.len() > 0 { Progress::More } else { Progress::Done(captured.take()) }
         };
@@ -480,7 +493,6 @@ impl JetStream {
         stream: u64,
         asked: &SnapshotRequest,
         is_tar: bool,
-        now: Timestamp,
     ) -> Captured {
         let mut captured = Captured::new(is_tar);
         if asked.no_consumers {
@@ -497,7 +509,7 @@ impl JetStream {
             }
         }
         for consumer in self.streams.get(&stream).into_iter().flat_map(Unit::public_consumers) {
-            captured.add(consumer, now);
+            captured.add(consumer);
         }
         captured
     }

@@ -181,7 +181,7 @@ impl JetStream {
             syncing: false,
             has_sync_job: false,
             is_new: false,
-            answers: Vec::new(),
+            answers: Default::default(),
             held: 0,
             waiting: Vec::new(),
             sources: BTreeMap::new(),
@@ -194,6 +194,8 @@ impl JetStream {
             cluster: None,
             closing: Closing::default(),
             failed_update: None,
+            unaware: Vec::new(),
+            unstarted: Default::default(),
             removed: None,
             borrowing: Borrowing::default(),
         };
@@ -361,6 +363,7 @@ impl JetStream {
         self.update_subscriptions(id, out);
         if changes_retention {
             self.adopt_retention(id);
+            self.pump_stream(id, now, out);
         }
         if becomes_interest {
             self.release_from(id, StreamSequence::ZERO, now, out);

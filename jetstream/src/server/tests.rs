@@ -1,6 +1,7 @@
 //! The engine on a simulated disk, with a recording outside.
 
 mod asking;
+mod backlogs;
 mod backups;
 mod consuming;
 mod costing;

@@ -119,6 +119,7 @@ pub struct Stream {
     internal: VecDeque<Inbound>,
     /// A message that waits for [`Stream::next_part`].
     suspended: Option<Inbound>,
+    loading: parts::Loading,
     /// The lookup of a wildcard subject's last sequence, for the message being checked.
     last_of: Option<LastOf>,
     /// Set by the first failed write. Nothing is stored afterwards, unless the error was transient (a full disk)
@@ -174,6 +175,7 @@ impl Stream {
             expired: VecDeque::new(),
             internal: VecDeque::new(),
             suspended: None,
+            loading: parts::Loading::No,
             last_of: None,
             write_error: None,
             lacking: None,
@@ -534,9 +536,10 @@ impl Stream {
     pub fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         // A batch that has begun to be stored is stored as a whole.
         while self.atomic.is_storing() {
+            self.loading = parts::Loading::Done;
             self.commit_part(now);
         }
-        (self.suspended, self.last_of) = (None, None);
+        (self.suspended, self.last_of, self.loading) = (None, None, parts::Loading::No);
         self.atomic.clear();
         self.fast.clear();
         self.stop_sourcing();
@@ -555,7 +558,7 @@ impl Stream {
             self.advise(Action::Delete, now);
             self.delete_sourcing_consumers();
         }
-        (self.suspended, self.last_of) = (None, None);
+        (self.suspended, self.last_of, self.loading) = (None, None, parts::Loading::No);
         self.expired.clear();
         self.internal.clear();
         self.atomic.clear();

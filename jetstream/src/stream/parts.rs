@@ -5,6 +5,8 @@
 //! message then waits ([`Stream::wanted_last`]) while the driver looks it up on any thread
 //! ([`Stream::found_last`]).
 //!
+//! A part that would load a block ends before that, so that the driver can load it ([`Stream::take_wanted_access`]).
+//!
 //! Invariant: as long as [`Stream::has_more`], nothing else may be asked of the stream.
 
 use super::publish_headers::{PublishHeaders, given};
@@ -31,6 +33,19 @@ pub(super) struct LastOf {
     sequence: Option<u64>,
 }
 
+/// Whether the next part waits for a block of the store.
+#[derive(Debug, Default)]
+pub(super) enum Loading {
+    #[default]
+    No,
+    /// It does, and the driver has not taken that yet.
+    Wanted(Box<Access<'static>>),
+    /// The driver loads the block.
+    Taken,
+    /// This part makes one access even if its block is not loaded, so that a block which does not stay stops nothing.
+    Done,
+}
+
 impl Stream {
     /// Whether something is left that was too much for one turn.
     pub fn has_more(&self) -> bool {
@@ -38,10 +53,41 @@ impl Stream {
             || self.atomic.is_committing()
             || !self.expired.is_empty()
             || !self.internal.is_empty()
+            || !matches!(self.loading, Loading::No)
+            || self.has_unblocked_queue()
+    }
+
+    /// What the driver should prefetch before it calls [`next_part`](Stream::next_part), which is slow otherwise.
+    pub(crate) fn take_wanted_access(&mut self) -> Option<Access<'static>> {
+        match std::mem::replace(&mut self.loading, Loading::Taken) {
+            Loading::Wanted(access) => Some(*access),
+            other => {
+                self.loading = other;
+                None
+            }
+        }
+    }
+
+    /// Whether `access` must wait for the next part, because it would load a block.
+    pub(super) fn must_load(&mut self, access: Option<Access<'_>>) -> bool {
+        let Some(access) = access else { return false };
+        match self.loading {
+            Loading::Wanted(_) | Loading::Taken => {}
+            _ if self.store.is_cached(&access) => return false,
+            Loading::No => self.loading = Loading::Wanted(Box::new(access.into_owned())),
+            Loading::Done => {
+                self.loading = Loading::No;
+                return false;
+            }
+        }
+        true
     }
 
     /// Does the next part of the remaining work. Returns the outcome of a publish if that is now known.
     pub fn next_part(&mut self, now: Timestamp) -> Option<Published> {
+        if !matches!(self.loading, Loading::No) {
+            self.loading = Loading::Done;
+        }
         let published = match self.suspended.take() {
             Some(message) => {
                 let published = self.take_in(message, now);
@@ -51,6 +97,9 @@ impl Stream {
             None => self.commit_part(now),
         };
         self.settle(now);
+        if matches!(self.loading, Loading::Done) {
+            self.loading = Loading::No;
+        }
         published
     }
 
@@ -135,6 +184,10 @@ impl Stream {
         {
             if self.replica.is_some() {
                 self.propose_removal(sequence);
+            } else if self.must_load(Some(Access::Remove(sequence))) {
+                self.expired.push_front(sequence);
+                left = 0;
+                break;
             } else if let Err(error) = self.store.remove(sequence) {
                 self.store_failed(error);
             }
@@ -147,6 +200,13 @@ impl Stream {
             if self.replica.is_some() {
                 // A follower drops it, and gets it from the leader.
                 self.admit(Queued { message, link: None }, now);
+            } else if self.must_load(self.access_of(
+                &message.subject,
+                &message.header,
+                &message.payload,
+            )) {
+                self.internal.push_front(message);
+                break;
             } else {
                 self.publish_single(message, now);
             }

@@ -14,11 +14,13 @@ use sublist::gsl::SimpleSublist;
 #[derive(Debug, Default)]
 pub(super) struct Interest {
     filters: SimpleSublist,
+    /// Filters are still being added. Every subject has interest meanwhile, so that no needed message is dropped.
+    is_partial: bool,
 }
 
 impl Interest {
     pub(super) fn has_interest(&self, subject: &[u8]) -> bool {
-        self.filters.has_interest(subject)
+        self.is_partial || self.filters.has_interest(subject)
     }
 
     fn note(&mut self, filter: &[u8], wanted: bool) {
@@ -59,6 +61,17 @@ impl Stream {
     ) {
         self.interest.set(filters);
         self.store.set_consumers(consumers);
+    }
+
+    /// Forgets all filters. Unless there are none to note, the stream keeps every message until
+    /// [`Stream::complete_interest`].
+    pub(crate) fn restart_interest(&mut self, is_complete: bool) {
+        self.interest = Interest { is_partial: !is_complete, ..Interest::default() };
+    }
+
+    /// All filters were noted.
+    pub(crate) fn complete_interest(&mut self) {
+        self.interest.is_partial = false;
     }
 
     /// Records whether any consumer has this filter, and the total number of consumers. Call for each filter

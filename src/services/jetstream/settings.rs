@@ -296,14 +296,20 @@ pub(super) fn free_disk(dir: &Path) -> Option<i64> {
     i64::try_from(bytes).ok()
 }
 
-/// Bytes that the files of a directory take on the disk, as far as they can be seen.
+/// Bytes that the files of a store directory take on the disk, as far as they can be seen. Those of consumers are left
+/// out: they count towards no limit, and visiting them would add a third to the start of a server that has many.
 pub(super) fn stored_bytes(dir: &Path) -> i64 {
     const BLOCK_BYTES: u64 = 512;
+    // ACCOUNT/streams/STREAM/obs
+    let is_of_consumers = |path: &Path| {
+        path.ends_with("obs") && path.strip_prefix(dir).is_ok_and(|rest| rest.iter().count() == 4)
+    };
     let mut bytes = 0_u64;
     let mut dirs = vec![dir.to_owned()];
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
             match entry.metadata() {
+                Ok(_) if is_of_consumers(&entry.path()) => {}
                 Ok(found) if found.is_dir() => dirs.push(entry.path()),
                 Ok(found) => bytes = bytes.saturating_add(found.blocks() * BLOCK_BYTES),
                 Err(_) => {}

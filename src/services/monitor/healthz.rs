@@ -4,6 +4,7 @@ use super::jetstream::running;
 use super::response::Status;
 use crate::services::jetstream::{Handle, stored_accounts};
 use crate::services::server::ServerServices;
+use cluster::server::{HealthCheck, Member};
 use jetstream::disk::RealDisk;
 use jetstream::server::{StoredStreams, Unhealthy};
 use serde::Serialize;
@@ -222,11 +223,23 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     } else {
         StoredStreams::default()
     });
-    let health = handle.ask_all(move |member, now, _| {
-        member.check_assets([&account, &stream, &consumer], &stored, now)
-    });
-    let Some(health) = health else { return Err(unavailable(whole(NO_ANSWER))) };
-    let mut wrong: Vec<_> = health.into_iter().filter_map(Result::err).flatten().collect();
+    let part = move |member: &Member, mut check: HealthCheck, now| {
+        member.check_assets([&account, &stream, &consumer], &stored, &mut check, now);
+        check
+    };
+    let first = part.clone();
+    let checks = handle.ask_all(move |member, now, _| first(member, HealthCheck::default(), now));
+    let no_answer = || unavailable(whole(NO_ANSWER));
+    let mut wrong = Vec::new();
+    for (shard, mut check) in checks.ok_or_else(no_answer)?.into_iter().enumerate() {
+        while !check.is_done {
+            let next = part.clone();
+            check = handle
+                .ask_shard(shard, move |member, now, _| next(member, check, now))
+                .ok_or_else(no_answer)?;
+        }
+        wrong.append(&mut check.problems);
+    }
     if handle.shard_count() > 1 {
         wrong.sort_by(|a, b| (&a.account, &a.stream).cmp(&(&b.account, &b.stream)));
         // Every shard reports an account that is missing.

@@ -16,12 +16,33 @@ use crate::server::{Cluster, Member};
 use jetstream::quote::quote;
 use jetstream::server::{JetStream, StoredStreams, Unhealthy};
 use jetstream::time::Timestamp;
+use std::ops::Bound::{Included, Unbounded};
 
 /// A consumer that was created within this time need not run yet. Clients create consumers all the time, and each
 /// would fail a readiness probe until it has a leader.
 const NEW_CONSUMER: Time = Time::from_secs(5);
 /// A stream replica counts as current for this long after it last was: a busy follower is often an entry behind.
 const RECENTLY: Time = Time::from_secs(1);
+
+/// The most streams and consumers that one call checks.
+const CHECKED_AT_ONCE: usize = 512;
+
+/// The progress of [`Member::check_assets`] on one shard.
+#[derive(Default)]
+pub struct HealthCheck {
+    /// The problems so far, ordered by account, stream and consumer.
+    pub problems: Vec<Unhealthy>,
+    /// Whether everything is checked.
+    pub is_done: bool,
+    /// The account, the stream and the consumer to go on with. Without a consumer, the stream itself is next.
+    next: [String; 3],
+}
+
+impl HealthCheck {
+    fn pause_at(&mut self, next: [&str; 3]) {
+        (self.next, self.is_done) = (next.map(str::to_owned), false);
+    }
+}
 
 impl Member {
     /// Why the meta layer of this server is not ready; `None` if it is, and on any shard but the meta shard.
@@ -31,22 +52,23 @@ impl Member {
     }
 
     /// Checks the streams and consumers that this shard stores or, in a cluster, is assigned. An empty name
-    /// stands for all. A server of a cluster ignores `stored`.
-    ///
-    /// # Errors
-    /// The problems, ordered by account, stream and consumer.
+    /// stands for all. A server of a cluster ignores `stored`, and checks a bounded part in each call: the caller repeats it
+    /// until `check` is done.
     pub fn check_assets(
         &self,
         names: [&str; 3],
         stored: &StoredStreams,
+        check: &mut HealthCheck,
         now: Timestamp,
-    ) -> Result<(), Vec<Unhealthy>> {
+    ) {
+        check.is_done = true;
         let Some(cluster) = self.cluster.as_deref() else {
-            return self.engine.check_assets(names, stored);
+            return check
+                .problems
+                .extend(self.engine.check_assets(names, stored).err().into_iter().flatten());
         };
         let time = now.saturating_since(cluster.since);
-        let problems = Check { cluster, engine: &self.engine, now, time }.assets(names);
-        if problems.is_empty() { Ok(()) } else { Err(problems) }
+        Check { cluster, engine: &self.engine, now, time }.assets(names, check);
     }
 }
 
@@ -101,17 +123,21 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    fn assets(&self, names: [&str; 3]) -> Vec<Unhealthy> {
+    fn assets(&self, names: [&str; 3], check: &mut HealthCheck) {
         let ([account, stream, _], shard) = (names, self.cluster.shard);
         if self.cluster.is_meta_shard() || !(stream.is_empty() || shard.holds(account, stream)) {
-            return Vec::new();
+            return;
         }
         let streams = match self.selected_streams(names) {
             Ok(streams) => streams,
-            Err(not_found) => return vec![not_found],
+            Err(not_found) => return check.problems.push(not_found),
         };
-        let mut problems: Vec<Unhealthy> = Vec::new();
-        for stream in streams {
+        let [from_account, from_stream, from_consumer] = std::mem::take(&mut check.next);
+        let from = (from_account.as_str(), from_stream.as_str());
+        let start =
+            streams.partition_point(|it| (it.assignment.account(), it.assignment.name()) < from);
+        let mut left = CHECKED_AT_ONCE;
+        for stream in streams.into_iter().skip(start) {
             let assignment = &stream.assignment;
             if !assignment.group.has(self.cluster.own)
                 || !shard.holds(assignment.account(), assignment.name())
@@ -121,6 +147,11 @@ impl Check<'_> {
                 continue;
             }
             let (account, name) = (assignment.account(), assignment.name());
+            let Some(rest) = left.checked_sub(1) else {
+                return check.pause_at([account, name, ""]);
+            };
+            left = rest;
+            let problems = &mut check.problems;
             if !self.engine.is_enabled(account) {
                 if problems.last().is_none_or(|last| last.account != account) {
                     let text = format!(
@@ -133,10 +164,12 @@ impl Check<'_> {
                 let text = format!("JetStream stream '{account} > {name}' is not current: {why}");
                 problems.push(Unhealthy::new(false, [account, name, ""], text));
             } else {
-                self.consumers(stream, names[2], &mut problems);
+                let first = if (account, name) == from { from_consumer.as_str() } else { "" };
+                if let Some(next) = self.consumers(stream, names[2], first, &mut left, problems) {
+                    return check.pause_at([account, name, next]);
+                }
             }
         }
-        problems
     }
 
     /// The streams that the request names. What is not assigned to this server counts as not found.
@@ -162,11 +195,25 @@ impl Check<'_> {
         }
     }
 
-    fn consumers(&self, stream: &Stream, only: &str, problems: &mut Vec<Unhealthy>) {
+    /// Checks consumers from `first` on, while any are `left` for this call. Returns the one to go on with.
+    fn consumers<'a>(
+        &self,
+        stream: &'a Stream,
+        only: &str,
+        first: &str,
+        left: &mut usize,
+        problems: &mut Vec<Unhealthy>,
+    ) -> Option<&'a str> {
         let (account, parent) = (stream.assignment.account(), stream.assignment.name());
-        for (name, consumer) in &stream.consumers {
-            if (only.is_empty() || name == only)
-                && consumer.group.has(self.cluster.own)
+        let range = if only.is_empty() {
+            (Included(first), Unbounded)
+        } else {
+            (Included(only), Included(only))
+        };
+        for (name, consumer) in stream.consumers.range::<str, _>(range) {
+            let Some(rest) = left.checked_sub(1) else { return Some(name) };
+            *left = rest;
+            if consumer.group.has(self.cluster.own)
                 && let Some(why) = self.consumer_problem(consumer)
             {
                 let text = format!(
@@ -175,6 +222,7 @@ impl Check<'_> {
                 problems.push(Unhealthy::new(false, [account, parent, name], text));
             }
         }
+        None
     }
 
     fn stream_problem(&self, assignment: &StreamAssignment) -> Option<String> {

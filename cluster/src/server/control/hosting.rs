@@ -21,6 +21,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Assets that are opened or removed in one turn.
 const CHANGES_PER_TURN: usize = 8;
+/// Changes that are looked at in one turn, if most of them must wait.
+const BLOCKED_PER_TURN: usize = 1_024;
 /// RAFT groups that are left in one turn when a stream or an account goes.
 const GROUPS_PER_TURN: usize = 64;
 /// How long changes wait for the claims of their account.
@@ -121,7 +123,8 @@ impl Cluster {
             self.reopen_consumers(stream, consumers, turn);
             self.meta.is_starting = false;
         }
-        for _ in 0..CHANGES_PER_TURN {
+        let mut left = CHANGES_PER_TURN;
+        for _ in 0..BLOCKED_PER_TURN {
             let Some((change, origin)) = self.control.changes.queued.pop_front() else { return };
             let stream = stream_of(&change);
             let is_behind = self.control.changes.blocked.contains_key(&stream);
@@ -138,6 +141,10 @@ impl Cluster {
                 {
                     // The change is carried out again soon, and not before the store is open or closed.
                     self.control.changes.block(stream, change, origin, turn.time);
+                }
+                left -= 1;
+                if left == 0 {
+                    return;
                 }
             }
         }
@@ -173,7 +180,7 @@ impl Cluster {
     }
 
     /// Puts changes that need not wait any longer back in front of the queue.
-    pub(super) fn retry_blocked(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn retry_blocked(&mut self, turn: &mut Turn<'_>) {
         for (stream, blocked) in std::mem::take(&mut self.control.changes.blocked) {
             let Some((first, _)) = blocked.changes.front() else { continue };
             if self.must_wait(&stream, first, blocked.since, turn) {
@@ -655,18 +662,20 @@ impl Cluster {
         let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, self.own));
         let grown = grown.map(|group| ConsumerAssignment { group, ..new.clone() });
         match self.host_consumer(stream, grown.as_ref().unwrap_or(new), turn) {
-            Ok(id) => self.assignment_hosted(consumer, id, reply, turn),
+            Ok(None) => self.control.changes.is_unfinished = true,
+            Ok(Some(id)) => self.assignment_hosted(consumer, id, reply, turn),
             Err(error) => self.report_failure(&consumer, error, reply, turn),
         }
     }
 
-    /// Opens or updates a consumer, and joins or leaves its group. Returns its id in the engine.
+    /// Opens or updates a consumer, and joins or leaves its group. Returns its id in the engine; `None` while a task
+    /// creates it.
     fn host_consumer(
         &mut self,
         stream: u64,
         new: &ConsumerAssignment,
         turn: &mut Turn<'_>,
-    ) -> Result<u64, ApiError> {
+    ) -> Result<Option<u64>, ApiError> {
         let (group, now) = (&new.group, turn.now);
         let (config, is_replica) = (new.consumer.config.clone(), group.is_replicated());
         let was_running = turn.engine.hosted_consumer(stream, &new.name).is_some();
@@ -687,6 +696,7 @@ impl Cluster {
             now,
             turn.out,
         )?;
+        let Some(id) = id else { return Ok(None) };
         let has_left = self.leave_replaced_group(id, group, turn);
         let has_group = self.groups_of.contains_key(&id);
         if was_running && (has_left || (is_replica && !has_group)) {
@@ -704,7 +714,7 @@ impl Cluster {
                 );
             }
         }
-        Ok(id)
+        Ok(Some(id))
     }
 
     fn follow_consumer_removal(

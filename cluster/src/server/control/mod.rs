@@ -37,6 +37,7 @@ mod servers;
 mod stream_requests;
 mod usage;
 
+pub use health::HealthCheck;
 pub(super) use hosting::Origin;
 pub use reports::{DegradedStream, GroupReport, MetaReport, PeerReport};
 

@@ -1,6 +1,8 @@
 //! Streams with many consumers or messages, whose changes take several turns.
 
 use super::net::Net;
+use super::script::SECOND;
+use crate::server::HealthCheck;
 use jetstream::api::responses::AccountLimits;
 use jetstream::disk::Disk;
 use serde_json::json;
@@ -84,4 +86,104 @@ fn no_consumer_releases_messages_before_the_others_are_open() {
     assert_eq!(net.content("COPY").len(), 3);
     net.restart_all(false);
     assert_eq!(net.consume("z", 3).len(), 3);
+}
+
+const BACKLOG: usize = 6_000;
+
+/// A stream whose messages take turns at `s.0` and `s.1`.
+fn fill_backlog(net: &mut Net) {
+    for _ in 0..BACKLOG / 1_000 {
+        assert_eq!(
+            net.send_all(&[[("s.0", "", "x"), ("s.1", "", "y")]; 500].concat()).len(),
+            1_000
+        );
+    }
+}
+
+#[test]
+fn tasks_start_consumers_that_search_a_large_stream() {
+    let mut net = Net::with_stream(json!({}));
+    fill_backlog(&mut net);
+    for (name, replicas) in [("alone", 1), ("replicated", 3)] {
+        let inbox = net.subscribe(0, name);
+        let info = net.add_consumer(json!({
+            "name": name, "durable_name": name, "num_replicas": replicas, "deliver_subject": name,
+            "filter_subject": "s.*", "deliver_policy": "last_per_subject"
+        }));
+        assert_eq!(info["num_pending"], 2, "{info}");
+        net.seconds(1);
+        assert_eq!(net.take(inbox).len(), 2, "{name}");
+    }
+}
+
+#[test]
+fn a_large_state_survives_elections_snapshots_and_restarts() {
+    let mut net = Net::with_stream(json!({ "retention": "workqueue" }));
+    net.add_consumer(
+        json!({ "filter_subject": "s.*", "max_ack_pending": -1, "ack_wait": 3_600 * SECOND }),
+    );
+    fill_backlog(&mut net);
+    let absent = net.follower("S.c");
+    net.take_down(absent);
+    let acks = net.fetch("c", BACKLOG - 10);
+    assert_eq!(acks.len(), BACKLOG - 10);
+    // A snapshot replaces the log, so the absent server gets that.
+    net.seconds(125);
+    net.start(absent);
+    net.seconds(10);
+    let expected = json!({ "num_ack_pending": BACKLOG - 10 });
+    net.assert_on_replicas("S.c", expected.clone());
+    net.make_leader("S.c", absent);
+    assert_eq!(net.info("S.c")["num_pending"], 10);
+    net.restart_all(true);
+    net.assert_on_replicas("S.c", expected);
+    assert_eq!(net.consume("c", 20).len(), 10);
+}
+
+#[test]
+fn one_acknowledgement_of_all_releases_many_replicated_messages() {
+    let mut net = Net::with_stream(json!({ "retention": "interest" }));
+    net.add_consumer(
+        json!({ "filter_subject": "s.0", "max_ack_pending": -1, "ack_policy": "all" }),
+    );
+    net.add_consumer(json!({ "name": "d", "durable_name": "d", "filter_subject": "s.1" }));
+    fill_backlog(&mut net);
+    let last = net.fetch("c", BACKLOG / 2).pop().expect("a delivery");
+    net.ask(0, std::str::from_utf8(&last.reply).expect("text"), "+ACK").expect("a confirmation");
+    assert_eq!(net.content("S"), ["y"; BACKLOG / 2]);
+}
+
+#[test]
+fn health_is_checked_in_parts_and_misses_no_consumer() {
+    const MANY: usize = 530;
+    let mut net = Net::with_stream(json!({ "num_replicas": 1 }));
+    let host = net.hosts("S")[0];
+    let requests: Vec<_> = (0..MANY)
+        .map(|number| {
+            let config = json!({ "durable_name": format!("c{number}"), "mem_storage": true, "num_replicas": 1 });
+            (format!("CONSUMER.CREATE.S.c{number}"), json!({ "stream_name": "S", "config": config }))
+        })
+        .collect();
+    assert_eq!(net.call_at_once(&requests), [0; MANY]);
+    net.seconds(6);
+    assert_eq!(net.health_problem(host), None);
+    let (mut check, mut calls) = (HealthCheck::default(), 0);
+    let shard = net.holder(host, "S");
+    let stream = net.shards(host)[shard].hosted("A", "S").expect("it runs");
+    net.drive_all(host, |member, now, out| {
+        for number in 0..MANY {
+            let id = member.hosted_consumer(stream, &format!("c{number}"));
+            member.remove_hosted_consumer(id, None, now, out);
+        }
+    });
+    while !check.is_done {
+        net.shards(host)[shard].check_assets(
+            ["", "", ""],
+            &Default::default(),
+            &mut check,
+            net.now,
+        );
+        calls += 1;
+    }
+    assert_eq!((calls, check.problems.len()), (2, MANY));
 }

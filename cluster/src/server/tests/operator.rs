@@ -276,7 +276,11 @@ impl Net {
     /// Why `/healthz` of a server is not ok.
     pub fn health_problem(&self, server: usize) -> Option<String> {
         let mut problems = self.shards(server).iter().filter_map(|shard| {
-            shard.check_assets(["", "", ""], &Default::default(), self.now).err()
+            let mut check = crate::server::HealthCheck::default();
+            while !check.is_done {
+                shard.check_assets(["", "", ""], &Default::default(), &mut check, self.now);
+            }
+            Some(check.problems).filter(|problems| !problems.is_empty())
         });
         self.meta_shard(server)
             .meta_problem(self.now)

@@ -60,7 +60,8 @@ impl Bench {
                 job.run();
                 turn(&mut || engine.finish(&job, *now, world));
             }
-            if !engine.has_work() && !engine.has_uncommitted() && !engine.has_jobs() {
+            let is_due = engine.next_deadline().is_some_and(|at| at <= *now);
+            if !(is_due || engine.has_work() || engine.has_uncommitted() || engine.has_jobs()) {
                 return longest;
             }
             turn(&mut || engine.work(*now, world));

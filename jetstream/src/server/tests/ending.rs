@@ -20,7 +20,7 @@ fn crowded(disk: &Arc<SimDisk>) -> Bench {
     bench
 }
 
-fn global() -> AccountFacts {
+pub(super) fn global() -> AccountFacts {
     AccountFacts {
         name: "$G".to_owned(),
         limits: tiers(AccountLimits::UNLIMITED),

@@ -577,6 +577,46 @@ fn a_consumer_and_its_acknowledgements_load_blocks_only_in_jobs() {
 }
 
 #[test]
+fn an_atomic_batch_loads_blocks_only_in_jobs() {
+    let mut watched = cold_stream(r#","allow_atomic":true,"max_msgs_per_subject":2"#, |_| {});
+    let members = [
+        ("S.7", "Nats-Expected-Last-Subject-Sequence: 58"),
+        ("S.1", "A: b"),
+        ("S.45", "Nats-Batch-Commit: 1"),
+    ];
+    watched.check_loads_in_jobs("batch", |watched| {
+        for (number, (subject, line)) in (1..).zip(members) {
+            let header = format!(
+                "NATS/1.0\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: {number}\r\n{line}\r\n\r\n"
+            );
+            watched.bench.publish_in("$G", subject, "answer", &header, "x");
+        }
+    });
+    let answer = watched.bench.got("answer").pop().expect("an answer");
+    assert!(answer.contains(r#""seq":103"#), "{answer}");
+    assert_eq!(watched.messages(), STORED);
+}
+
+#[test]
+fn a_dead_letter_loads_its_block_in_a_job() {
+    let consumer = |bench: &mut Bench| {
+        bench.create("D", r#","storage":"memory""#);
+        bench.consumer("S", "c", r#","metadata":{"dead_letter_subject":"D"}"#);
+    };
+    let mut watched = cold_stream("", consumer);
+    watched.bench.request("$JS.API.CONSUMER.MSG.NEXT.S.c", "60");
+    let sent = watched.bench.world.sent.iter().map(|(_, reply, ..)| reply);
+    let ack = sent.filter(|reply| reply.starts_with("$JS.ACK.")).nth(29).cloned();
+    watched.bench.engine.stop(watched.bench.now, &mut watched.bench.world);
+    let mut watched = Watched::restarted(watched.disk);
+    watched.bench.world.listeners.push("D".to_owned());
+    watched.check_loads_in_jobs("TERM", |watched| {
+        watched.bench.publish_in("$G", &ack.expect("a delivery"), "", "", "+TERM");
+    });
+    assert_eq!(watched.numbers("D"), [29]);
+}
+
+#[test]
 fn a_block_that_cannot_be_loaded_holds_no_publish_back_for_good() {
     let mut watched = cold_stream(r#","max_msgs":100"#, |_| {});
     watched.disk.set_descriptors(Some(0));

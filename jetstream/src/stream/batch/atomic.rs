@@ -90,7 +90,7 @@ enum Phase {
 /// The outcome of one commit step.
 enum Step {
     Next,
-    /// The last message of a wildcard subject must be looked up first.
+    /// The last message of a wildcard subject must be looked up first, or a block loaded.
     Wait,
     Done(Published),
 }
@@ -447,7 +447,7 @@ impl Stream {
             Phase::Checking { staged, proposals, last } => {
                 let sequence = proposals.len() as u64 + 1;
                 if sequence <= *last {
-                    return match self.check_member(id, sequence, staged, left, now) {
+                    return match self.check_member(id, sequence, staged, now) {
                         Ok(Some(proposal)) => {
                             *left = left.saturating_sub(cost(&proposal));
                             proposals.push(proposal);
@@ -468,11 +468,14 @@ impl Stream {
                     Err(error) => self.refuse_batch(id, reply, error),
                 };
             }
+            Phase::Storing { proposals, .. }
+                if self.must_load_for(proposals.as_slice().first()) =>
+            {
+                return Step::Wait;
+            }
             Phase::Storing { proposals, published } => match proposals.next() {
                 Some(proposal) if !matches!(published, Published::Failed(_)) => {
-                    *left = self
-                        .left_after(*left, &proposal.subject, &proposal.header, &proposal.payload)
-                        .saturating_sub(cost(&proposal));
+                    *left = left.saturating_sub(cost(&proposal));
                     let fields = PublishHeaders::parse(&proposal.header);
                     let member = Stream::atomic_member(&fields);
                     *published = self.apply_as(&proposal, Place::Next, member, now);
@@ -489,10 +492,11 @@ impl Stream {
         Step::Next
     }
 
-    /// What is `left` of a part after this message: nothing if it loads a block.
-    fn left_after(&mut self, left: usize, subject: &[u8], header: &[u8], payload: &[u8]) -> usize {
-        let access = self.access_of(subject, header, payload);
-        if access.is_none_or(|access| self.store.is_cached(&access)) { left } else { 0 }
+    /// Whether storing this message must wait for a block.
+    fn must_load_for(&mut self, next: Option<&Proposal>) -> bool {
+        let access =
+            next.and_then(|next| self.access_of(&next.subject, &next.header, &next.payload));
+        self.must_load(access)
     }
 
     /// Proposes the checked messages of a batch, and drops its stage.
@@ -541,13 +545,12 @@ impl Stream {
         Ok(Phase::Checking { staged: Box::default(), proposals: Vec::new(), last })
     }
 
-    /// Checks one message of a batch. `None` if a subject's last message must be looked up first.
+    /// Checks one message of a batch. `None` if a subject's last message must be looked up first, or a block loaded.
     fn check_member(
         &mut self,
         id: &Bytes,
         sequence: u64,
         staged: &mut Staged,
-        left: &mut usize,
         now: Timestamp,
     ) -> Result<Option<Proposal>, ApiError> {
         let incomplete = || ApiError::from(ErrorKind::AtomicPublishIncompleteBatch);
@@ -562,7 +565,9 @@ impl Stream {
         if !staged.knows_last(&fields) && self.must_look_for_last(&fields) {
             return Ok(None);
         }
-        *left = self.left_after(*left, message.subject(), &header, &payload);
+        if self.must_load(self.access_of(message.subject(), &header, &payload)) {
+            return Ok(None);
+        }
         let subject = self.transformed(message.subject_bytes());
         let reply = Bytes::new();
         let proposal = Proposal { subject, reply, header: header.clone(), payload, trusted: false };

@@ -8,6 +8,7 @@ use super::{Agreed, BatchPlace, Change, Verdict};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::DiscardPolicy;
 use crate::error::StoreError;
+use crate::store::Access;
 use crate::stream::apply::{Member, Place};
 use crate::stream::batch::FastReply;
 use crate::stream::check::Proposal;
@@ -24,6 +25,8 @@ use sublist::subject::subject_has_wildcard;
 /// Proposals in flight beyond which messages wait: enough for a full pipe, and little enough for a route's buffer.
 const WINDOW_MESSAGES: usize = 32_768;
 const WINDOW_BYTES: u64 = 16 << 20;
+/// The most queued messages that one turn takes in.
+const DRAINED_AT_ONCE: usize = 4_096;
 /// Bytes that a waiting message takes besides its own.
 const OVERHEAD: u64 = 200;
 /// Removals in flight at which a review of the stream's retention pauses.
@@ -80,6 +83,8 @@ pub(super) struct Leader {
     removals: BTreeSet<StreamSequence>,
     queue: VecDeque<Queued>,
     queued_bytes: u64,
+    /// The first queued message waits only for the next turn.
+    is_unblocked: bool,
     /// The latest time stamp in the stream or in flight.
     latest: Timestamp,
     has_warned_of_clock: bool,
@@ -261,18 +266,22 @@ impl Stream {
         }
     }
 
-    /// Takes in the queued messages that need not wait any more.
+    /// Takes in the queued messages that need not wait any more, or a part of them.
     pub(in crate::stream) fn drain_queue(&mut self, now: Timestamp) {
+        let mut left = DRAINED_AT_ONCE;
+        self.leader_mut().into_iter().for_each(|leader| leader.is_unblocked = false);
         while !self.has_rollup()
             && self.suspended.is_none()
             && !self.atomic.is_committing()
             && let Some(queued) = self.leader_mut().and_then(|leader| leader.queue.pop_front())
         {
-            let waits = self.must_wait(&queued);
+            let waits = self.must_wait(&queued) || self.check_must_load(&queued.message);
             let Some(leader) = self.leader_mut() else { return };
-            if waits {
+            if waits || left == 0 {
+                leader.is_unblocked = !waits;
                 return leader.queue.push_front(queued);
             }
+            left -= 1;
             leader.queued_bytes -= queued.size();
             if leader.queue.is_empty() {
                 // A burst must not hold memory for good.
@@ -280,6 +289,17 @@ impl Stream {
             }
             self.take_in_queued(queued, now);
         }
+    }
+
+    /// Whether [`Stream::drain_queue`] has left messages for the next turn.
+    pub(in crate::stream) fn has_unblocked_queue(&self) -> bool {
+        self.leader().is_some_and(|leader| leader.is_unblocked) && !self.has_rollup()
+    }
+
+    /// Whether the check of a message must wait for a block. What it displaces is loaded when it is applied.
+    fn check_must_load(&mut self, message: &Inbound) -> bool {
+        let access = self.access_of(&message.subject, &message.header, &message.payload);
+        self.must_load(access.filter(|it| matches!(it, Access::Publish { last_of: Some(_), .. })))
     }
 
     /// Tells the publishers of queued messages that this server does not lead any more. Those messages were never

@@ -1,0 +1,101 @@
+//! The longest step on three servers in this process, beside a replicated consumer with a million pending messages, and
+//! beside thousands of replicated consumers. The servers share the processors, so a step includes more waiting for one.
+
+use super::{BURST, Fallible, INTERVAL, LARGE, Publisher, longest_stall, start};
+use crate::support::free_address;
+use nats_server::server::Server;
+use nats_server::services::monitor::healthz::{HealthzOptions, healthz};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+
+fn measure(
+    servers: &[Arc<Server>],
+    name: &str,
+    work: impl FnOnce() -> Fallible<()>,
+) -> Fallible<()> {
+    let take_longest = || {
+        let handles = servers.iter().filter_map(|server| server.jetstream());
+        handles.map(|handle| handle.take_longest_step()).collect::<Vec<_>>()
+    };
+    take_longest();
+    let (began, is_over) = (Instant::now(), AtomicBool::new(false));
+    let (outcome, stalled) = std::thread::scope(|scope| {
+        let witness = scope.spawn(|| longest_stall(&is_over));
+        let outcome = work();
+        is_over.store(true, Ordering::Relaxed);
+        (outcome, witness.join())
+    });
+    let (took, stalled) = (began.elapsed(), stalled.map_err(|_| "the witness panicked")?);
+    let longest = take_longest();
+    println!(
+        "beside/replicated/{name}: {took:.0?}, longest steps {longest:.1?}, witness {stalled:.1?}"
+    );
+    outcome
+}
+
+fn await_health(servers: &[Arc<Server>]) -> Fallible<()> {
+    let deadline = Instant::now() + PATIENCE;
+    for server in servers {
+        while let (_, health) = healthz(server, &HealthzOptions::default())
+            && health.status != "ok"
+        {
+            if Instant::now() > deadline {
+                return Err(health.error.into());
+            }
+            std::thread::sleep(100 * INTERVAL);
+        }
+    }
+    Ok(())
+}
+
+fn scenarios(servers: &[Arc<Server>], messages: usize, idle: Duration) -> Fallible<()> {
+    let then_wait = |done: Fallible<()>| done.map(|()| std::thread::sleep(idle));
+    await_health(servers)?;
+    let account = servers[0].account("BULK").ok_or("no account")?;
+    let mut bulk = Publisher::new(&servers[0], &account, LARGE)?;
+    bulk.request(
+        "CREATE",
+        &format!(r#"{{"name":"{LARGE}","subjects":["large.>"],"num_replicas":3}}"#),
+    )?;
+    await_health(servers)?;
+    measure(servers, "fill", || bulk.fill_with_ids(messages))?;
+    let fields = r#""ack_policy":"explicit","ack_wait":600000000000,"filter_subject":"large.*.*""#;
+    let watcher = format!(r#"{fields},"num_replicas":1,"deliver_policy":"last_per_subject""#);
+    measure(servers, "watcher", || bulk.set_consumer(&watcher))?;
+    bulk.ask_for(&format!("$JS.API.CONSUMER.DELETE.{LARGE}.c"), "", 1)?;
+    measure(servers, "consumer", || bulk.set_consumer(fields))?;
+    // Every 65,536 deliveries cause a snapshot.
+    measure(servers, "deliver", || bulk.pull(messages).map(drop))?;
+    let step_down = format!("$JS.API.CONSUMER.LEADER.STEPDOWN.{LARGE}.c");
+    measure(servers, "election", || then_wait(bulk.ask_for(&step_down, "", 1)))?;
+    let consumer = |n| {
+        let config = format!(r#"{{"durable_name":"c{n}","ack_policy":"explicit"}}"#);
+        (
+            format!("$JS.API.CONSUMER.CREATE.{LARGE}.c{n}"),
+            format!(r#"{{"stream_name":"{LARGE}","config":{config}}}"#),
+        )
+    };
+    measure(servers, "create_consumers", || bulk.request_all((0..messages / 200).map(consumer)))?;
+    measure(servers, "health", || await_health(servers))?;
+    measure(servers, "idle", || then_wait(Ok(())))
+}
+
+pub fn run(messages: usize, idle: Duration) -> Fallible<()> {
+    let store = tempfile::tempdir()?;
+    let addresses = [free_address()?, free_address()?, free_address()?];
+    let routes = addresses.map(|address| format!("nats://{address}"));
+    let mut servers = Vec::new();
+    for (number, address) in addresses.iter().enumerate() {
+        let config = format!(
+            "server_name: S{number}\n{}\ncluster {{ name: C, listen: \"{address}\", routes: {routes:?} }}",
+            super::ACCOUNTS
+        );
+        servers.push(start(&store.path().join(number.to_string()), &config)?);
+    }
+    let outcome = scenarios(&servers, messages.next_multiple_of(BURST), idle);
+    servers.iter().for_each(|server| server.shutdown());
+    outcome
+}
