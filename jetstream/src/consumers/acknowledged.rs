@@ -20,6 +20,11 @@ impl Acknowledged {
         Acknowledged { pending, redelivered }
     }
 
+    /// The last of them that was pending.
+    pub(super) fn last_pending(&self) -> Option<StreamSequence> {
+        self.pending.last_key_value().map(|(last, _)| *last)
+    }
+
     /// Whether all messages were taken.
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty() && self.redelivered.is_empty()

@@ -181,7 +181,9 @@ impl Consumer {
 
     /// Whether a pending message waits to be stored as a dead letter.
     pub(super) fn is_dead_letter(&self, sequence: StreamSequence) -> bool {
+        let is_ending = |pass: &Pass| matches!(pass, Pass::EndDeadLetters(rest) if rest.contains_key(&sequence));
         self.dead_letters.as_ref().is_some_and(|letters| letters.unsettled.contains_key(&sequence))
+            || self.passes.iter().any(is_ending)
     }
 
     /// Makes a pending message a dead letter if it has had its last delivery; returns whether it did.

@@ -400,8 +400,10 @@ impl Consumer {
         turn: &mut Turn<'_>,
         allowance: &mut Allowance,
     ) -> Result<Option<Candidate>, Stall> {
-        if self.redelivery.has_stale() {
-            self.redelivery.remove_stale();
+        // A message that went to a new deliver subject before that pass has reached it would be queued again.
+        let is_queuing = self.passes.iter().any(|pass| matches!(pass, Pass::Redeliver { .. }));
+        if is_queuing || self.redelivery.has_stale() {
+            self.continue_passes(turn);
             return Err(Stall::Searching);
         }
         while let Some(sequence) = self.redelivery.front() {
@@ -429,11 +431,6 @@ impl Consumer {
                     allowance.pass()?;
                 }
             }
-        }
-        if self.passes.iter().any(|pass| matches!(pass, Pass::Redeliver { .. })) {
-            // More are about to be queued, and go before new messages.
-            self.continue_passes(turn);
-            return Err(Stall::Searching);
         }
         Ok(None)
     }

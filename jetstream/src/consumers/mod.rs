@@ -98,7 +98,7 @@ pub use effect::{ConsumerEffect, Delivery};
 pub use index::FilterIndex;
 pub use info::ConsumerInfo;
 pub use replicated::ConsumerOp;
-pub use subject_order::Indexing;
+pub use subject_order::{Index, Indexing};
 use subjects::Names;
 pub use subjects::{AckFormat, ConsumerContext};
 
@@ -350,6 +350,8 @@ impl Consumer {
         self.configure_dead_letters(turn);
         self.forget_removed_redeliveries(turn);
         if recovering {
+            // Lists and monitoring show this upper bound until a task has counted.
+            self.num_pending = i64::try_from(turn.store.fast_state().messages).unwrap_or(i64::MAX);
             self.recount(turn);
         } else {
             self.count_pending(turn);

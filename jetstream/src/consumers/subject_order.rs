@@ -57,8 +57,10 @@ pub struct Indexing {
 
 impl Indexing {
     /// Builds the index, for [`Consumer::take_index`].
-    #[must_use]
-    pub fn run(mut self, store: &mut dyn Store) -> Indexing {
+    pub fn run(mut self, store: &mut dyn Store) -> Index {
+        if !self.is_needed() {
+            return Index(None);
+        }
         let mut held = Vec::new();
         for (sequence, pending) in self.pending.iter() {
             steps::count(1);
@@ -74,8 +76,20 @@ impl Indexing {
         for (sequence, key) in held {
             self.order.hold(sequence, key);
         }
-        self
+        Index(Some(Box::new(self.order)))
     }
+
+    fn is_needed(&self) -> bool {
+        self.order.limit.is_some() || has_held(&self.pending)
+    }
+}
+
+/// The result of [`Indexing::run`]; empty if the consumer needs no index.
+pub struct Index(Option<Box<SubjectOrder>>);
+
+fn has_held(pending: &PendingMap) -> bool {
+    steps::count(pending.len());
+    pending.values().any(|pending| pending.timestamp == NEVER_DELIVERED)
 }
 
 impl SubjectOrder {
@@ -157,15 +171,14 @@ impl Consumer {
     /// is asked to.
     pub(super) fn index_subjects(&mut self, turn: &mut Turn<'_>) {
         let pending = &self.progress.pending;
-        let is_needed = self.config().max_ack_pending_per_subject().is_some()
-            || pending.values().any(|pending| pending.timestamp == NEVER_DELIVERED);
-        if !is_needed {
+        let is_few = pending.len() <= CHECKED_AT_ONCE;
+        if is_few && self.config().max_ack_pending_per_subject().is_none() && !has_held(pending) {
             (self.subject_order, self.index_state) = (None, IndexState::Current);
             return;
         }
-        self.index_state = IndexState::Wanted;
-        let is_short =
-            pending.is_empty() || (pending.len() <= CHECKED_AT_ONCE && !turn.store.is_lent());
+        // The driver then gives it a turn as soon as the index is built.
+        (self.index_state, self.ready) = (IndexState::Wanted, true);
+        let is_short = pending.is_empty() || (is_few && !turn.store.is_lent());
         if is_short && let Some(indexing) = self.take_indexing() {
             match quickly(turn.store, &mut { ALLOWANCE }, |store| indexing.run(store)) {
                 Some(built) => self.take_index(built),
@@ -194,11 +207,10 @@ impl Consumer {
     }
 
     /// Takes the result of [`Indexing::run`], unless the consumer wants another by now.
-    pub fn take_index(&mut self, built: Indexing) {
+    pub fn take_index(&mut self, built: Index) {
         if self.index_state == IndexState::Building {
             self.index_state = IndexState::Current;
-            self.subject_order = Some(Box::new(built.order));
-            self.ready = true;
+            self.subject_order = built.0;
         }
     }
 
@@ -210,7 +222,8 @@ impl Consumer {
     /// Whether a message is pending although no client has got it yet.
     pub(super) fn is_held(&self, sequence: StreamSequence) -> bool {
         let pending = || self.progress.pending.get(&sequence);
-        self.subject_order.is_some() && pending().is_some_and(|p| p.timestamp == NEVER_DELIVERED)
+        let may_hold = self.subject_order.is_some() || self.index_state != IndexState::Current;
+        may_hold && pending().is_some_and(|p| p.timestamp == NEVER_DELIVERED)
     }
 
     /// Frees the slot of a message that is not pending any more.

@@ -18,7 +18,7 @@ use super::{Incoming, JetStream, Level, NoRequester, Outside, Requester, Target,
 use crate::api_error::ErrorKind;
 use crate::config::{ConsumerConfig, StorageType};
 use crate::consumers::reset::sequence_of;
-use crate::consumers::{Count, Counted, Indexing};
+use crate::consumers::{Count, Counted, Index};
 use crate::disk::DiskJob;
 use crate::error::StoreResult;
 use crate::lent::LentStore;
@@ -267,7 +267,7 @@ enum Then {
 }
 
 /// The results of [`Then::Counted`], by consumer.
-type Surveyed = (Vec<(u64, Counted)>, Vec<(u64, Indexing)>);
+type Surveyed = (Vec<(u64, Counted)>, Vec<(u64, Index)>);
 
 type Continuation = Box<dyn FnOnce(&mut JetStream, &Task, Timestamp, &mut dyn Outside) + Send>;
 

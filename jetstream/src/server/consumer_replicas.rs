@@ -7,6 +7,7 @@ use super::commit::{Job, Owner};
 use super::consumers::unsubscribe;
 use super::files::open_consumer;
 use super::held::HeldAnswer;
+use super::releasing::Release;
 use super::{ClientId, ConsumerEntry, Handover, JetStream, Level, Outgoing, Outside, Unit};
 use crate::config::{AckPolicy, ConsumerConfig, StorageType};
 use crate::consumer::ConsumerStore;
@@ -175,15 +176,14 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> StoreResult<()> {
         let Some(unit) = self.streams.of_consumer_mut(id) else { return Ok(()) };
-        let (is_lent, is_large) = (unit.is_lent(), unit.is_large());
         let Some(entry) = unit.consumers.get_mut(&id) else { return Ok(()) };
         entry.handover = Handover::None;
         if entry.consumer.is_asleep() != leads {
             return Ok(());
         }
         let stream = entry.stream;
-        let is_slow = is_lent || (is_large && Consumer::searches_at_start(entry.consumer.config()));
-        if leads && is_slow && entry.consumer.agreed_state().is_none() {
+        let is_new = leads && entry.consumer.agreed_state().is_none();
+        if is_new && !Consumer::starts_quickly(entry.consumer.config(), unit.stream.store()) {
             entry.handover = Handover::Elected;
             unit.unstarted.push_back(id);
             self.lag(stream);
@@ -269,9 +269,12 @@ impl JetStream {
         let (leads, is_new) = (!consumer.is_asleep(), consumer.agreed_state().is_none());
         let requests = entry.open_requests();
         consumer.inherit_activity(&entry.consumer);
-        entry.consumer = consumer;
+        let former = std::mem::replace(&mut entry.consumer, consumer);
         entry.handover = Handover::None;
         entry.unsent = leads.then(Box::default);
+        if former.store().state().is_ok_and(|state| state.entries() > LARGE_STATE) {
+            self.free_beside(&account, former);
+        }
         self.end_requests(id, &requests, out);
         if leads {
             let first_info = is_new.then(|| self.consumer_info(id, true, now, out)).flatten();
@@ -404,11 +407,13 @@ impl JetStream {
         }
         // Every replica applies the acknowledgement; the stream's leader proposes the removal.
         if self.leads_stream(stream) {
-            for run in acknowledged.chunk_by(|before, after| before.next() == *after) {
-                if let (Some(first), Some(last)) = (run.first(), run.last()) {
-                    self.release_acked(stream, *first, *last, now, out);
-                }
+            let runs = acknowledged.chunk_by(|before, after| before.next() == *after);
+            let mut runs = runs.filter_map(|run| Some((*run.first()?, *run.last()?)));
+            // An acknowledgement of policy `all` may cover many runs.
+            for (first, last) in runs.by_ref().take(ops.len()) {
+                self.release_acked(stream, first, last, now, out);
             }
+            runs.for_each(|(first, last)| self.release_later(stream, Release::acked(first, last)));
         }
         self.pump_consumer(id, now, out);
     }

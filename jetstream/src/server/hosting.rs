@@ -69,6 +69,11 @@ impl JetStream {
             || self.being_created(account).next().is_some()
     }
 
+    /// Whether a consumer's info must wait for a task that counts its messages.
+    pub fn is_counting(&self, id: u64) -> bool {
+        self.streams.consumer(id).is_some_and(|entry| entry.consumer.wanted_count().is_some())
+    }
+
     /// When a consumer was created.
     pub fn consumer_created(&self, id: u64) -> Option<Timestamp> {
         Some(self.streams.consumer(id)?.consumer.created().to_timestamp())
@@ -240,7 +245,10 @@ impl JetStream {
         if let Some(error) = entry.failed_update.take() {
             return Err(not_created(name, &error, out));
         }
-        let is_slow = entry.is_large() && !entry.rests() && Consumer::searches_at_start(&config);
+        // A stream that rests is starting, and its consumers are not asked for again.
+        let is_slow =
+            !is_copy && !entry.rests() && !Consumer::starts_quickly(&config, entry.stream.store());
+        let can_lend = entry.can_lend_to_reader();
         let (account, parent) = (entry.account.clone(), entry.name.clone());
         let storage = entry.stream.config().storage;
         let stored = self.stored_consumer(&account, &parent, name);
@@ -253,7 +261,10 @@ impl JetStream {
         let directory = self.consumer_directory(stream).ok_or_else(not_found)?;
         let mut found = self.new_consumer(stream, name, created, now).ok_or_else(not_found)?;
         (found.recovering, found.asleep) = (is_there && !is_copy, is_copy);
-        if is_slow && !is_copy && !is_there && initial.is_none() {
+        if is_slow && !is_there && initial.is_none() {
+            if !can_lend {
+                return Ok(None);
+            }
             let name = name.to_owned();
             let create = move |store: &mut dyn Store| {
                 let own = open_consumer(&directory, storage, &name, created, config)?;
@@ -312,6 +323,7 @@ impl JetStream {
             made.and_then(|made| self.add_consumer_as(stream, made, Handover::Created, now, out));
         if let Some(entry) = self.streams.get_mut(&stream) {
             entry.failed_update = added.err();
+            entry.owe_turn();
         }
     }
 

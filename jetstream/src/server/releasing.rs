@@ -30,6 +30,13 @@ pub(super) enum Release {
     Preparation(Preparation),
 }
 
+impl Release {
+    /// What [`JetStream::release_acked`] checks.
+    pub fn acked(first: StreamSequence, last: StreamSequence) -> Release {
+        Release::Range(Range { first, last, keeps_unwanted: false, prepared: None })
+    }
+}
+
 /// What a task does before a range goes on.
 #[derive(Clone, Copy)]
 pub(super) enum Preparation {
@@ -85,8 +92,7 @@ impl JetStream {
         if self.stream(stream).is_some_and(|stream| last < stream.state().first_seq) {
             return;
         }
-        let range = Range { first, last, keeps_unwanted: false, prepared: None };
-        self.release_range(stream, range, now, out);
+        self.go_on_releasing(stream, Release::acked(first, last), now, out);
     }
 
     /// After a change of a consumer's interest, checks an interest stream from `first` on.

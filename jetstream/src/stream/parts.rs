@@ -73,7 +73,7 @@ impl Stream {
         let Some(access) = access else { return false };
         match self.loading {
             Loading::Wanted(_) | Loading::Taken => {}
-            _ if self.store.is_cached(&access) => return false,
+            Loading::No if self.store.is_cached(&access) => return false,
             Loading::No => self.loading = Loading::Wanted(Box::new(access.into_owned())),
             Loading::Done => {
                 self.loading = Loading::No;

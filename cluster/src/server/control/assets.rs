@@ -242,7 +242,8 @@ impl Cluster {
         }
     }
 
-    /// Sends the waiting replies of the groups that this server leads; for a consumer, once its start is committed.
+    /// Sends the waiting replies of the groups that this server leads; for a consumer, once its start is committed and
+    /// its messages are counted.
     pub(super) fn send_replies(&mut self, turn: &mut Turn<'_>) {
         for id in std::mem::take(&mut self.control.assets.replying) {
             let assets = &mut self.control.assets;
@@ -252,6 +253,7 @@ impl Cluster {
             let consumer = self.consumers.get(&id);
             if consumer
                 .is_some_and(|found| !found.delivers || !turn.engine.knows_consumer(group.local))
+                || turn.engine.is_counting(group.local)
             {
                 assets.replying.insert(id);
                 continue;

@@ -669,7 +669,7 @@ impl Cluster {
     }
 
     /// Opens or updates a consumer, and joins or leaves its group. Returns its id in the engine; `None` while a task
-    /// creates it.
+    /// creates it or counts its messages.
     fn host_consumer(
         &mut self,
         stream: u64,
@@ -714,7 +714,8 @@ impl Cluster {
                 );
             }
         }
-        Ok(Some(id))
+        // The answer shows the count. A replica's waits in `send_replies`.
+        Ok(Some(id).filter(|id| is_replica || !was_running || !turn.engine.is_counting(*id)))
     }
 
     fn follow_consumer_removal(

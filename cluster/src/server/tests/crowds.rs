@@ -102,17 +102,22 @@ fn fill_backlog(net: &mut Net) {
 
 #[test]
 fn tasks_start_consumers_that_search_a_large_stream() {
+    const KEYS: usize = 3_000;
     let mut net = Net::with_stream(json!({}));
-    fill_backlog(&mut net);
+    let keys: Vec<String> = (0..KEYS).map(|key| format!("s.{key}")).collect();
+    let puts: Vec<_> = keys.iter().map(|key| (key.as_str(), "", "x")).collect();
+    for part in puts.chunks(1_000).chain([&puts[..10]]) {
+        assert_eq!(net.send_all(part).len(), part.len());
+    }
     for (name, replicas) in [("alone", 1), ("replicated", 3)] {
         let inbox = net.subscribe(0, name);
         let info = net.add_consumer(json!({
             "name": name, "durable_name": name, "num_replicas": replicas, "deliver_subject": name,
-            "filter_subject": "s.*", "deliver_policy": "last_per_subject"
+            "filter_subject": "s.*", "deliver_policy": "last_per_subject", "max_ack_pending": -1
         }));
-        assert_eq!(info["num_pending"], 2, "{info}");
+        assert_eq!(info["num_pending"], KEYS, "{info}");
         net.seconds(1);
-        assert_eq!(net.take(inbox).len(), 2, "{name}");
+        assert_eq!(net.take(inbox).len(), KEYS, "{name}");
     }
 }
 
@@ -186,4 +191,51 @@ fn health_is_checked_in_parts_and_misses_no_consumer() {
         calls += 1;
     }
     assert_eq!((calls, check.problems.len()), (2, MANY));
+}
+
+#[test]
+fn the_answer_to_a_change_of_replicas_waits_for_the_count() {
+    let mut net = Net::with_stream(json!({}));
+    fill_backlog(&mut net);
+    net.add_consumer(json!({ "filter_subject": "s.1" }));
+    for replicas in [1, 3] {
+        let info = net.update("S.c", json!({ "num_replicas": replicas }));
+        assert_eq!(info["num_pending"], BACKLOG / 2, "{replicas} replicas");
+        net.settled("S.c");
+    }
+}
+
+/// The acknowledgement was confirmed, and neither stored nor replicated.
+#[test]
+fn an_acknowledgement_of_all_counts_although_its_message_was_deleted() {
+    for replicas in [1, 3] {
+        let mut net = Net::with_stream(json!({ "num_replicas": replicas }));
+        net.add_consumer(json!({ "ack_policy": "all", "max_deliver": 5 }));
+        net.fill(0..5);
+        let last = net.fetch("c", 5).pop().expect("a delivery");
+        net.call_ok("STREAM.MSG.DELETE.S", json!({ "seq": 5 }));
+        net.ask(0, std::str::from_utf8(&last.reply).expect("text"), "+ACK")
+            .expect("a confirmation");
+        net.restart_all(true);
+        assert_eq!(net.info("S.c")["num_ack_pending"], 0, "{replicas} replicas");
+    }
+}
+
+/// The batch was checked against a message that the log had purged by then.
+#[test]
+fn a_purge_between_two_parts_of_a_batch_refuses_the_batch() {
+    const MEMBERS: usize = 900;
+    let mut net = Net::with_stream(json!({ "allow_atomic": true }));
+    net.fill(0..1);
+    let leader = net.leader_of("S");
+    let inbox = net.subscribe(leader, "committed");
+    for number in 1..=MEMBERS {
+        let (reply, end) =
+            if number == MEMBERS { ("committed", "Nats-Batch-Commit: 1\r\n") } else { ("", "") };
+        let lines = format!("Nats-Batch-Id: b\r\nNats-Batch-Sequence: {number}\r\n{end}");
+        net.publish(leader, "s.a", reply, &format!("NATS/1.0\r\n{lines}\r\n"), "x");
+    }
+    net.publish(leader, "$JS.API.STREAM.PURGE.S", "purged", "", "");
+    assert_eq!(net.content("S"), [] as [String; 0]);
+    assert_eq!(net.take_json(inbox)[0]["error"]["err_code"], 10176);
 }

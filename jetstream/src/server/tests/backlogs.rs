@@ -26,6 +26,7 @@ impl Bench {
         }
         self.settle();
         self.world.listeners.push("inbox".to_owned());
+        self.world.is_turn_over = true;
         self
     }
 
@@ -160,12 +161,14 @@ fn a_task_indexes_many_pending_messages_for_order_per_key() {
     let acks = bench.pull_all();
     let ordered = format!(r#"{EXPLICIT},"metadata":{{"max_ack_pending_per_subject":"1"}}"#);
     bench.in_short_turns("$JS.API.CONSUMER.CREATE.s.c", &config(&ordered));
-    for subject in ["s.1.7", "s.new"] {
+    for subject in ["s.1.7", "s.1.9", "s.new"] {
         bench.request(subject, "x");
     }
-    assert_eq!((bench.pull_all().len(), bench.count("num_held")), (1, 1));
+    assert_eq!((bench.pull_all().len(), bench.count("num_held")), (1, 2));
     bench.in_short_turns(&acks[7], "+ACK");
-    assert_eq!((bench.deliveries().len(), bench.count("num_held")), (2, 0));
+    assert_eq!((bench.deliveries().len(), bench.count("num_held")), (2, 1));
+    bench.in_short_turns("$JS.API.CONSUMER.CREATE.s.c", &config(EXPLICIT));
+    assert_eq!(bench.deliveries().len(), 3, "the waiting request gets the held message at once");
 }
 
 /// The consumer counted its messages, and gave up those that had expired meanwhile, in the turn that started it.
@@ -192,7 +195,7 @@ fn a_stored_consumer_starts_in_short_turns() {
         assert!(taken <= MOST_STEPS, "{taken} steps to start");
     }
     engine.end_recovery("$G");
-    bench.pass_in_short_turns(0);
+    bench.in_short_turns("$JS.API.CONSUMER.INFO.s.c", "");
     assert_eq!((bench.count("num_ack_pending"), bench.count("num_pending")), (0, MESSAGES / 2));
 }
 

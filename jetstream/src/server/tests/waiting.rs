@@ -597,6 +597,23 @@ fn an_atomic_batch_loads_blocks_only_in_jobs() {
     assert_eq!(watched.messages(), STORED);
 }
 
+/// The permission to load a block was left over from the first one, and used for the second.
+#[test]
+fn an_atomic_batch_loads_one_block_after_the_other_in_jobs() {
+    let mut watched = cold_stream(r#","allow_atomic":true,"max_msgs_per_subject":9"#, |_| {});
+    watched.check_loads_in_jobs("batch", |watched| {
+        for (number, subject, rest) in [(1, "S.7", "58"), (2, "S.45", "96\r\nNats-Batch-Commit: 1")]
+        {
+            let header = format!(
+                "NATS/1.0\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: {number}\r\n\
+                 Nats-Expected-Last-Subject-Sequence: {rest}\r\n\r\n"
+            );
+            watched.bench.publish_in("$G", subject, "answer", &header, "x");
+        }
+    });
+    assert_eq!(watched.messages(), STORED + 2);
+}
+
 #[test]
 fn a_dead_letter_loads_its_block_in_a_job() {
     let consumer = |bench: &mut Bench| {
@@ -604,7 +621,7 @@ fn a_dead_letter_loads_its_block_in_a_job() {
         bench.consumer("S", "c", r#","metadata":{"dead_letter_subject":"D"}"#);
     };
     let mut watched = cold_stream("", consumer);
-    watched.bench.request("$JS.API.CONSUMER.MSG.NEXT.S.c", "60");
+    watched.bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "60");
     let sent = watched.bench.world.sent.iter().map(|(_, reply, ..)| reply);
     let ack = sent.filter(|reply| reply.starts_with("$JS.ACK.")).nth(29).cloned();
     watched.bench.engine.stop(watched.bench.now, &mut watched.bench.world);

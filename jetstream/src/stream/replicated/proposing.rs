@@ -420,6 +420,10 @@ impl Stream {
         now: Timestamp,
     ) -> Result<(), ApiError> {
         messages.iter().try_for_each(|(proposal, subject)| check_lengths(proposal, subject))?;
+        // A purge was proposed between two parts of the check. It may use up the sequences of the first messages.
+        if self.leader().is_some_and(|leader| leader.purges > 0) {
+            return Err(ErrorKind::AtomicPublishIncompleteBatch.into());
+        }
         let (timestamp, count) = (self.next_timestamp(now), messages.len() as u64);
         for (sequence, (proposal, subject)) in (1..).zip(messages) {
             let (in_flight, agreed) = self.prepare(proposal, subject, timestamp);
