@@ -91,8 +91,11 @@ const EMPTY_BLOCK_LEN: usize = STATUS_LINE.len() + CRLF.len();
 
 /// Where the first field called `name` starts.
 fn find(header: &[u8], name: &str) -> Option<usize> {
-    memmem::find_iter(header, name).find(|start| {
-        header[..*start].ends_with(CRLF) && header.get(start + name.len()) == Some(&b':')
+    // Building a searcher for the name would take longer than reading a usual header.
+    memchr::memchr_iter(b'\n', header).map(|end| end + 1).find(|start| {
+        header.get(start + name.len()) == Some(&b':')
+            && header[*start..].starts_with(name.as_bytes())
+            && header[..*start].ends_with(CRLF)
     })
 }
 

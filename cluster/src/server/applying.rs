@@ -1,11 +1,11 @@
 //! Applying the committed entries of a stream's group to this server's replica (spec 08b §6.3, §6.4, §7).
 //!
 //! An entry that cannot be applied yet stays first in line ([`Progress::unfinished`]): the store is lent to
-//! another thread, a purge is running, earlier messages are being fetched, or the disk is full. Such a replica is
-//! *stalled*, and is looked at again in every turn.
+//! another thread, a purge is running, earlier messages are being fetched, the disk is full, or the turn is over.
+//! Such a replica is *stalled*, and is looked at again in every turn.
 
 use super::catching_up::CatchUp;
-use super::{Cluster, Turn};
+use super::{Cluster, Turn, is_over_after};
 use crate::raft::types::{Entry, EntryKind, Index, Record};
 use crate::raft::{State, Time};
 use crate::replica::stream::{Asked, Purge, PurgeRequest, StreamOp};
@@ -205,6 +205,9 @@ impl Cluster {
             _ => Role::Follower,
         };
         let next = (from..).zip(entries).find_map(|(at, entry)| {
+            if is_over_after(at - from, turn.out) {
+                return Some(at);
+            }
             match self.apply_entry(id, stream, entry, role, turn) {
                 Step::Done => None,
                 Step::Began => Some(at + 1),

@@ -75,7 +75,7 @@ impl Cluster {
             if copy.failure.is_some() || copy.encoding.is_some() || copy.decoding.is_some() {
                 return;
             }
-            if turn.engine.encodes_beside(copy.consumer, id, turn.now) {
+            if turn.engine.encodes_state_beside(copy.consumer, id, turn.now) {
                 (copy.operations, copy.encoding) = (0, Some(index));
             } else if let Some(state) = turn.engine.state_of_consumer(copy.consumer, turn.now) {
                 copy.operations = 0;
@@ -106,7 +106,7 @@ impl Cluster {
 
     /// Installs the snapshots of streams whose stores are synced, and those of consumers that are encoded.
     pub(super) fn end_snapshots(&mut self, turn: &mut Turn<'_>) {
-        self.end_consumer_tasks(turn);
+        self.end_tasks(turn);
         while let Some((id, is_synced)) = turn.engine.take_reached() {
             let pending = self.replication.snapshots.remove(&id);
             if let Some(PendingSnapshot { index, state }) = pending.filter(|_| is_synced) {

@@ -12,7 +12,7 @@ use crate::raft::types::{EntryKind, Index, PeerId, Record, Term};
 use crate::replica::consumer;
 use bytes::Bytes;
 use jetstream::consumers::ConsumerOp;
-use jetstream::server::{ConsumerNews, DecodedState, Level};
+use jetstream::server::{DecodedState, Level, TaskNews};
 use jetstream::stream::Stream;
 use std::sync::Arc;
 
@@ -159,7 +159,7 @@ impl Cluster {
     fn restore_consumer(&mut self, number: u64, state: &Bytes, turn: &mut Turn<'_>) -> bool {
         let Some(copy) = self.consumers.get_mut(&number) else { return true };
         let mark = turn.engine.next_id();
-        if turn.engine.decodes_beside(copy.consumer, mark, state) {
+        if turn.engine.decodes_state_beside(copy.consumer, mark, state) {
             copy.decoding = Some(mark);
             self.replication.decoding.insert(mark, number);
             return false;
@@ -168,17 +168,20 @@ impl Cluster {
         true
     }
 
-    /// Handles the results of the engine's tasks for consumers.
-    pub(super) fn end_consumer_tasks(&mut self, turn: &mut Turn<'_>) {
-        while let Some(news) = turn.engine.take_consumer_news() {
+    /// Handles the results of the engine's tasks.
+    pub(super) fn end_tasks(&mut self, turn: &mut Turn<'_>) {
+        while let Some(news) = turn.engine.take_task_news() {
             match news {
-                ConsumerNews::Encoded(number, state) => {
+                TaskNews::Encoded(number, state) if number == self.meta.id => {
+                    self.meta_encoded(state, turn);
+                }
+                TaskNews::Encoded(number, state) => {
                     let copy = self.consumers.get_mut(&number);
                     if let Some(index) = copy.and_then(|copy| copy.encoding.take()) {
                         self.install_snapshot(number, index, state.into(), turn);
                     }
                 }
-                ConsumerNews::Decoded(mark, state) => {
+                TaskNews::Decoded(mark, state) => {
                     // A newer snapshot may have come meanwhile.
                     if let Some(number) = self.replication.decoding.remove(&mark)
                         && self.consumers.get(&number).is_some_and(|it| it.decoding == Some(mark))
@@ -187,12 +190,12 @@ impl Cluster {
                         self.groups.applied(number, turn.time, turn.out);
                     }
                 }
-                ConsumerNews::NotLed(id, error) => {
+                TaskNews::NotLed(id, error) => {
                     if let Some(number) = self.groups_of.get(&id).copied() {
                         self.fail_consumer(number, error.to_string(), turn);
                     }
                 }
-                ConsumerNews::Created => self.retry_blocked(turn),
+                TaskNews::Created => self.retry_blocked(turn),
             }
         }
     }

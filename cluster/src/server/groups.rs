@@ -4,6 +4,7 @@
 //! chooses. What is to be written to the logs is collected and done by other threads ([`Groups::next_work`]); the
 //! logs of groups that write at the same time share their syncs.
 
+use super::is_over_after;
 use super::unapplied::Unapplied;
 use super::work::Opening;
 use crate::raft::storage::{GroupLog, Journal, LogJob, LogOptions};
@@ -433,9 +434,9 @@ impl Groups {
         self.news.pop_front()
     }
 
-    /// Groups with entries to apply.
-    pub fn ready(&self) -> impl Iterator<Item = u64> {
-        self.ready.iter().copied()
+    /// Groups with entries to apply, in a circle that begins at the id `first`.
+    pub fn ready(&self, first: u64) -> impl Iterator<Item = u64> {
+        self.ready.range(first..).chain(self.ready.range(..first)).copied()
     }
 
     /// Whether [`Groups::take_news`] has something.
@@ -554,9 +555,12 @@ impl Groups {
 
     /// Does what has fallen due.
     pub fn tick(&mut self, now: Time, wall: Timestamp, out: &mut dyn Outside) {
+        let mut served = 0;
         while let Some((at, id)) = self.due.first().copied()
             && at <= now
+            && !is_over_after(served, out)
         {
+            served += 1;
             self.step(id, Input::Time, now, out);
             if self.due.contains(&(at, id)) {
                 // It wants to be called at once again: others come first.

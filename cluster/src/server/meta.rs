@@ -68,6 +68,8 @@ pub(super) struct Meta {
     /// The id of its RAFT group; on a stream shard 0, which no group has.
     pub id: u64,
     assignments: Assignments,
+    /// The last entry in the snapshot that a task encodes.
+    encoding: Option<Index>,
     /// The assignments with the proposals in flight; only the leader has them.
     proposed: Option<Assignments>,
     /// The log entries of those proposals.
@@ -97,6 +99,7 @@ pub(super) struct Meta {
 impl Default for Meta {
     fn default() -> Meta {
         Meta {
+            encoding: None,
             id: 0,
             assignments: Assignments::recovering(),
             proposed: None,
@@ -384,8 +387,15 @@ impl Cluster {
         }
         if self.meta.snapshot_due.take_if(|due| *due <= turn.time).is_some()
             && self.is_meta_log_long()
+            && let Some(applied) = self.meta_snapshot_index()
         {
-            self.snapshot_meta(turn);
+            if self.meta.encoding.is_some() {
+                return self.meta.note_change(turn.time);
+            }
+            self.meta.encoding = Some(applied);
+            let (account, all) =
+                (self.settings.system_account.clone(), self.meta.assignments.clone());
+            turn.engine.encode_beside(account, self.meta.id, move || all.snapshot());
         }
     }
 
@@ -396,17 +406,28 @@ impl Cluster {
         self.settings.meta_compaction.is_due(entries, log.map_or(0, |log| log.state().bytes))
     }
 
+    /// The last entry that a snapshot would replace now; `None` if there is none.
+    fn meta_snapshot_index(&self) -> Option<Index> {
+        let raft = self.groups.raft(self.meta.id).filter(|_| self.meta.failure.is_none())?;
+        Some(raft.progress().1).filter(|applied| *applied > raft.log_start().index)
+    }
+
+    /// Takes a snapshot at once, which takes long with many assignments.
     pub(super) fn snapshot_meta(&mut self, turn: &mut Turn<'_>) {
-        let Some(raft) = self.groups.raft(self.meta.id) else { return };
-        let applied = raft.progress().1;
-        if self.meta.failure.is_some() || applied <= raft.log_start().index {
-            return;
+        if let Some(applied) = self.meta_snapshot_index() {
+            self.install_meta_snapshot(applied, self.meta.assignments.snapshot(), turn);
         }
-        let data = Bytes::from(self.meta.assignments.snapshot());
+    }
+
+    /// Installs the snapshot that a task has encoded.
+    pub(super) fn meta_encoded(&mut self, data: Vec<u8>, turn: &mut Turn<'_>) {
+        if let Some(index) = self.meta.encoding.take() {
+            self.install_meta_snapshot(index, data, turn);
+        }
+    }
+
+    fn install_meta_snapshot(&mut self, index: Index, data: Vec<u8>, turn: &mut Turn<'_>) {
         self.meta.snapshot_bytes = data.len();
-        self.groups.call(self.meta.id, turn.time, turn.out, |raft, effects| {
-            // The group may have been closed.
-            let _refused = raft.snapshot(applied, data, effects);
-        });
+        self.install_snapshot(self.meta.id, index, data.into(), turn);
     }
 }

@@ -109,6 +109,8 @@ struct Cluster {
     /// Group ids, by the engine's id of the stream or consumer.
     groups_of: BTreeMap<u64, u64>,
     replication: Replication,
+    /// The group from which on entries are applied next, so that groups take turns.
+    next_to_apply: u64,
     /// Inactive consumers, and when to request their deletion again.
     unused: BTreeMap<u64, Time>,
 }
@@ -124,6 +126,13 @@ struct Turn<'a> {
 
 /// Operations that are applied in one turn.
 const APPLIED_AT_ONCE: usize = 2_048;
+
+/// Whether a loop that has served so many entries or groups must leave the rest for the next turn. It serves some
+/// however late it is, and seldom reads the clock.
+fn is_over_after(served: usize, out: &dyn Outside) -> bool {
+    const BETWEEN_LOOKS: usize = if cfg!(test) { 2 } else { 64 };
+    served > 0 && served.is_multiple_of(BETWEEN_LOOKS) && out.is_turn_over()
+}
 
 impl Deref for Member {
     type Target = JetStream;
@@ -181,6 +190,7 @@ impl Member {
             consumers: BTreeMap::new(),
             groups_of: BTreeMap::new(),
             replication: Replication::default(),
+            next_to_apply: 0,
             unused: BTreeMap::new(),
         };
         self.cluster = Some(Box::new(cluster));
@@ -456,6 +466,7 @@ impl Cluster {
             }
             let next = self.next_ready(turn.engine).filter(|_| left > 0);
             let Some(id) = next else { break };
+            self.next_to_apply = id + 1;
             let mut is_whole = true;
             while left > 0
                 && self.can_apply(id, turn.engine)
@@ -463,6 +474,9 @@ impl Cluster {
             {
                 left = left.saturating_sub(record.entry.entries.len().max(1));
                 is_whole = self.apply(id, &record, turn);
+                if turn.out.is_turn_over() {
+                    left = 0;
+                }
             }
             if is_whole {
                 self.groups.applied(id, turn.time, turn.out);
@@ -486,7 +500,7 @@ impl Cluster {
     }
 
     fn next_ready(&self, engine: &JetStream) -> Option<u64> {
-        self.groups.ready().find(|id| self.can_apply(*id, engine))
+        self.groups.ready(self.next_to_apply).find(|id| self.can_apply(*id, engine))
     }
 
     /// Checks that replicas, their groups and the engine's streams agree with each other.

@@ -33,11 +33,11 @@ const LEADERSHIP_CHANGE: &[u8] = b"NATS/1.0 409 Leadership Change\r\n\r\n";
 const LARGE_STATE: usize = 4_096;
 const ENTRY_BYTES: usize = 4;
 
-/// The result of a task for a replicated consumer.
-pub enum ConsumerNews {
-    /// See [`JetStream::encodes_beside`].
+/// The result of a task that the cluster has asked for.
+pub enum TaskNews {
+    /// See [`JetStream::encode_beside`].
     Encoded(u64, Vec<u8>),
-    /// See [`JetStream::decodes_beside`].
+    /// See [`JetStream::decodes_state_beside`].
     Decoded(u64, DecodedState),
     /// The consumer with this id could not find its start: see [`JetStream::lead_consumer`].
     NotLed(u64, StoreError),
@@ -164,7 +164,7 @@ impl ConsumerEntry {
 impl JetStream {
     /// Starts or stops delivering a consumer's messages. A former leader ends the pull requests that it holds. A new
     /// consumer that must search for its start sleeps until a task has done so, and reports an error of that with
-    /// [`JetStream::take_consumer_news`].
+    /// [`JetStream::take_task_news`].
     ///
     /// # Errors
     /// When reading messages to find the consumer's start fails.
@@ -223,7 +223,7 @@ impl JetStream {
                         }
                     };
                     if let Err(error) = led {
-                        engine.for_cluster.consumers.push_back(ConsumerNews::NotLed(id, error));
+                        engine.for_cluster.tasks.push_back(TaskNews::NotLed(id, error));
                     }
                 },
             );
@@ -447,8 +447,8 @@ impl JetStream {
     }
 
     /// Starts a task that does what [`JetStream::state_of_consumer`] does, if the state is large. Returns whether it did;
-    /// [`ConsumerNews::Encoded`] then follows with `mark`.
-    pub fn encodes_beside(&mut self, id: u64, mark: u64, now: Timestamp) -> bool {
+    /// [`TaskNews::Encoded`] then follows with `mark`.
+    pub fn encodes_state_beside(&mut self, id: u64, mark: u64, now: Timestamp) -> bool {
         let state = self.streams.consumer(id).and_then(|entry| entry.consumer.agreed_state());
         let state = state.filter(|state| state.entries() > LARGE_STATE).cloned();
         let Some((state, (account, ..))) =
@@ -456,19 +456,25 @@ impl JetStream {
         else {
             return false;
         };
-        self.compute(
-            account,
-            move || codec::encode(&state, now),
-            move |engine, encoded| {
-                engine.for_cluster.consumers.push_back(ConsumerNews::Encoded(mark, encoded));
-            },
-        );
+        self.encode_beside(account, mark, move || codec::encode(&state, now));
         true
     }
 
+    /// Starts a task that encodes a snapshot; [`TaskNews::Encoded`] follows with `mark`.
+    pub fn encode_beside(
+        &mut self,
+        account: String,
+        mark: u64,
+        encode: impl FnOnce() -> Vec<u8> + Send + 'static,
+    ) {
+        self.compute(account, encode, move |engine, encoded| {
+            engine.for_cluster.tasks.push_back(TaskNews::Encoded(mark, encoded));
+        });
+    }
+
     /// Starts a task that decodes a consumer's snapshot, if that is large. Returns whether it did;
-    /// [`ConsumerNews::Decoded`] then follows with `mark`.
-    pub fn decodes_beside(&mut self, id: u64, mark: u64, encoded: &Bytes) -> bool {
+    /// [`TaskNews::Decoded`] then follows with `mark`.
+    pub fn decodes_state_beside(&mut self, id: u64, mark: u64, encoded: &Bytes) -> bool {
         let place =
             self.place_of_consumer(id).filter(|_| encoded.len() > LARGE_STATE * ENTRY_BYTES);
         let (Some((account, ..)), encoded) = (place, encoded.clone()) else { return false };
@@ -476,15 +482,15 @@ impl JetStream {
             account,
             move || DecodedState::of(&encoded),
             move |engine, decoded| {
-                engine.for_cluster.consumers.push_back(ConsumerNews::Decoded(mark, decoded));
+                engine.for_cluster.tasks.push_back(TaskNews::Decoded(mark, decoded));
             },
         );
         true
     }
 
-    /// The result of a task for a replicated consumer.
-    pub fn take_consumer_news(&mut self) -> Option<ConsumerNews> {
-        self.for_cluster.consumers.pop_front()
+    /// The next result of a task that the cluster has asked for.
+    pub fn take_task_news(&mut self) -> Option<TaskNews> {
+        self.for_cluster.tasks.pop_front()
     }
 
     /// Restores a consumer's state from a snapshot.

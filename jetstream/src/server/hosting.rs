@@ -6,7 +6,7 @@ use super::beside::Phase;
 use super::files::open_consumer;
 use super::held::{Awaited, HeldAnswer};
 use super::info::Shown;
-use super::{ConsumerNews, Handover, JetStream, Level, Outside, layout};
+use super::{Handover, JetStream, Level, Outside, TaskNews, layout};
 use crate::api::responses::Response;
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
@@ -315,7 +315,7 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        self.for_cluster.consumers.push_back(ConsumerNews::Created);
+        self.for_cluster.tasks.push_back(TaskNews::Created);
         if self.streams.get(&stream).is_none_or(|entry| entry.phase() == Phase::Ending) {
             return;
         }

@@ -99,7 +99,7 @@ use ahash::RandomState;
 use api::Delayed;
 use beside::{LongWork, Meanwhile, Tasks, Upkeep, Waiting};
 use consumer_replicas::Unsent;
-pub use consumer_replicas::{ConsumerNews, DecodedState};
+pub use consumer_replicas::{DecodedState, TaskNews};
 use control::Control;
 use creating::Creation;
 use files::{Files, Opened};

@@ -154,7 +154,7 @@ pub trait Outside {
     /// Adds what a stream has replicated through the system account to the statistics of the stream's account.
     fn count_replicated(&mut self, _account: &str, _messages: usize, _bytes: usize) {}
 
-    /// Whether the shard has delivered for long enough in this turn. A driver without a clock never says so.
+    /// Whether the shard has worked for long enough in this turn. A driver without a clock never says so.
     fn is_turn_over(&self) -> bool {
         false
     }

@@ -4,7 +4,7 @@
 //! [`JetStream::replica`] while [`JetStream::can_apply`], with [`JetStream::end_applying`] after each run.
 
 use super::held::{Awaited, HeldAnswer};
-use super::{ConsumerNews, JetStream, Outside, Unit};
+use super::{JetStream, Outside, TaskNews, Unit};
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::StorageType;
@@ -28,8 +28,8 @@ pub(super) struct ForCluster {
     pub marks: VecDeque<(u64, bool)>,
     /// Streams whose committed purge has ended, and how many messages it removed.
     pub purged: VecDeque<(u64, StoreResult<u64>)>,
-    /// The results of tasks for consumers.
-    pub consumers: VecDeque<ConsumerNews>,
+    /// The results of other tasks.
+    pub tasks: VecDeque<TaskNews>,
     /// The outcome of [`JetStream::start_scrub`].
     pub scrubbed: Option<StoreResult<Option<Scrubbed>>>,
 }
@@ -43,14 +43,14 @@ pub(super) enum Removed {
 }
 
 impl JetStream {
-    /// Whether there are proposers, inactive consumers, marks, finished purges or news of consumers to take.
+    /// Whether there are proposers, inactive consumers, marks, finished purges or results of tasks to take.
     pub fn has_news_for_cluster(&self) -> bool {
-        let ForCluster { proposers, unused, marks, purged, consumers, .. } = &self.for_cluster;
+        let ForCluster { proposers, unused, marks, purged, tasks, .. } = &self.for_cluster;
         !(proposers.is_empty()
             && unused.is_empty()
             && marks.is_empty()
             && purged.is_empty()
-            && consumers.is_empty())
+            && tasks.is_empty())
     }
 
     /// The streams and consumers that have new proposals since the last call.

@@ -203,7 +203,7 @@ impl Subscriptions {
 pub(super) struct Driver<'a> {
     pub subscriptions: &'a mut Subscriptions,
     pub publisher: &'a mut Publisher,
-    /// When deliveries are to stop for this pass.
+    /// When the current part of a pass is to end.
     pub turn_ends: Option<Instant>,
 }
 

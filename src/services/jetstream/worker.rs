@@ -51,8 +51,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::Scope;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// How long a pass works on each of priority messages, other messages and deliveries; timers get half of that.
-/// Together they stay below the 10 ms for which a step may hold a shard.
+/// How long a pass works on each of priority messages, other messages and deliveries. Timers get half of that, the
+/// end of a job and the commit a quarter. Together they stay below the 10 ms for which a step may hold a shard.
 const SLICE: Duration = Duration::from_millis(2);
 /// What handing in a message costs besides its bytes.
 const COST_OF_MESSAGE: usize = 256;
@@ -369,7 +369,10 @@ impl WorkerPool {
                 worker = self.worker.lock();
                 locked = Instant::now();
                 worker.in_jobs -= 1;
-                worker.drive(|engine, time, out| engine.finish(job, time, out));
+                worker.drive(|engine, time, out| {
+                    out.turn_ends = Some(locked + SLICE / 4);
+                    engine.finish(job, time, out);
+                });
             } else if more || !self.inbox.leave() {
                 // A thread that comes back from the disk has acknowledgements to send.
                 MutexGuard::bump(&mut worker);
@@ -438,6 +441,7 @@ impl Worker {
             out.turn_ends = Some(Instant::now() + SLICE / 2);
             engine.tick(time, &mut out);
         }
+        out.turn_ends = Some(Instant::now() + SLICE / 4);
         engine.start_commit(time, &mut out);
         // Before the hand-over, which may forward requests that count on these orders.
         self.send_orders();
@@ -526,6 +530,7 @@ impl Worker {
             [priority, &mut *backlog].into_iter().filter(|messages| !messages.is_round_over())
         {
             let end = Instant::now() + SLICE;
+            out.turn_ends = Some(end);
             let hand_in = |message: Received<'_>| receive(engine, message, traces, time, &mut out);
             messages.serve(|| Instant::now() >= end, hand_in);
         }

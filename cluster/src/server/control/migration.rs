@@ -12,7 +12,7 @@ use crate::meta::planner::consumer_replicas;
 use crate::raft::Time;
 use crate::raft::types::{Index, PeerId, Term};
 use crate::server::streams::Copy;
-use crate::server::{Cluster, Turn};
+use crate::server::{Cluster, Turn, is_over_after};
 use jetstream::api::responses::MigrationStatus;
 use jetstream::random::Random;
 use jetstream::server::{ClientId, Incoming, Level, Outgoing};
@@ -130,9 +130,12 @@ impl Cluster {
     }
 
     pub(super) fn tick_migrations(&mut self, turn: &mut Turn<'_>) {
+        let mut served = 0;
         while let Some((at, id)) = self.control.migrations.due.first().copied()
             && at <= turn.time
+            && !is_over_after(served, turn.out)
         {
+            served += 1;
             self.control.migrations.due.pop_first();
             if self.migrate(id, turn) {
                 self.control.migrations.schedule(id, turn.time + INTERVAL);

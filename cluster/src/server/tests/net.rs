@@ -75,6 +75,8 @@ pub(super) struct Sent {
 
 #[derive(Default)]
 struct Router {
+    /// Every turn is over at once, as on a server that is overloaded.
+    has_short_turns: bool,
     subscriptions: Vec<Subscription>,
     queue: VecDeque<Sent>,
     arrived: BTreeMap<usize, VecDeque<(String, Incoming)>>,
@@ -145,6 +147,10 @@ fn text(bytes: &[u8]) -> String {
 }
 
 impl Outside for Port<'_> {
+    fn is_turn_over(&self) -> bool {
+        self.router.has_short_turns
+    }
+
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
         let copy = Bytes::copy_from_slice;
         let incoming = Incoming {
@@ -293,7 +299,7 @@ impl Net {
             members: (0..servers).map(|_| Vec::new()).collect(),
             disks: (0..servers).map(|n| SimDisk::new(seed + n as u64)).collect(),
             woken: BTreeSet::new(),
-            router: Router::default(),
+            router: Router { has_short_turns: seed % 4 == 3, ..Router::default() },
             now,
             clients: 0,
             starts: seed,
