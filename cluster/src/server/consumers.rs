@@ -8,7 +8,7 @@ use super::{Cluster, Turn};
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::op::Op;
 use crate::raft::Time;
-use crate::raft::types::{EntryKind, Index, PeerId, Record, Term};
+use crate::raft::types::{Entry, EntryKind, Index, PeerId, Record, Term};
 use crate::replica::consumer;
 use bytes::Bytes;
 use jetstream::consumers::ConsumerOp;
@@ -216,16 +216,22 @@ impl Cluster {
         self.give_up_leadership(number, turn);
     }
 
-    /// Applies an entry to a consumer.
+    /// Applies an entry to a consumer. False if a task finishes that.
     pub(super) fn apply_to_consumer(
         &mut self,
         number: u64,
         record: &Arc<Record>,
         turn: &mut Turn<'_>,
-    ) {
+    ) -> bool {
         let Some(copy) = self.consumers.get_mut(&number).filter(|c| c.failure.is_none()) else {
-            return;
+            return true;
         };
+        if let [Entry { kind: EntryKind::Snapshot, data }] = record.entry.entries.as_slice()
+            && !copy.delivers
+        {
+            copy.operations += 1;
+            return self.restore_consumer(number, data, turn);
+        }
         let id = copy.consumer;
         let mut ops = Vec::with_capacity(record.entry.entries.len());
         let mut failure = None;
@@ -249,11 +255,13 @@ impl Cluster {
                 _ => {}
             }
             if let Some(error) = failure {
-                return self.fail_consumer(number, error, turn);
+                self.fail_consumer(number, error, turn);
+                return true;
             }
         }
         copy.operations += record.entry.entries.len();
         turn.engine.apply_to_consumer(id, &ops, turn.now, turn.out);
+        true
     }
 
     /// Asks the meta leader to delete an inactive consumer.

@@ -98,7 +98,7 @@ pub(super) struct Groups {
     reopening: BTreeMap<u64, Time>,
     /// Leaders whose inboxes this server has seen interest in, by account, each with one of its groups.
     reachable: BTreeMap<(PeerId, Arc<str>), u64>,
-    /// A group has changed its leader since `reachable` was made.
+    /// A group has changed its leader or its account since `reachable` was made.
     has_new_leader: bool,
     /// See [`Groups::take_active`].
     active: BTreeSet<u64>,
@@ -303,6 +303,18 @@ impl Groups {
 
     /// Lets the followers of a server campaign whose interest has ended with its last link (CLUSTER.md §7).
     pub fn notice_lost_leaders(&mut self, now: Time, out: &mut dyn Outside) {
+        for (id, leader) in self.find_lost_leaders(out) {
+            self.leader_lost(id, leader, now, out);
+        }
+    }
+
+    /// Tells a group that its leader cannot be reached.
+    pub fn leader_lost(&mut self, id: u64, leader: PeerId, now: Time, out: &mut dyn Outside) {
+        self.step(id, Input::Unreachable(leader), now, out);
+    }
+
+    /// The groups whose leaders were reachable at the last call, and are not now.
+    pub fn find_lost_leaders(&mut self, out: &dyn Outside) -> Vec<(u64, PeerId)> {
         let (mut seen, mut lost) = (BTreeMap::new(), BTreeSet::new());
         self.has_new_leader = false;
         for (id, group) in &self.groups {
@@ -318,15 +330,15 @@ impl Groups {
                 lost.insert(leader);
             }
         }
+        let mut orphaned = Vec::new();
         for (leader, account) in lost.iter().filter(|leader| !seen.contains_key(leader)) {
             let led = self.groups.iter().filter(|(_, group)| {
                 group.raft.leader() == Some(*leader) && group.account == *account
             });
-            for id in led.map(|(id, _)| *id).collect::<Vec<_>>() {
-                self.step(id, Input::Unreachable(*leader), now, out);
-            }
+            orphaned.extend(led.map(|(id, _)| (*id, *leader)));
         }
         self.reachable = seen;
+        orphaned
     }
 
     /// The entries of a group that are not committed yet.
@@ -373,6 +385,7 @@ impl Groups {
         } else if let Some(group) = self.groups.get_mut(&id) {
             out.unsubscribe_all(Target::Group(id));
             group.account = account.into();
+            self.has_new_leader = true;
             let kinds: &[&str] = if group.leads { &["V", "AE", "P", "RP"] } else { &["V", "AE"] };
             for kind in kinds {
                 subscribe(account, id, &subject(kind, &group.name), out);

@@ -297,8 +297,7 @@ impl Cluster {
             return true;
         }
         if self.consumers.contains_key(&id) {
-            self.apply_to_consumer(id, record, turn);
-            return true;
+            return self.apply_to_consumer(id, record, turn);
         }
         self.apply_to_stream(id, record, 0, turn)
     }

@@ -8,20 +8,22 @@ use super::{Cluster, Turn};
 use bytes::Bytes;
 
 impl Cluster {
-    /// Moves the group of a stream or consumer to the account that it belongs in now.
-    pub(super) fn choose_traffic_account(&mut self, id: u64, turn: &mut Turn<'_>) {
+    /// Moves the group of a stream or consumer to the account that it belongs in now. Returns whether it moved.
+    pub(super) fn choose_traffic_account(&mut self, id: u64, turn: &mut Turn<'_>) -> bool {
         let of_stream = self.copies.get(&id).map(|copy| &copy.account);
         let Some(owner) = of_stream.or_else(|| Some(&self.consumers.get(&id)?.account)) else {
-            return;
+            return false;
         };
         // A member that has not been heard from does not count: it may never come back.
         let objects = |peer| self.nodes.get(peer).is_some_and(|node| node.needs_system_account);
         let is_owned = turn.engine.owns_cluster_traffic(owner)
             && !self.groups.peers(id).iter().copied().filter(|peer| *peer != self.own).any(objects);
         let account = if is_owned { owner } else { &self.settings.system_account };
-        if self.groups.traffic_account(id) != account {
+        let moves = self.groups.traffic_account(id) != account;
+        if moves {
             self.groups.move_traffic(id, account, turn.time, turn.out);
         }
+        moves
     }
 
     /// Shows a stream's account what it sends to the followers through the system account. The routes count what goes

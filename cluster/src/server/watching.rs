@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const INTERVAL: Time = Time::from_millis(250);
 /// How often all replicas are checked.
 const SWEEP_INTERVAL: Time = Time::from_secs(1);
-/// The most replicas that a sweep checks in one turn.
+/// The most replicas that a sweep, or a check of the busy ones, visits in one turn.
 const SWEPT_AT_ONCE: usize = 256;
 /// How long a replica still counts as current: a busy follower is often an entry behind, and a change of leader
 /// takes a moment.
@@ -63,6 +63,8 @@ pub(super) struct Replication {
     check_due: Time,
     /// Replicas that were busy or troubled at the last check.
     watched: BTreeSet<u64>,
+    /// Those of them that the current check has not reached yet.
+    unwatched: BTreeSet<u64>,
     sweep_due: Time,
     /// Replicas that the current sweep has not reached yet.
     unswept: VecDeque<u64>,
@@ -75,7 +77,8 @@ impl Replication {
     pub fn deadline(&self) -> Time {
         let requests = if self.new_requests.is_empty() { Time::MAX } else { self.requests_due };
         let acks = if self.lingering.is_empty() { Time::MAX } else { self.linger_until };
-        let check = if self.unswept.is_empty() { self.check_due } else { Time::ZERO };
+        let is_done = self.unswept.is_empty() && self.unwatched.is_empty();
+        let check = if is_done { self.check_due } else { Time::ZERO };
         check.min(requests).min(acks)
     }
 }
@@ -85,17 +88,18 @@ impl Cluster {
     pub(super) fn watch_replicas(&mut self, turn: &mut Turn<'_>) {
         self.share_requests(turn);
         if turn.time < self.replication.check_due {
-            return self.sweep_part(turn);
+            return self.watch_part(turn);
         }
         self.replication.check_due = turn.time + INTERVAL;
         let is_sweep =
             self.replication.sweep_due <= turn.time && self.replication.unswept.is_empty();
         if is_sweep || !self.groups.reaches_leaders(turn.out) {
-            // First, or a leader that has moved to another account would be taken for one that is gone.
-            for id in self.replica_groups() {
-                self.choose_traffic_account(id, turn);
+            for (id, leader) in self.groups.find_lost_leaders(turn.out) {
+                // A leader that has moved to another account looks like one that is gone.
+                if !self.choose_traffic_account(id, turn) {
+                    self.groups.leader_lost(id, leader, turn.time, turn.out);
+                }
             }
-            self.groups.notice_lost_leaders(turn.time, turn.out);
         }
         self.groups.reopen_due(turn.time, turn.now);
         self.check_catch_ups(turn);
@@ -106,8 +110,17 @@ impl Cluster {
         if is_sweep {
             return self.sweep(turn);
         }
-        for id in watched.union(&active) {
-            self.watch(*id, turn);
+        self.replication.unwatched.extend(watched.union(&active));
+        self.watch_part(turn);
+    }
+
+    /// Checks the next busy or troubled replicas, or else goes on with a sweep.
+    fn watch_part(&mut self, turn: &mut Turn<'_>) {
+        for _ in 0..SWEPT_AT_ONCE {
+            let Some(id) = self.replication.unwatched.pop_first() else {
+                return self.sweep_part(turn);
+            };
+            self.watch(id, turn);
         }
     }
 
@@ -129,6 +142,7 @@ impl Cluster {
         let period = self.settings.compaction.interval.div_duration_f64(SWEEP_INTERVAL) as u64;
         for _ in 0..SWEPT_AT_ONCE {
             let Some(id) = self.replication.unswept.pop_front() else { return };
+            self.choose_traffic_account(id, turn);
             self.watch(id, turn);
             if self.replication.sweeps.wrapping_add(id).is_multiple_of(period.max(1)) {
                 self.compact(id, turn);

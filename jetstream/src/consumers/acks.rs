@@ -122,12 +122,12 @@ impl Consumer {
                 }
                 let acknowledged = self.progress.acknowledge_up_to(floor);
                 self.redelivery.keep_from(floor.stream.next());
-                // The store and the replicas ignore the acknowledgement of a message that is not pending.
+                self.record_acked(floor.consumer, floor.stream, turn.now);
+                // The store and the replicas ignore that if the message is not pending for them.
                 if let Some(last) = acknowledged.last_pending().filter(|last| *last < floor.stream)
                 {
                     self.record_acked(floor.consumer, last, turn.now);
                 }
-                self.record_acked(floor.consumer, floor.stream, turn.now);
                 self.release_all(acknowledged);
                 self.ready |= unblocks;
                 return true;

@@ -18,6 +18,7 @@ use super::passes::{CHECKED_AT_ONCE, Pass};
 use super::reading::Reading;
 use super::{Consumer, ConsumerEffect, Turn};
 use crate::clock::ClockStep;
+use crate::consumer::paged_map::PagedMap;
 use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
 use crate::headers;
@@ -29,7 +30,7 @@ use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use bytes::Bytes;
 use serde_json::Value;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 /// A publish that failed or got no answer is repeated after this time.
@@ -80,9 +81,10 @@ pub(super) struct DeadLetters {
 }
 
 /// Dead letters by their messages.
-pub(super) type Unsettled = BTreeMap<StreamSequence, Failure>;
+pub(super) type Unsettled = PagedMap<StreamSequence, Failure>;
 
 /// Why a message is a dead letter.
+#[derive(Clone)]
 pub(super) struct Failure {
     deliveries: u64,
     /// The reason that came with TERM; `None` at `max_deliver`.
@@ -159,7 +161,8 @@ impl Consumer {
     /// A part of [`Pass::EndDeadLetters`]: the messages end as they would have without dead letters.
     pub(super) fn end_dead_letters(&mut self, turn: &mut Turn<'_>, mut unsettled: Unsettled) {
         for _ in 0..CHECKED_AT_ONCE {
-            let Some((sequence, failure)) = unsettled.pop_first() else { return };
+            let Some(sequence) = unsettled.keys().next().copied() else { return };
+            let Some(failure) = unsettled.remove(&sequence) else { return };
             steps::count(1);
             if failure.terminated.is_some() {
                 self.settle_dead_letter(turn, sequence, &failure);

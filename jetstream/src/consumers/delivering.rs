@@ -481,8 +481,7 @@ impl Consumer {
 
 /// The reply subject of a delivery, cut off a buffer that others share.
 fn ack_reply(prefix: &str, info: &super::subjects::AckInfo, buffer: &mut BytesMut) -> Bytes {
-    // Five numbers of at most 20 digits, and dots.
-    let needed = prefix.len() + 5 * 21;
+    let needed = prefix.len() + super::subjects::NUMBERS_LEN;
     if buffer.capacity() < needed {
         // The first buffer fits exactly one subject, since a call may deliver only one message.
         let is_first = buffer.capacity() == 0;

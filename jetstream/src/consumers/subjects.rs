@@ -153,16 +153,20 @@ pub struct AckInfo {
     pub pending: u64,
 }
 
+/// Room for the numbers of an ack subject: five of at most 20 digits, and dots.
+pub(super) const NUMBERS_LEN: usize = 5 * 21;
+
 impl AckInfo {
     /// Appends the numbers of a subject.
     pub(super) fn write(&self, out: &mut BytesMut) {
         let numbers = [self.deliveries, self.stream, self.consumer, self.timestamp, self.pending];
-        for (at, number) in numbers.into_iter().enumerate() {
-            if at > 0 {
-                out.extend_from_slice(b".");
-            }
-            put_number(number, out);
+        // From the end, into dots: nine short copies cost a twentieth of a delivery.
+        let mut text = [b'.'; NUMBERS_LEN];
+        let mut start = NUMBERS_LEN + 1;
+        for number in numbers.into_iter().rev() {
+            start = put_number_before(number, &mut text, start - 1);
         }
+        out.extend_from_slice(&text[start..]);
     }
 
     /// Reads a subject of either version. What is no number reads as the largest one, which no
@@ -194,10 +198,21 @@ pub(super) fn ack_numbers(subject: &[u8]) -> Option<impl Iterator<Item = u64>> {
     Some(names.split(|byte| *byte == b'.').skip(skipped).map(number))
 }
 
-/// Appends a number; written with each message, so without the machinery of formatting.
+/// Writes the digits of a number so that they end at `end`, and returns where they start.
 #[inline]
-fn put_number(number: u64, out: &mut BytesMut) {
-    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+fn put_number_before(mut number: u64, text: &mut [u8; NUMBERS_LEN], mut end: usize) -> usize {
+    while number >= 100 {
+        let pair = (number % 100) as u8;
+        (number, end) = (number / 100, end - 2);
+        text[end..end + 2].copy_from_slice(&[b'0' + pair / 10, b'0' + pair % 10]);
+    }
+    let rest = number as u8;
+    text[end - 1] = b'0' + rest % 10;
+    if rest < 10 {
+        return end - 1;
+    }
+    text[end - 2] = b'0' + rest / 10;
+    end - 2
 }
 
 fn number(token: &[u8]) -> u64 {
@@ -247,11 +262,13 @@ mod tests {
     #[test]
     fn numbers_are_written_in_full() {
         let mut out = BytesMut::new();
-        for number in [0, 9, 10, 1_234_567_890, u64::MAX] {
-            put_number(number, &mut out);
-            out.extend_from_slice(b" ");
+        for numbers in
+            [[0, 9, 10, 1_234_567_890, u64::MAX], [99, 100, 101, 1_000, 10_005], [u64::MAX; 5]]
+        {
+            let [deliveries, stream, consumer, timestamp, pending] = numbers;
+            AckInfo { deliveries, stream, consumer, timestamp, pending }.write(&mut out);
+            assert_eq!(out.split(), numbers.map(|number| number.to_string()).join("."));
         }
-        assert_eq!(&out[..], b"0 9 10 1234567890 18446744073709551615 ");
     }
 
     #[test]

@@ -145,13 +145,20 @@ impl Subscriptions {
         self.last_tag
     }
 
-    fn client(&mut self, server: &ServerCore, account: &str, id: ClientId) -> Option<Arc<Client>> {
-        if let Some((name, last, client)) = &self.last_sender
-            && *last == id
-            && name == account
-        {
-            return Some(client.clone());
+    fn client(&mut self, server: &ServerCore, account: &str, id: ClientId) -> Option<&Arc<Client>> {
+        if self.last_sender.as_ref().is_none_or(|(name, last, _)| *last != id || name != account) {
+            let client = self.find_client(server, account, id)?;
+            self.last_sender = Some((account.to_owned(), id, client));
         }
+        self.last_sender.as_ref().map(|(.., client)| client)
+    }
+
+    fn find_client(
+        &mut self,
+        server: &ServerCore,
+        account: &str,
+        id: ClientId,
+    ) -> Option<Arc<Client>> {
         let key = (account.to_owned(), id);
         let client = match self.clients.get(&key) {
             Some(client) => client.clone(),
@@ -173,7 +180,6 @@ impl Subscriptions {
                 client
             }
         };
-        self.last_sender = Some((account.to_owned(), id, client.clone()));
         Some(client)
     }
 
@@ -239,9 +245,9 @@ impl Outside for Driver<'_> {
             body: message.payload,
         };
         if message.to == message.subject {
-            self.publisher.publish(&client, &sent)
+            self.publisher.publish(client, &sent)
         } else {
-            self.publisher.publish_by(&client, message.to, &sent)
+            self.publisher.publish_by(client, message.to, &sent)
         }
     }
 
@@ -276,7 +282,7 @@ impl Outside for Driver<'_> {
     ) {
         let server = self.publisher.server().clone();
         let subscriptions = &mut *self.subscriptions;
-        let Some(client) = subscriptions.client(&server, account, from) else { return };
+        let Some(client) = subscriptions.client(&server, account, from).cloned() else { return };
         if target == Target::Api && !subscriptions.holds_api {
             return;
         }

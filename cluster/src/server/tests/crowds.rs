@@ -141,7 +141,11 @@ fn a_large_state_survives_elections_snapshots_and_restarts() {
     net.make_leader("S.c", absent);
     assert_eq!(net.info("S.c")["num_pending"], 10);
     net.restart_all(true);
-    net.assert_on_replicas("S.c", expected);
+    net.assert_on_replicas("S.c", expected.clone());
+    for replicas in [1, 3] {
+        net.edit("S", json!({ "num_replicas": replicas }));
+        net.assert_on_replicas("S.c", expected.clone());
+    }
     assert_eq!(net.consume("c", 20).len(), 10);
 }
 
