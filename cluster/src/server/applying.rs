@@ -34,6 +34,8 @@ pub(super) struct Progress {
     pub is_open: bool,
     /// The log's last entry when it was opened. Publishers of entries up to it are already answered, or have given up.
     pub replayed_through: Index,
+    /// The last entry that was committed while this server led. It answers those even after it has stepped down.
+    pub led_through: Index,
     /// A snapshot that the store must install before anything else.
     pub snapshot: Option<ReplicatedState>,
     /// A record that is not fully applied, and its next entry.
@@ -144,17 +146,32 @@ impl Cluster {
         self.host_before_resuming(turn);
         let stalled = self.replication.stalled.iter().copied();
         let ready: Vec<u64> = stalled.filter(|id| self.can_resume_one(*id, turn.engine)).collect();
-        for id in ready {
-            self.replication.stalled.remove(&id);
-            self.resume(id, turn);
-            let Some(copy) = self.copies.get(&id) else { continue };
-            if copy.progress.is_idle() {
-                self.groups.applied(id, turn.time, turn.out);
-                self.compact_if_long(id, turn);
-                self.update_standing(id, turn);
-            } else {
-                self.replication.stalled.insert(id);
+        ready.into_iter().for_each(|id| self.resume_one(id, turn));
+    }
+
+    /// Goes on with the records that the end of a turn has cut, as long as this turn lasts.
+    pub(super) fn resume_cut(&mut self, turn: &mut Turn<'_>) {
+        while !self.replication.cut.is_empty()
+            && !turn.out.is_turn_over()
+            && let Some(id) = self.replication.cut.pop_first()
+        {
+            if self.replication.stalled.contains(&id) && self.can_resume_one(id, turn.engine) {
+                self.resume_one(id, turn);
             }
+        }
+    }
+
+    fn resume_one(&mut self, id: u64, turn: &mut Turn<'_>) {
+        self.replication.stalled.remove(&id);
+        self.replication.cut.remove(&id);
+        self.resume(id, turn);
+        let Some(copy) = self.copies.get(&id) else { return };
+        if copy.progress.is_idle() {
+            self.groups.applied(id, turn.time, turn.out);
+            self.compact_if_long(id, turn);
+            self.update_standing(id, turn);
+        } else {
+            self.replication.stalled.insert(id);
         }
     }
 
@@ -202,10 +219,12 @@ impl Cluster {
             {
                 Role::Successor
             }
+            _ if record.entry.position().index <= copy.progress.led_through => Role::Successor,
             _ => Role::Follower,
         };
         let next = (from..).zip(entries).find_map(|(at, entry)| {
             if is_over_after(at - from, turn.out) {
+                self.replication.cut.insert(id);
                 return Some(at);
             }
             match self.apply_entry(id, stream, entry, role, turn) {
@@ -367,7 +386,7 @@ impl Cluster {
 enum Role {
     /// The leader that proposed them.
     Leader,
-    /// A newly elected leader that commits the former leader's last entries.
+    /// A newly elected leader that commits the former leader's last entries, or that former leader.
     Successor,
     Follower,
 }

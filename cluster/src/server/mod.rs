@@ -416,6 +416,7 @@ impl Member {
     /// As [`JetStream::stop`].
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
+            cluster.resume_cut(&mut turn);
             cluster.enter_lame_duck(&mut turn);
             // Former leaders end their pull requests and reject queued work.
             cluster.go_on(&mut turn);
@@ -464,6 +465,7 @@ impl Cluster {
             while let Some((id, news)) = self.groups.take_news() {
                 self.news(id, news, turn);
             }
+            self.resume_cut(turn);
             let next = self.next_ready(turn.engine).filter(|_| left > 0);
             let Some(id) = next else { break };
             self.next_to_apply = id + 1;

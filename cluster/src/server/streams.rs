@@ -174,7 +174,11 @@ impl Cluster {
                 turn.out.log(Level::Info, &text);
             }
             News::Follows => {
-                copy.leads = None;
+                if copy.leads.take().is_some()
+                    && let Some(raft) = self.groups.raft(id)
+                {
+                    copy.progress.led_through = raft.progress().0;
+                }
                 let sync = copy.sync.clone();
                 turn.out.unsubscribe(&system, &sync, jetstream::server::Target::Cluster);
                 turn.engine.lead_stream(stream, false, turn.now, turn.out);

@@ -36,6 +36,8 @@ const BEHIND_FOR: Time = Time::from_secs(10);
 pub(super) struct Replication {
     /// Replicas of streams that cannot apply their next entry yet.
     pub stalled: BTreeSet<u64>,
+    /// Those of them that wait only because a turn was over.
+    pub cut: BTreeSet<u64>,
     /// Streams and consumers, by engine id, whose proposals wait for room in their groups.
     pub held_back: BTreeSet<u64>,
     /// Consumers, by engine id, whose acknowledgements wait for more proposals, and until when.
@@ -110,18 +112,22 @@ impl Cluster {
         if is_sweep {
             return self.sweep(turn);
         }
-        self.replication.unwatched.extend(watched.union(&active));
+        if self.replication.unwatched.is_empty() {
+            self.replication.unwatched.extend(watched.union(&active));
+        } else {
+            // The last check is not over. Starting again would keep it from the groups with high ids.
+            self.replication.watched.extend(watched);
+        }
         self.watch_part(turn);
     }
 
-    /// Checks the next busy or troubled replicas, or else goes on with a sweep.
+    /// Checks the next busy or troubled replicas, and goes on with a sweep.
     fn watch_part(&mut self, turn: &mut Turn<'_>) {
         for _ in 0..SWEPT_AT_ONCE {
-            let Some(id) = self.replication.unwatched.pop_first() else {
-                return self.sweep_part(turn);
-            };
+            let Some(id) = self.replication.unwatched.pop_first() else { break };
             self.watch(id, turn);
         }
+        self.sweep_part(turn);
     }
 
     /// The groups of all streams and consumers.

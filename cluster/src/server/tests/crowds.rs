@@ -243,3 +243,25 @@ fn a_purge_between_two_parts_of_a_batch_refuses_the_batch() {
     assert_eq!(net.content("S"), [] as [String; 0]);
     assert_eq!(net.take_json(inbox)[0]["error"]["err_code"], 10176);
 }
+
+/// The rest of a record that the end of a turn had cut was applied as by a follower.
+#[test]
+fn a_leader_that_steps_down_acknowledges_what_it_has_committed() {
+    const MESSAGES: usize = 8_000;
+    let mut net = Net::with_stream(json!({}));
+    let leader = net.leader_of("S");
+    let inbox = net.subscribe(leader, "acks");
+    net.shorten_turns();
+    for _ in 0..MESSAGES {
+        net.publish(leader, "s.a", "acks", "", "x");
+    }
+    let stored = |net: &Net| {
+        let shard = &net.shards(leader)[net.holder(leader, "S")];
+        shard.hosted("A", "S").and_then(|id| shard.state_of_stream(id)).expect("it runs").messages
+    };
+    net.settle_until(|net| stored(net) > 0);
+    assert!(stored(&net) < MESSAGES as u64 / 4);
+    net.publish(leader, "$JS.API.STREAM.LEADER.STEPDOWN.S", "stepped", "", "");
+    assert_eq!(net.content("S").len(), MESSAGES);
+    assert!(net.take(inbox).len() >= MESSAGES);
+}

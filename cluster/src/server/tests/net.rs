@@ -598,7 +598,17 @@ impl Net {
 
     /// Does everything there is to do now.
     fn settle(&mut self) {
-        loop {
+        self.settle_until(|_| false);
+    }
+
+    /// From now on every turn is over at once.
+    pub fn shorten_turns(&mut self) {
+        self.router.has_short_turns = true;
+    }
+
+    /// Like [`Net::settle`], but stops between two rounds of passes once `is_so`.
+    pub fn settle_until(&mut self, is_so: impl Fn(&Net) -> bool) {
+        while !is_so(self) {
             let mut idle = true;
             while let Some(sent) = self.router.queue.pop_front() {
                 idle = false;
