@@ -94,7 +94,7 @@ impl Unit {
     pub(super) fn tell_retention(&mut self) -> Option<usize> {
         let id = self.unaware.pop()?;
         let (retention, mut told) = (self.stream.config().retention, 1);
-        let count = self.consumers.len().saturating_sub(self.direct_consumers) as u64;
+        let count = self.public_count() as u64;
         if let Some(entry) = self.consumers.get_mut(&id) {
             entry.consumer.follow_retention(retention);
             if retention == RetentionPolicy::Interest {
@@ -472,7 +472,7 @@ impl JetStream {
     /// Updates a stream's interest in the filters of one consumer that was added, changed or removed.
     pub(super) fn note_interest(&mut self, stream_id: u64, config: &ConsumerConfig) {
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
-        let count = stream.consumers.len().saturating_sub(stream.direct_consumers) as u64;
+        let count = stream.public_count() as u64;
         // Only interest streams use the filters.
         if stream.stream.config().retention != RetentionPolicy::Interest {
             return stream.stream.set_interest([], count);

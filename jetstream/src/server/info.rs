@@ -98,7 +98,7 @@ impl JetStream {
 
     /// The number of a stream's consumers, except those of mirrors and sources.
     fn consumer_count(&self, id: u64) -> u64 {
-        self.streams.get(&id).map_or(0, |unit| unit.public_consumers().count() as u64)
+        self.streams.get(&id).map_or(0, |unit| unit.public_count() as u64)
     }
 
     /// A consumer with its state.

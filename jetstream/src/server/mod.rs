@@ -140,8 +140,8 @@ struct Unit {
     takes_acks: bool,
     /// The directory of its consumers' files, once the first consumer is created.
     consumer_directory: Option<Arc<ConsumerDirectory>>,
-    /// The number of its consumers that serve mirrors and sources.
-    direct_consumers: usize,
+    /// Its consumers that serve mirrors and sources.
+    direct_consumers: BTreeSet<u64>,
     /// Its consumers by filter, to find those that get a message.
     filters: FilterIndex<u64>,
     /// The consumer that last still needed a message which another one had acknowledged. It is checked first next time,
@@ -206,6 +206,11 @@ impl Unit {
     fn public_consumers(&self) -> impl Iterator<Item = &Consumer> {
         let all = self.consumer_ids.values().filter_map(|id| self.consumers.get(id));
         all.map(|entry| &entry.consumer).filter(|consumer| !consumer.config().direct)
+    }
+
+    /// How many those are.
+    fn public_count(&self) -> usize {
+        self.consumers.len().saturating_sub(self.direct_consumers.len())
     }
 
     /// The stream's name in log messages.

@@ -250,7 +250,7 @@ impl JetStream {
             for entry in account.streams.values().filter_map(|id| self.streams.get(id)) {
                 let state = entry.stream.state();
                 totals.streams += 1;
-                totals.consumers += entry.public_consumers().count();
+                totals.consumers += entry.public_count();
                 totals.messages += state.messages;
                 totals.bytes += state.bytes;
             }
@@ -374,7 +374,7 @@ impl JetStream {
         let entry = self.streams.get(&id)?;
         let name = entry.name.clone();
         // The info of a clustered stream counts the consumers of all servers.
-        let public = entry.consumers.len().saturating_sub(entry.direct_consumers);
+        let public = entry.public_count();
         let state = StreamState { consumers: public as u64, ..info.state };
         let (mut shown, mut direct) = (Vec::new(), Vec::new());
         steps::count((1 + consumers.len()) * STEPS_OF_A_DETAIL);

@@ -101,11 +101,7 @@ impl JetStream {
             entry.stream.request_review(StreamSequence::ZERO, last);
         } else {
             // Mirrors and sources ask the next leader for new consumers.
-            let is_direct = |id: &u64| {
-                entry.consumers.get(id).is_some_and(|found| found.consumer.config().direct)
-            };
-            let consumers = entry.consumer_ids.values().copied();
-            for consumer in consumers.filter(is_direct).collect::<Vec<_>>() {
+            for consumer in entry.direct_consumers.clone() {
                 self.remove_consumer(consumer, now, out);
             }
         }
@@ -178,8 +174,7 @@ impl JetStream {
 
     /// The number of consumers of a stream on this server, without those that mirrors and sources read with.
     pub fn hosted_consumers(&self, id: u64) -> usize {
-        let count = |entry: &Unit| entry.consumers.len() - entry.direct_consumers;
-        self.streams.get(&id).map_or(0, count)
+        self.streams.get(&id).map_or(0, Unit::public_count)
     }
 
     /// Whether committed entries can be applied to a stream now. They cannot while another thread has its store,

@@ -409,10 +409,8 @@ impl JetStream {
         let Some(entry) = self.streams.get(&id) else {
             return Err(ErrorKind::StreamNotFound.into());
         };
-        let is_shown = |id: &u64| {
-            self.streams.consumer(*id).is_some_and(|entry| !entry.consumer.config().direct)
-        };
-        let shown = entry.consumer_ids.iter().filter(|(_, id)| is_shown(id));
+        let shown =
+            entry.consumer_ids.iter().filter(|(_, id)| !entry.direct_consumers.contains(id));
         Ok((asked, shown.map(|(name, id)| (name.clone(), Ok(*id))).collect()))
     }
 }

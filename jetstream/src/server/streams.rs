@@ -169,7 +169,7 @@ impl JetStream {
             consumer_ids: BTreeMap::new(),
             takes_acks: false,
             consumer_directory: None,
-            direct_consumers: 0,
+            direct_consumers: Default::default(),
             filters: FilterIndex::new(),
             last_needed_by: 0,
             refiltered: BTreeSet::new(),

@@ -70,7 +70,7 @@ impl Units {
         let unit = self.units.get_mut(&entry.stream)?;
         self.homes.insert(id, entry.stream);
         unit.consumer_ids.insert(entry.consumer.name().to_owned(), id);
-        unit.direct_consumers += usize::from(entry.consumer.config().direct);
+        unit.direct_consumers.extend(entry.consumer.config().direct.then_some(id));
         unit.filters.insert(id, entry.consumer.config());
         unit.consumers.insert(id, Box::new(entry));
         Some(())
@@ -81,8 +81,7 @@ impl Units {
         let unit = self.units.get_mut(&self.homes.remove(&id)?)?;
         let entry = unit.consumers.remove(&id)?;
         unit.consumer_ids.remove(entry.consumer.name());
-        let is_direct = usize::from(entry.consumer.config().direct);
-        unit.direct_consumers = unit.direct_consumers.saturating_sub(is_direct);
+        unit.direct_consumers.remove(&id);
         unit.filters.remove(id, entry.consumer.config());
         Some(entry)
     }
