@@ -38,6 +38,7 @@ enum Limit {
 
 impl ReadMeter {
     /// Runs `read` with an `allowance`, and subtracts what it has spent. `None` if it gave up.
+    #[inline(always)]
     pub(crate) fn run<S: Store + ?Sized, T>(
         store: &mut S,
         allowance: &mut u64,
@@ -107,6 +108,7 @@ impl ReadMeter {
 
 /// Runs `read`, which must change nothing, and subtracts its cost from `allowance`. `None` if it would load a block,
 /// or needs more than the allowance.
+#[inline(always)]
 pub fn quickly<T>(
     store: &mut dyn Store,
     allowance: &mut u64,

@@ -480,8 +480,10 @@ impl Consumer {
 }
 
 /// The reply subject of a delivery, cut off a buffer that others share.
+#[inline]
 fn ack_reply(prefix: &str, info: &super::subjects::AckInfo, buffer: &mut BytesMut) -> Bytes {
-    let needed = prefix.len() + super::subjects::NUMBERS_LEN;
+    // Five numbers of at most 20 digits, and dots.
+    let needed = prefix.len() + 5 * 21;
     if buffer.capacity() < needed {
         // The first buffer fits exactly one subject, since a call may deliver only one message.
         let is_first = buffer.capacity() == 0;

@@ -60,6 +60,7 @@ impl Reading {
     }
 
     /// Runs `read`, which looks for `filter` from `start` on. `None` if it must be repeated in a later turn.
+    #[inline(always)]
     pub(super) fn look_up<T>(
         &mut self,
         store: &mut dyn Store,

@@ -153,20 +153,17 @@ pub struct AckInfo {
     pub pending: u64,
 }
 
-/// Room for the numbers of an ack subject: five of at most 20 digits, and dots.
-pub(super) const NUMBERS_LEN: usize = 5 * 21;
-
 impl AckInfo {
     /// Appends the numbers of a subject.
+    #[inline]
     pub(super) fn write(&self, out: &mut BytesMut) {
         let numbers = [self.deliveries, self.stream, self.consumer, self.timestamp, self.pending];
-        // From the end, into dots: nine short copies cost a twentieth of a delivery.
-        let mut text = [b'.'; NUMBERS_LEN];
-        let mut start = NUMBERS_LEN + 1;
-        for number in numbers.into_iter().rev() {
-            start = put_number_before(number, &mut text, start - 1);
+        for (at, number) in numbers.into_iter().enumerate() {
+            if at > 0 {
+                out.extend_from_slice(b".");
+            }
+            put_number(number, out);
         }
-        out.extend_from_slice(&text[start..]);
     }
 
     /// Reads a subject of either version. What is no number reads as the largest one, which no
@@ -198,21 +195,34 @@ pub(super) fn ack_numbers(subject: &[u8]) -> Option<impl Iterator<Item = u64>> {
     Some(names.split(|byte| *byte == b'.').skip(skipped).map(number))
 }
 
-/// Writes the digits of a number so that they end at `end`, and returns where they start.
+/// Appends a number. Every delivery has five, so this writes eight digits at a time.
 #[inline]
-fn put_number_before(mut number: u64, text: &mut [u8; NUMBERS_LEN], mut end: usize) -> usize {
-    while number >= 100 {
-        let pair = (number % 100) as u8;
-        (number, end) = (number / 100, end - 2);
-        text[end..end + 2].copy_from_slice(&[b'0' + pair / 10, b'0' + pair % 10]);
+fn put_number(number: u64, out: &mut BytesMut) {
+    const EIGHT: u64 = 100_000_000;
+    const ZEROS: u64 = u64::from_le_bytes([b'0'; 8]);
+    let (first, rest): (u64, &[u64]) = match number {
+        ..EIGHT => (number, &[]),
+        _ if number < EIGHT * EIGHT => (number / EIGHT, &[number % EIGHT]),
+        _ => (number / (EIGHT * EIGHT), &[number / EIGHT % EIGHT, number % EIGHT]),
+    };
+    let digits = eight_digits(first);
+    let leading = (digits.trailing_zeros() / 8).min(7);
+    out.extend_from_slice(&((digits >> (8 * leading)) | ZEROS).to_le_bytes());
+    out.truncate(out.len() - leading as usize);
+    for group in rest {
+        out.extend_from_slice(&(eight_digits(*group) | ZEROS).to_le_bytes());
     }
-    let rest = number as u8;
-    text[end - 1] = b'0' + rest % 10;
-    if rest < 10 {
-        return end - 1;
-    }
-    text[end - 2] = b'0' + rest / 10;
-    end - 2
+}
+
+/// The digits of a number below 10^8, one in each byte and the first in the lowest. Each step splits all parts at once, and
+/// divides by multiplying.
+#[inline]
+fn eight_digits(number: u64) -> u64 {
+    let fours = (number / 10_000) | ((number % 10_000) << 32);
+    let hundreds = ((fours * 10_486) >> 20) & 0x0000_007f_0000_007f;
+    let twos = hundreds | ((fours - 100 * hundreds) << 16);
+    let tens = ((twos * 103) >> 10) & 0x000f_000f_000f_000f;
+    tens | ((twos - 10 * tens) << 8)
 }
 
 fn number(token: &[u8]) -> u64 {
@@ -256,6 +266,17 @@ mod tests {
         assert_eq!(v2, format!("$JS.ACK._.{hash}.OR%DERS.c%d.1.22.333.4444.0"));
         for subject in [v1, v2.clone(), format!("{v2}.more.tokens")] {
             assert_eq!(AckInfo::parse(subject.as_bytes()), Some(INFO), "{subject}");
+        }
+    }
+
+    #[test]
+    fn every_group_of_four_digits_is_written_in_every_place() {
+        let mut out = BytesMut::new();
+        for place in [1, 10_u64.pow(4), 10_u64.pow(8), 10_u64.pow(12), 10_u64.pow(15)] {
+            for number in (0..10_000).flat_map(|group| [group * place, group * place + place - 1]) {
+                put_number(number, &mut out);
+                assert_eq!(out.split(), number.to_string());
+            }
         }
     }
 

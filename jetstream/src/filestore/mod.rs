@@ -63,6 +63,7 @@ mod tests;
 mod upkeep;
 mod windows;
 
+use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::path::PathBuf;
@@ -219,6 +220,8 @@ pub struct FileStore {
     cache_expire: Duration,
     windows: windows::Windows,
     meter: ReadMeter,
+    /// The block of the last lookup, which is tried first: a reader mostly stays in its block.
+    last_position: Cell<usize>,
     name_hash: NamedHash,
 
     totals: Totals,
@@ -321,15 +324,21 @@ impl FileStore {
     fn position_at_or_after(&self, seq: u64) -> usize {
         let below =
             |position: usize| self.blocks.get(position).is_some_and(|block| block.last.seq < seq);
+        let is_it = |position: &usize| {
+            position.checked_sub(1).is_none_or(below)
+                && *position < self.blocks.len()
+                && !below(*position)
+        };
+        if is_it(&self.last_position.get()) {
+            return self.last_position.get();
+        }
         // Blocks mostly span similar numbers of sequences, so try the interpolated position before a binary search.
         let guess = self.even_position(seq);
-        for position in [guess, guess + 1, guess.saturating_sub(1)] {
-            let first = position.checked_sub(1).is_none_or(below);
-            if first && position < self.blocks.len() && !below(position) {
-                return position;
-            }
-        }
-        self.blocks.partition_point(|block| block.last.seq < seq)
+        let near = [guess, guess + 1, guess.saturating_sub(1)].into_iter().find(is_it);
+        let found =
+            near.unwrap_or_else(|| self.blocks.partition_point(|block| block.last.seq < seq));
+        self.last_position.set(found);
+        found
     }
 
     /// Where a sequence would lie if all blocks spanned as many.

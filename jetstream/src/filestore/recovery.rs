@@ -116,6 +116,7 @@ impl FileStore {
             cache_room: options.cache_bytes / FIRST_SHARE,
             windows: Windows::default(),
             meter: ReadMeter::default(),
+            last_position: Default::default(),
             cache_expire: options.cache_expire,
             totals: Totals::default(),
             blocks: Default::default(),

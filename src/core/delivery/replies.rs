@@ -21,6 +21,8 @@ pub(super) struct InboxCache {
     slots: Vec<Option<Box<Entry>>>,
     /// The slots that may have uncounted deliveries.
     uncounted: Vec<usize>,
+    /// The slot of the last reply. Most replies follow one to the same inbox, and need no hash then.
+    last: usize,
 }
 
 #[derive(Default)]
@@ -76,9 +78,14 @@ impl Fanout {
         if self.inboxes.slots.is_empty() {
             self.inboxes.slots.resize_with(CACHE_ENTRIES, || None);
         }
-        let slot = slot_of(account.sublist().subject_hash(inbox));
+        let last = &self.inboxes.slots[self.inboxes.last];
+        let is_last = last.as_ref().is_some_and(|entry| entry.is_for(account, inbox));
+        if !is_last {
+            self.inboxes.last = slot_of(account.sublist().subject_hash(inbox));
+        }
+        let slot = self.inboxes.last;
         let mut entry = self.inboxes.slots[slot].take().unwrap_or_default();
-        if !entry.is_for(account, inbox) {
+        if !is_last && !entry.is_for(account, inbox) {
             entry.renew(account, inbox, message.routed_by());
         }
         let delivered = if !entry.is_uniform {
@@ -107,7 +114,7 @@ impl Fanout {
 
     /// Adds the deliveries of [`Fanout::deliver_reply`] to the counts of their subscriptions.
     pub fn count_replies(&mut self) {
-        let InboxCache { slots, uncounted } = &mut self.inboxes;
+        let InboxCache { slots, uncounted, .. } = &mut self.inboxes;
         for slot in uncounted.drain(..) {
             slots[slot].iter_mut().for_each(|entry| entry.count());
         }

@@ -6,7 +6,6 @@ use crate::core::delivery::{Fanout, Message, Origin, SHARE_ABOVE_BYTES};
 use crate::core::server::ServerCore;
 use bytes::Bytes;
 use eventloop::{Egress, HOLD_ABOVE_BYTES, HandOver, Stager};
-use parser::encode::Decimal;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -94,8 +93,10 @@ impl Publisher {
     ) -> bool {
         let Outgoing { subject, reply, header, body } = *message;
         let size = header.len() + body.len();
-        let size_digits = Decimal::new(size as u64);
-        let header_digits = Decimal::new(header.len() as u64);
+        // Written in place: moving freshly written digits stalls the processor.
+        let (mut of_size, mut of_header) = (itoa::Buffer::new(), itoa::Buffer::new());
+        let size_digits = of_size.format(size);
+        let header_digits = if header.is_empty() { "0" } else { of_header.format(header.len()) };
         let tail = &mut self.tail;
         tail.clear();
         tail.reserve(reply.len() + size + 48);
