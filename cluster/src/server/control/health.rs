@@ -63,9 +63,8 @@ impl Member {
     ) {
         check.is_done = true;
         let Some(cluster) = self.cluster.as_deref() else {
-            return check
-                .problems
-                .extend(self.engine.check_assets(names, stored).err().into_iter().flatten());
+            check.problems = self.engine.check_assets(names, stored).err().unwrap_or_default();
+            return;
         };
         let time = now.saturating_since(cluster.since);
         Check { cluster, engine: &self.engine, now, time }.assets(names, check);

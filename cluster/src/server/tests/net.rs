@@ -299,7 +299,7 @@ impl Net {
             members: (0..servers).map(|_| Vec::new()).collect(),
             disks: (0..servers).map(|n| SimDisk::new(seed + n as u64)).collect(),
             woken: BTreeSet::new(),
-            router: Router { has_short_turns: seed % 4 == 3, ..Router::default() },
+            router: Router::default(),
             now,
             clients: 0,
             starts: seed,

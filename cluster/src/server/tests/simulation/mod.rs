@@ -122,6 +122,9 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
         profiles[0].is_like_go = true;
     }
     let mut net = Net::of(profiles, settings(&mut random), seed << 16);
+    if seed % 4 == 3 {
+        net.shorten_turns();
+    }
     let mut faults = Faults::choose(servers, Random::new(random.next()));
     let mut clients = Clients::start(&mut net, faults.spares_memory(), Random::new(random.next()));
     let outcome = catch_unwind(AssertUnwindSafe(|| {
