@@ -131,9 +131,10 @@ mod tests {
         }
     }
 
-    /// The first chunk of a backup went to the client's wildcard subscription alone, by a cached result.
+    /// By cached results, the first chunk of a backup went to the client's wildcard subscription alone, and a backup went
+    /// on after its receiver had closed the connection.
     #[test]
-    fn cached_results_are_stale_before_a_listener_hears_of_new_interest() {
+    fn cached_results_are_stale_before_a_listener_hears_of_a_change() {
         struct Listener(Weak<Sublist<Arc<Plain>>>, AtomicU64);
         impl InterestListener for Listener {
             fn interest_changed(&self, _: bool) {
@@ -145,7 +146,11 @@ mod tests {
         let listener = Arc::new(Listener(Arc::downgrade(&list), AtomicU64::new(0)));
         list.register_notification(b"_I.a.1", listener.clone()).expect("literal");
         let before = list.generation();
-        list.insert(plain("_I.a.1")).expect("valid");
+        let subscription = plain("_I.a.1");
+        list.insert(subscription.clone()).expect("valid");
+        assert!(listener.1.load(Ordering::Relaxed) > before);
+        let before = list.generation();
+        list.remove_batch([&subscription]).expect("it is there");
         assert!(listener.1.load(Ordering::Relaxed) > before);
     }
 

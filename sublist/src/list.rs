@@ -3,7 +3,7 @@
 //! Shared by all threads. Literal subscriptions are in a hash table, wildcard ones in a trie. One lock guards both:
 //! matches take it for reading, changes for writing. The shared result cache sits in front of them; see
 //! [`crate::cache`] for how it stays consistent. Callers may cache results themselves while the generation is
-//! unchanged. A change increments the generation only after it is visible, so a caller that reads the generation
+//! unchanged. A change increments the generation only when no match can miss it, so a caller that reads the generation
 //! *before* matching never caches a stale result under the current generation.
 //!
 //! Implements spec 01 §14; the trie's own rules are in [`crate::trie`].
@@ -185,6 +185,9 @@ impl<S: Subscriber> Sublist<S> {
         let mut outcome = Ok(());
         while subscribers.peek().is_some() {
             let mut index = self.index.write();
+            // First, because a listener that is told may look at once. Without a cached result it waits for the lock.
+            self.cache.clear();
+            self.generation.fetch_add(1, Ordering::Release);
             for subscriber in subscribers.by_ref().take(BATCH_STEP) {
                 let removed = match subscription_shape(subscriber.subject()) {
                     None => Err(SublistError::InvalidSubject),
@@ -197,8 +200,6 @@ impl<S: Subscriber> Sublist<S> {
                 };
                 outcome = outcome.and(removed);
             }
-            self.cache.clear();
-            self.generation.fetch_add(1, Ordering::Release);
         }
         outcome
     }
