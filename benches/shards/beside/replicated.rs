@@ -8,6 +8,7 @@ use nats_server::services::monitor::healthz::{HealthzOptions, healthz};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use sublist::Subscription;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -36,19 +37,24 @@ fn measure(
     outcome
 }
 
-fn await_health(servers: &[Arc<Server>]) -> Fallible<()> {
+/// Repeats an attempt until it succeeds.
+fn patiently(mut attempt: impl FnMut() -> Fallible<()>) -> Fallible<()> {
     let deadline = Instant::now() + PATIENCE;
-    for server in servers {
-        while let (_, health) = healthz(server, &HealthzOptions::default())
-            && health.status != "ok"
-        {
-            if Instant::now() > deadline {
-                return Err(health.error.into());
-            }
-            std::thread::sleep(100 * INTERVAL);
+    loop {
+        match attempt() {
+            Err(_) if Instant::now() < deadline => std::thread::sleep(100 * INTERVAL),
+            outcome => return outcome,
         }
     }
-    Ok(())
+}
+
+fn await_health(servers: &[Arc<Server>]) -> Fallible<()> {
+    servers.iter().try_for_each(|server| {
+        patiently(|| match healthz(server, &HealthzOptions::default()) {
+            (_, health) if health.status == "ok" => Ok(()),
+            (_, health) => Err(health.error.into()),
+        })
+    })
 }
 
 fn scenarios(servers: &[Arc<Server>], messages: usize, idle: Duration) -> Fallible<()> {
@@ -56,17 +62,32 @@ fn scenarios(servers: &[Arc<Server>], messages: usize, idle: Duration) -> Fallib
     await_health(servers)?;
     let account = servers[0].account("BULK").ok_or("no account")?;
     let mut bulk = Publisher::new(&servers[0], &account, LARGE)?;
-    bulk.request(
-        "CREATE",
-        &format!(r#"{{"name":"{LARGE}","subjects":["large.>"],"num_replicas":3}}"#),
-    )?;
+    // An answer can overtake the subscriptions of the server that sent it.
+    let await_interest = |subject: &str| {
+        let is_taken = || {
+            account
+                .sublist()
+                .match_subject(subject.as_bytes())
+                .plain()
+                .iter()
+                .any(|found| found.subject() != b"$JS.API.>")
+        };
+        patiently(
+            || if is_taken() { Ok(()) } else { Err(format!("nobody takes {subject}").into()) },
+        )
+    };
+    let config = format!(r#"{{"name":"{LARGE}","subjects":["large.>"],"num_replicas":3}}"#);
+    patiently(|| bulk.request("CREATE", &config))?;
     await_health(servers)?;
+    await_interest("large.0.0")?;
     measure(servers, "fill", || bulk.fill_with_ids(messages))?;
     let fields = r#""ack_policy":"explicit","ack_wait":600000000000,"filter_subject":"large.*.*""#;
     let watcher = format!(r#"{fields},"num_replicas":1,"deliver_policy":"last_per_subject""#);
-    measure(servers, "watcher", || bulk.set_consumer(&watcher))?;
-    bulk.ask_for(&format!("$JS.API.CONSUMER.DELETE.{LARGE}.c"), "", 1)?;
+    let body = format!(r#"{{"stream_name":"{LARGE}","config":{{"durable_name":"w",{watcher}}}}}"#);
+    let create = format!("$JS.API.CONSUMER.CREATE.{LARGE}.w");
+    measure(servers, "watcher", || bulk.ask_for(&create, &body, 1))?;
     measure(servers, "consumer", || bulk.set_consumer(fields))?;
+    await_interest(&format!("$JS.API.CONSUMER.MSG.NEXT.{LARGE}.c"))?;
     // Every 65,536 deliveries cause a snapshot.
     measure(servers, "deliver", || bulk.pull(messages).map(drop))?;
     let step_down = format!("$JS.API.CONSUMER.LEADER.STEPDOWN.{LARGE}.c");
