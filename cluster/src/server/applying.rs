@@ -18,7 +18,7 @@ use jetstream::error::StoreError;
 use jetstream::filter::SubjectFilter;
 use jetstream::server::{JetStream, Level};
 use jetstream::store;
-use jetstream::stream::{Agreed, NotApplied};
+use jetstream::stream::{Agreed, NotApplied, Stream};
 use jetstream::types::StreamSequence;
 use serde::Serialize;
 use std::sync::Arc;
@@ -47,6 +47,8 @@ pub(super) struct Progress {
     pub fetched: StreamSequence,
     /// Bytes of entries applied since the last snapshot.
     pub bytes: usize,
+    /// The store is being synced so that the log can go. Nothing is applied until that is over.
+    pub is_frozen: bool,
     /// The failure ends when the store takes messages again.
     pub retries: bool,
     /// When the replica was last seen up to date with a leader. For an idle one, up to a second in the future.
@@ -82,7 +84,10 @@ impl Cluster {
         let Some(copy) = self.copies.get(&id) else {
             return self.consumers.get(&id).is_none_or(|copy| copy.decoding.is_none());
         };
-        copy.failure.is_none() && copy.progress.is_idle() && engine.can_apply(copy.stream)
+        copy.failure.is_none()
+            && copy.progress.is_idle()
+            && !copy.progress.is_frozen
+            && engine.can_apply(copy.stream)
     }
 
     /// Queues a snapshot for a replica to install, and drops its unfinished record and catch-up.
@@ -135,6 +140,7 @@ impl Cluster {
         self.copies.get(&id).is_none_or(|copy| {
             copy.failure.is_none()
                 && copy.progress.purge.is_none()
+                && !copy.progress.is_frozen
                 && copy.progress.catch_up.as_ref().is_none_or(CatchUp::has_messages)
                 && engine.can_apply(copy.stream)
         })
@@ -305,13 +311,19 @@ impl Cluster {
                 return Step::Stalled;
             }
         };
-        applied.map_or_else(|why| self.not_applied(id, why, turn), |()| Step::Done)
+        match applied {
+            // The next message must find the stream as the roll-up leaves it, wherever this replica's turn ends.
+            Ok(()) if turn.engine.stream(stream).is_some_and(Stream::has_rollup) => Step::Began,
+            Ok(()) => Step::Done,
+            Err(why) => self.not_applied(id, why, turn),
+        }
     }
 
     fn not_applied(&mut self, id: u64, why: NotApplied, turn: &mut Turn<'_>) -> Step {
         match why {
             NotApplied::Missing(last) => self.start_catch_up(id, last, turn),
             NotApplied::Failed(error) => self.store_failed(id, &error, turn),
+            NotApplied::Busy => {}
         }
         Step::Stalled
     }

@@ -60,8 +60,9 @@ pub(super) struct CatchUp {
 }
 
 impl CatchUp {
+    /// Whether messages were received that do not count as stored yet.
     pub fn has_messages(&self) -> bool {
-        !self.messages.is_empty()
+        !self.messages.is_empty() || self.repair.as_ref().is_some_and(|repair| repair.has_task)
     }
 }
 
@@ -260,6 +261,11 @@ impl Cluster {
         let system = &self.settings.system_account;
         let (mut left, mut is_over, mut failure) = (BYTES_AT_ONCE, false, None);
         let (mut for_repair, mut is_garbled) = (Vec::new(), false);
+        if let Some(repair) = catch_up.repair.as_mut().filter(|repair| repair.has_task) {
+            let restored = turn.engine.take_repaired(copy.stream);
+            failure = restored.map(|restored| repair.restored += restored).err();
+            (repair.has_task, left) = (false, 0);
+        }
         while left > 0
             && !is_over
             && let Some(op) = catch_up.messages.front().map(|next| StreamOp::decode(&next.payload))
@@ -306,8 +312,13 @@ impl Cluster {
         if let Some(repair) = &mut catch_up.repair {
             let members =
                 self.groups.raft(id).map_or(usize::MAX, |raft| raft.members().peers.len());
-            failure = repair.take(replica, &for_repair, members.saturating_sub(1)).err();
-            is_complete = repair::wanted(replica, !catch_up.last.is_zero()).is_none();
+            let repairs = repair.read(replica, &for_repair, members.saturating_sub(1));
+            repair.has_task = !repairs.is_empty();
+            is_complete =
+                !repair.has_task && repair::wanted(replica, !catch_up.last.is_zero()).is_none();
+            if repair.has_task {
+                turn.engine.repair_beside(copy.stream, repairs);
+            }
         }
         turn.engine.end_applying(copy.stream, turn.now, turn.out);
         if is_complete && failure.is_none() {

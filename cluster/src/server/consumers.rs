@@ -195,7 +195,10 @@ impl Cluster {
                         self.fail_consumer(number, error.to_string(), turn);
                     }
                 }
-                TaskNews::Created => self.retry_blocked(turn),
+                TaskNews::Saved(number, is_saved) => {
+                    self.end_preparing(number, is_saved, turn.time)
+                }
+                TaskNews::Ready(account, stream) => self.retry_stream(&account, &stream, turn),
             }
         }
     }

@@ -13,9 +13,8 @@ use crate::raft::types::PeerId;
 use crate::replica::stream::StreamOp;
 use bytes::Bytes;
 use jetstream::config::StorageType;
-use jetstream::error::StoreResult;
 use jetstream::server::{ClientId, Level, Outgoing};
-use jetstream::stream::Stream;
+use jetstream::stream::{Repairs, Stream};
 use jetstream::types::StreamSequence;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,7 +86,9 @@ pub(super) struct Repair {
     pub peer: Option<PeerId>,
     /// The peers that have lost a sequence too.
     also_lost: BTreeMap<u64, BTreeSet<PeerId>>,
-    restored: u64,
+    /// A task puts messages back, or its result has not been taken.
+    pub has_task: bool,
+    pub restored: u64,
     unrecoverable: u64,
 }
 
@@ -114,8 +115,8 @@ pub(super) fn wanted(
 }
 
 impl Repair {
-    /// Stores the messages that the peer has sent. `peers` is the number of other replicas.
-    pub fn take(&mut self, stream: &mut Stream, sent: &[Bytes], peers: usize) -> StoreResult<()> {
+    /// Decodes what the peer has sent. `peers` is the number of other replicas.
+    pub fn read(&mut self, stream: &mut Stream, sent: &[Bytes], peers: usize) -> Repairs {
         let (mut messages, mut gone) = (Vec::new(), Vec::new());
         for payload in sent {
             if let [ALSO_LOST, sequence @ ..] = &**payload
@@ -138,9 +139,7 @@ impl Repair {
                 _ => {}
             }
         }
-        self.restored += stream.restore_lost(&messages)?;
-        stream.give_up_lost(&gone);
-        Ok(())
+        Repairs { messages, gone }
     }
 }
 

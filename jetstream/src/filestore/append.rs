@@ -12,7 +12,7 @@ use super::files::disk_error;
 use super::record::{MAX_SEQUENCE, NewRecord, RecordKind, stored_len};
 use super::{FLUSH_THRESHOLD, FileStore, SubjectInfo};
 use crate::config::StoreCompression;
-use crate::disk::{Durability, OpenMode, is_full, remove_file_if_exists};
+use crate::disk::{Durability, OpenMode, is_full, remove_file_if_exists, write_new};
 use crate::error::{StoreError, StoreResult};
 use crate::headers;
 use crate::store::{DiscardNewCheck, NewMessage, StoreEffect, Stored};
@@ -259,10 +259,13 @@ impl FileStore {
 
     /// Starts a new last block if the last one does not take a record of that length.
     pub(super) fn roll_if_full(&mut self, len: u64) -> StoreResult<()> {
-        let takes = self.blocks.back().is_some_and(|block| {
+        if self.last_block_takes(len) { Ok(()) } else { self.roll() }
+    }
+
+    pub(super) fn last_block_takes(&self, len: u64) -> bool {
+        self.blocks.back().is_some_and(|block| {
             !block.sealed && (block.raw_len == 0 || block.raw_len + len <= self.block_size)
-        });
-        if takes { Ok(()) } else { self.roll() }
+        })
     }
 
     /// Starts a new last block.
@@ -316,7 +319,12 @@ impl FileStore {
         let random = &mut self.random;
         let (key, file) = encryption.generate(&context, &mut |bytes| random.fill(bytes));
         let path = dir.join(format!("{index}.key"));
-        let written = self.disk.write_atomic(&path, &file, Durability::Lazy);
+        let written = if self.is_temporary {
+            write_new(self.disk.as_ref(), &path, &file)
+                .inspect(|()| self.first.sync_named(self.disk.clone(), path.clone()))
+        } else {
+            self.disk.write_atomic(&path, &file, Durability::Lazy)
+        };
         written.map_err(|error| disk_error("write", &path, &error))?;
         Ok(Some(key))
     }

@@ -130,6 +130,8 @@ pub struct FileStoreOptions {
     pub spread: Spread,
     /// How many directories above `dir` may exist without being durable. The first sync makes them so.
     pub unsynced_parents: usize,
+    /// The store is opened after a crash only if all of it was synced, so a block's key need not be durable first.
+    pub is_temporary: bool,
 }
 
 impl fmt::Debug for FileStoreOptions {
@@ -155,6 +157,7 @@ impl FileStoreOptions {
             dir: dir.into(),
             block_size: 0,
             unsynced_parents: 0,
+            is_temporary: false,
             cache_bytes: DEFAULT_CACHE_BYTES,
             cache_expire: DEFAULT_CACHE_EXPIRE,
             encryption: None,
@@ -208,6 +211,8 @@ pub struct FileStore {
     created: DateTime,
     random: Box<dyn RandomSource + Send>,
     encryption: Option<EncryptionConfig>,
+    /// See [`FileStoreOptions::is_temporary`].
+    is_temporary: bool,
     /// The stream's own key, when it is encrypted.
     key: Option<AssetKey>,
     block_size: u64,

@@ -1,4 +1,4 @@
-//! Loading ahead the blocks that a publish or a removal will need.
+//! Loading ahead the blocks that a publish or a removal will need, and writing the key of a new block.
 
 use super::FileStore;
 use super::limits::limit;
@@ -20,6 +20,13 @@ impl FileStore {
                     && !self.can_read_cold(position, seq)
                 {
                     self.load_block(position)?;
+                }
+                if let Some(index) = self.missing_key()
+                    && self.failed.is_none()
+                    && !self.last_block_takes(*bytes)
+                {
+                    self.meter.spend_slowly(0)?;
+                    self.write_key_ahead(index)?;
                 }
                 self.load_for_limits(subject, *bytes)
             }

@@ -110,6 +110,7 @@ impl FileStore {
             created: options.created,
             random: options.random,
             encryption: options.encryption,
+            is_temporary: options.is_temporary,
             key: None,
             block_size,
             cache_bytes: options.cache_bytes,

@@ -154,10 +154,7 @@ impl FileStore {
             return Ok(());
         }
         if let Some(index) = self.wanted_key() {
-            self.settle_purge()?;
-            // After an error, the creation of the block tries again and reports it.
-            let key = self.create_key_in(&self.paths.msgs.clone(), index).unwrap_or_default();
-            self.upkeep.next_key = Some(NextKey { index, key });
+            self.write_key_ahead(index)?;
         }
         if self.effects.iter().any(|effect| matches!(effect, StoreEffect::ProposeRemoval { .. })) {
             // The stream removes these expired messages next, on a thread that must not wait for the disk.
@@ -212,10 +209,23 @@ impl FileStore {
 
     /// The block whose key is to be written ahead: the next one, once the last block is a quarter full and growing.
     fn wanted_key(&self) -> Option<u32> {
+        let is_due = |last: &Block| !last.is_empty() && last.raw_len >= self.block_size / 4;
+        self.missing_key().filter(|_| self.dirty && self.blocks.back().is_some_and(is_due))
+    }
+
+    /// The next block, if it needs a key that is not written yet.
+    pub(super) fn missing_key(&self) -> Option<u32> {
         self.encryption.as_ref()?;
-        let last = self.blocks.back().filter(|last| self.dirty && !last.is_empty())?;
-        let index = last.index.checked_add(1).filter(|_| last.raw_len >= self.block_size / 4)?;
+        let index = self.blocks.back()?.index.checked_add(1)?;
         self.upkeep.next_key.as_ref().is_none_or(|next| next.index != index).then_some(index)
+    }
+
+    pub(super) fn write_key_ahead(&mut self, index: u32) -> StoreResult<()> {
+        self.settle_purge()?;
+        // After an error, the creation of the block tries again and reports it.
+        let key = self.create_key_in(&self.paths.msgs.clone(), index).unwrap_or_default();
+        self.upkeep.next_key = Some(NextKey { index, key });
+        Ok(())
     }
 
     fn write_index_if_small(&mut self) -> StoreResult<()> {

@@ -14,9 +14,12 @@ use super::parts::{CONSUMERS_AT_ONCE, Progress};
 use super::releasing::Release;
 use super::schedule::Asset;
 use super::shards::stream_of_request;
-use super::{Incoming, JetStream, Level, NoRequester, Outside, Requester, Target, Unit};
+use super::{
+    Incoming, JetStream, Level, NoRequester, Outside, Requester, Target, TaskNews, Trace, Unit,
+    layout,
+};
 use crate::api_error::ErrorKind;
-use crate::config::{ConsumerConfig, StorageType};
+use crate::config::{ConsumerConfig, RetentionPolicy, StorageType};
 use crate::consumers::reset::sequence_of;
 use crate::consumers::{Count, Counted, Index};
 use crate::disk::DiskJob;
@@ -320,6 +323,13 @@ pub(super) struct Waiting {
     /// The request's decoded body and the result of its store task, if any.
     read: Option<Read>,
     done: Option<Done>,
+    trace: Option<Box<Trace>>,
+}
+
+impl Waiting {
+    fn new(target: Target, account: String, message: Incoming, requester: Value) -> Waiting {
+        Waiting { target, account, message, requester, read: None, done: None, trace: None }
+    }
 }
 
 /// The memory that a waiting message takes.
@@ -463,6 +473,11 @@ impl JetStream {
         self.queue_task(LongWork { account, task, lent: None, then, is_short: true });
     }
 
+    /// Starts a task that waits for the disk, and whose end nothing waits for.
+    pub fn write_beside(&mut self, write: impl FnOnce() + Send + 'static) {
+        self.start_short_task("", Task::new(write), |_, _, _| {});
+    }
+
     /// Starts a task that computes for long and needs no store; `then` gets the result.
     pub(super) fn compute<T: Send + 'static>(
         &mut self,
@@ -470,12 +485,24 @@ impl JetStream {
         work: impl FnOnce() -> T + Send + 'static,
         then: impl FnOnce(&mut JetStream, T) + Send + 'static,
     ) {
-        let then = Then::Call(Box::new(move |engine, task, _, _| {
+        self.run_at(Cost::Grows, account, work, |engine, done, _| then(engine, done));
+    }
+
+    /// Like [`JetStream::compute`], for work of a known cost.
+    pub(super) fn run_at<T: Send + 'static>(
+        &mut self,
+        cost: Cost,
+        account: String,
+        work: impl FnOnce() -> T + Send + 'static,
+        then: impl FnOnce(&mut JetStream, T, &mut dyn Outside) + Send + 'static,
+    ) {
+        let then = Then::Call(Box::new(move |engine, task, _, out| {
             if let Some(done) = task.take() {
-                then(engine, done);
+                then(engine, done, out);
             }
         }));
-        self.start_task(account, Task::new(work), None, then);
+        let (task, is_short) = (Task::new(work), cost != Cost::Grows);
+        self.queue_task(LongWork { account, task, lent: None, then, is_short });
     }
 
     fn start_task(
@@ -502,15 +529,30 @@ impl JetStream {
 
     /// Starts a task that removes the messages which a rollup has replaced in a large stream.
     pub(super) fn roll_up_beside(&mut self, id: u64) {
-        let Some(entry) = self.streams.get_mut(&id) else { return };
-        if entry.rests() {
-            return;
+        if self.streams.get(&id).is_some_and(|entry| !entry.rests()) {
+            self.start_rollup(id);
         }
+    }
+
+    /// The same while the stream may lag. Its store must not be lent.
+    fn start_rollup(&mut self, id: u64) {
+        let Some(entry) = self.streams.get_mut(&id) else { return };
         let Some(purge) = entry.stream.take_rollup() else { return };
         let account = entry.account.clone();
-        let Some(lent) = self.lend(id) else { return };
+        // A consumer that came back after a power loss would miss the messages that went with it.
+        let config = entry.stream.config();
+        let consumers = (config.retention == RetentionPolicy::Interest
+            && config.storage == StorageType::File
+            && purge.filter.is_all())
+        .then(|| layout::stream(&self.settings.store_dir, &account, &config.name))
+        .map(|dir| (self.disk.clone(), layout::consumers(&dir)));
+        let Some(lent) = self.lend_now(id) else { return };
         let (store, request) = (lent.clone(), purge.clone());
-        let task = Task::new(move || store.with(|store| PurgedStore::of(store, &request)));
+        let task = Task::new(move || {
+            // The purge meets the error too.
+            let _ = consumers.map(|(disk, dir)| disk.sync_dir(&dir));
+            store.with(|store| PurgedStore::of(store, &request))
+        });
         self.start_task(account, task, Some((id, lent)), Then::RolledUp(purge));
     }
 
@@ -539,8 +581,11 @@ impl JetStream {
     }
 
     /// Starts the task of [`JetStream::open_ahead`].
-    pub(super) fn start_opening(&mut self, account: &str, stream: &str, task: Arc<Task>) {
-        self.start_task(account.to_owned(), task, None, Then::Opened(stream.to_owned()));
+    pub(super) fn start_opening(&mut self, key: (String, String), task: Arc<Task>) {
+        let is_short = self.created_ahead.contains_key(&key);
+        self.opening.insert(key.clone(), None);
+        let (account, then) = (key.0, Then::Opened(key.1));
+        self.queue_task(LongWork { account, task, lent: None, then, is_short });
     }
 
     /// Starts a task that closes a stream's files, and returns warnings.
@@ -641,6 +686,7 @@ impl JetStream {
         match then {
             Then::Counted | Then::FoundLast => {}
             Then::Opened(stream) => {
+                self.for_cluster.tasks.push_back(TaskNews::Ready(account.clone(), stream.clone()));
                 self.opening.insert((account, stream), Some(task.take().unwrap_or_default()));
             }
             Then::Closed(stream) => {
@@ -666,8 +712,8 @@ impl JetStream {
                 {
                     // The request queues behind the messages that already wait.
                     self.waiting_bytes += size(&message);
-                    let target = Target::Api;
-                    let waiting = Waiting { target, account, message, requester, read, done };
+                    let waiting = Waiting::new(Target::Api, account, message, requester);
+                    let waiting = Waiting { read, done, ..waiting };
                     return meanwhile.waiting.push_back(waiting);
                 }
                 if let Some((stream, _)) = &lent
@@ -677,8 +723,8 @@ impl JetStream {
                 {
                     // The request goes first, so that the store stays as the task left it.
                     self.waiting_bytes += size(&message);
-                    let target = Target::Api;
-                    let waiting = Waiting { target, account, message, requester, read, done };
+                    let waiting = Waiting::new(Target::Api, account, message, requester);
+                    let waiting = Waiting { read, done, ..waiting };
                     meanwhile.waiting.push_front(waiting);
                     return self.ready.push_back(*stream);
                 }
@@ -849,6 +895,18 @@ impl JetStream {
             let task = Task::new(move || store.with(last));
             return self.start_task(account, task, Some((id, lent)), Then::FoundLast);
         }
+        if entry.stream.is_storing_agreed() && entry.stream.has_rollup() {
+            return self.start_rollup(id);
+        }
+        if entry.news.is_none()
+            && let Some(last) = entry.stream.take_wanted_truncation()
+        {
+            let cost = self.cost_on(id, true, true);
+            // The entry meets an error again.
+            let truncate = move |store: &mut dyn Store| _ = store.truncate(last, now);
+            self.lend_to_catch_up(cost, id, truncate, |_, (), _, _| {});
+            return;
+        }
         if let Some(access) = entry.stream.take_wanted_access() {
             let load = move |store: &mut dyn Store| store.prefetch(&access);
             self.lend_to_catch_up(Cost::Waits, id, load, |_, (), _, _| {});
@@ -878,6 +936,7 @@ impl JetStream {
         lags(self, true);
         self.pump_stream(id, now, out);
         let Some(entry) = self.streams.get_mut(&id) else { return };
+        entry.end_trace();
         if entry.is_cut_short
             || entry.stream.has_more()
             || self.count_beside(id)
@@ -1092,11 +1151,12 @@ impl JetStream {
     ) {
         let Asker { account, message, requester: Noted(requester) } = asker;
         self.waiting_bytes += size(&message);
-        let (target, read) = (Target::Api, Some(kept));
-        let waiting = Waiting { target, account, message, requester, read, done: None };
+        let waiting = Waiting::new(Target::Api, account, message, requester);
         match self.streams.get_mut(&stream).and_then(|entry| entry.meanwhile.as_mut()) {
-            Some(meanwhile) => meanwhile.waiting.push_front(waiting),
-            None => self.hand_in(Waiting { read: None, ..waiting }, now, out),
+            Some(meanwhile) => {
+                meanwhile.waiting.push_front(Waiting { read: Some(kept), ..waiting })
+            }
+            None => self.hand_in(waiting, now, out),
         }
     }
 
@@ -1122,9 +1182,23 @@ impl JetStream {
         let Some(meanwhile) = &mut entry.meanwhile else { return };
         self.waiting_bytes += size(&message);
         let requester = if target == Target::Api { requester.info() } else { Value::Null };
-        let account = account.to_owned();
-        let (read, done) = (None, None);
-        meanwhile.waiting.push_back(Waiting { target, account, message, requester, read, done });
+        meanwhile.waiting.push_back(Waiting::new(target, account.to_owned(), message, requester));
+    }
+
+    /// Keeps a traced message until its stream can take it, before the others if `is_first`.
+    pub(super) fn keep_traced(
+        &mut self,
+        stream: u64,
+        message: Incoming,
+        trace: Box<Trace>,
+        is_first: bool,
+    ) {
+        let Some(entry) = self.streams.get_mut(&stream) else { return };
+        let Some(meanwhile) = &mut entry.meanwhile else { return };
+        self.waiting_bytes += size(&message);
+        let waiting = Waiting::new(Target::Publish(stream), String::new(), message, Value::Null);
+        meanwhile.waiting.push_back(Waiting { trace: Some(trace), ..waiting });
+        meanwhile.waiting.rotate_right(usize::from(is_first));
     }
 
     /// Processes a bounded part of the work that waited for a stream. False if `id` is no stream, or nothing waited.
@@ -1180,10 +1254,12 @@ impl JetStream {
     }
 
     fn hand_in(&mut self, waiting: Waiting, now: Timestamp, out: &mut dyn Outside) {
-        let Waiting { target, account, message, requester, read, done } = waiting;
+        let Waiting { target, account, message, requester, read, done, trace } = waiting;
         self.waiting_bytes = self.waiting_bytes.saturating_sub(size(&message));
         let requester = Noted(requester);
-        if read.is_some() || done.is_some() {
+        if let (Target::Publish(id), Some(trace)) = (target, trace) {
+            self.publish_traced(id, message, trace, now, out);
+        } else if read.is_some() || done.is_some() {
             let beside = Beside { read, done: RefCell::new(done), ..Beside::default() };
             self.answer_request(&account, &message, &requester, beside, now, out);
         } else {
@@ -1217,15 +1293,7 @@ impl JetStream {
             return Some(message);
         };
         self.waiting_bytes += size(&message);
-        let (account, requester) = (account.to_owned(), requester.info());
-        queue.push_back(Waiting {
-            target: Target::Api,
-            account,
-            message,
-            requester,
-            read: None,
-            done: None,
-        });
+        queue.push_back(Waiting::new(Target::Api, account.to_owned(), message, requester.info()));
         None
     }
 

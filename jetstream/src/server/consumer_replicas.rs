@@ -30,7 +30,7 @@ const FULL_ENTRY: usize = 512;
 const LEADERSHIP_CHANGE: &[u8] = b"NATS/1.0 409 Leadership Change\r\n\r\n";
 
 /// The entries from which a task encodes or decodes a state, and about the bytes of each.
-const LARGE_STATE: usize = 4_096;
+pub(super) const LARGE_STATE: usize = 4_096;
 const ENTRY_BYTES: usize = 4;
 
 /// The result of a task that the cluster has asked for.
@@ -41,8 +41,10 @@ pub enum TaskNews {
     Decoded(u64, DecodedState),
     /// The consumer with this id could not find its start: see [`JetStream::lead_consumer`].
     NotLed(u64, StoreError),
-    /// A task of [`JetStream::host_consumer`] has ended, and the call can be repeated.
-    Created,
+    /// Whether the task of [`JetStream::save_consumer`] or [`JetStream::write_for_stream`] has succeeded.
+    Saved(u64, bool),
+    /// A task has ended that a change of the assignments of this account's stream waits for.
+    Ready(String, String),
 }
 
 /// A consumer's snapshot, decoded.
@@ -367,7 +369,10 @@ impl JetStream {
             Ok(write) => {
                 // No answer waits for this write.
                 let owner = Owner::Shard(self.next_id());
-                self.jobs.extend(write.map(|write| Job::disk(owner, write)));
+                if let Some((unit, write)) = self.streams.get_mut(&stream).zip(write) {
+                    unit.saving.note_write(id, &write);
+                    self.jobs.push_back(Job::disk(owner, write));
+                }
             }
             Err(error) => out.log(
                 Level::Warn,

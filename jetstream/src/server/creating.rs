@@ -1,7 +1,8 @@
 //! Creating streams (spec 07a §A3).
 //!
-//! Creating a file waits for the file system's journal, which is slow while other streams sync. So on a single server
-//! a task creates the files of a new stream. Control has its name and subjects meanwhile, and requests about it wait.
+//! Creating a file waits for the file system's journal, which is slow while other streams sync. So a task creates
+//! the files of a new stream. Control has its name and subjects meanwhile, and requests about it wait. For a cluster, see
+//! [`JetStream::open_ahead`].
 
 use super::api::{Answer, Asker, Outcome, Request, answer_or_error};
 use super::beside::Task;
@@ -148,7 +149,7 @@ impl JetStream {
     }
 
     /// A function that creates the store of a stream that control has recorded, on any thread.
-    fn store_creator(
+    pub(super) fn store_creator(
         &self,
         account: &str,
         config: &StreamConfig,
@@ -182,7 +183,7 @@ impl JetStream {
 
     /// Starts a new stream with its store. If there is none, control forgets the stream.
     #[expect(clippy::too_many_arguments, reason = "`now` and `out` come with every call")]
-    fn add_new_stream(
+    pub(super) fn add_new_stream(
         &mut self,
         account: &str,
         config: StreamConfig,

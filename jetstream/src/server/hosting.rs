@@ -6,7 +6,7 @@ use super::beside::Phase;
 use super::files::open_consumer;
 use super::held::{Awaited, HeldAnswer};
 use super::info::Shown;
-use super::{Handover, JetStream, Level, Outside, TaskNews, layout};
+use super::{Handover, JetStream, Level, Outside, layout};
 use crate::api::responses::Response;
 use crate::api::subjects::{Call, StreamCall};
 use crate::api_error::{ApiError, ErrorKind};
@@ -103,6 +103,12 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<(u64, bool), ApiError> {
+        if self.is_created_ahead(account, &config.name) {
+            let opened = self.take_opened(account, &config.name);
+            let store = opened.and_then(|mut opened| opened.take_stream(account, &config));
+            let (store, at) = (store.unwrap_or(Err(StoreError::Closed)), created.to_timestamp());
+            return Ok((self.add_new_stream(account, config, at, store, is_copy, now, out)?, true));
+        }
         let dir = layout::stream(&self.settings.store_dir, account, &config.name);
         let found = self.disk.exists(&dir).then(|| self.files().find_stream(account, &dir));
         // Files that cannot be read may be this stream's, and must not be replaced.
@@ -184,17 +190,13 @@ impl JetStream {
         if *old == config {
             return Ok(true);
         }
-        let (wanted, is_scaled) = (config.clone(), old.num_replicas != config.num_replicas);
+        let wanted = config.clone();
         if !entry.changes_slowly() || entry.rests() {
             let updated = entry.stream.store().update_config(wanted, now);
             self.adopt_config(id, config, now, out);
             return updated.map(|()| true).map_err(|error| ErrorKind::StreamUpdate.with(error));
         }
-        let update = move |store: &mut dyn Store| {
-            store.update_config(wanted, now)?;
-            // The stream is synced when it gains or loses its log. Little is left for that then.
-            if is_scaled { store.sync().map(drop) } else { Ok(()) }
-        };
+        let update = move |store: &mut dyn Store| store.update_config(wanted, now);
         self.with_lent_store(id, update, move |engine, updated: StoreResult<()>, now, out| {
             engine.adopt_config(id, config, now, out);
             if let Some(entry) = engine.streams.get_mut(&id) {
@@ -206,7 +208,8 @@ impl JetStream {
 
     /// Creates a consumer, opens the one stored by an earlier run, or updates the running one. A replica stays idle
     /// until the cluster drives it. Returns the consumer's id.
-    /// A consumer that has no state on this server yet starts with `initial`.
+    /// A consumer that has no state on this server yet starts with `initial`. [`JetStream::convert_consumer`] must follow
+    /// unless the consumer stays in its group.
     ///
     /// A task creates a consumer that must search a large stream: the result is then `None`, and the call must be repeated
     /// once the stream [`can_apply`](JetStream::can_apply).
@@ -295,11 +298,11 @@ impl JetStream {
             agreed.map_or(Ok(()), |state| made.restore_agreement(state))?;
             Ok(made)
         });
-        let added = made.and_then(|made| {
-            let id = self.add_consumer(stream, made, now, out)?;
-            if saves { self.save_consumer(id, now).map(|()| id) } else { Ok(id) }
-        });
+        let added = made.and_then(|made| self.add_consumer(stream, made, now, out));
         let id = added.map_err(|error| not_created(name, &error, out))?;
+        if let Some(entry) = self.streams.consumer_mut(id).filter(|_| saves) {
+            entry.handover = Handover::Unsaved;
+        }
         if is_copy && !saves && stored.is_none_or(|stored| !is_there || stored.config != config) {
             self.store_replica_config(id, now, out);
         }
@@ -315,7 +318,7 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        self.for_cluster.tasks.push_back(TaskNews::Created);
+        self.tell_ready(stream);
         if self.streams.get(&stream).is_none_or(|entry| entry.phase() == Phase::Ending) {
             return;
         }
@@ -325,82 +328,6 @@ impl JetStream {
             entry.failed_update = added.err();
             entry.owe_turn();
         }
-    }
-
-    /// Opens the files of a consumer that is a replica, with the state that its group has committed.
-    fn consumer_files(&mut self, id: u64, now: Timestamp) -> StoreResult<ConsumerStore> {
-        let stream = self.streams.consumer(id).ok_or(StoreError::Closed)?.stream;
-        let directory = self.consumer_directory(stream).ok_or(StoreError::Closed)?;
-        let storage = self.stream(stream).ok_or(StoreError::Closed)?.config().storage;
-        let consumer = &self.streams.consumer(id).ok_or(StoreError::Closed)?.consumer;
-        let (name, config) = (consumer.name(), consumer.config().clone());
-        let mut store =
-            open_consumer(&directory, storage, name, consumer.created(), config.clone())?;
-        store.update_config(config)?;
-        if let Some(state) = consumer.agreed_state() {
-            store.force_update(state.clone(), now)?;
-        }
-        Ok(store)
-    }
-
-    /// Writes the state of a replica to the consumer's own files, and waits for the disk.
-    ///
-    /// # Errors
-    /// When its files cannot be written.
-    pub fn save_consumer(&mut self, id: u64, now: Timestamp) -> StoreResult<()> {
-        self.consumer_files(id, now)?.stop(now)
-    }
-
-    /// Makes a consumer a replica that does not lead yet, or an unreplicated consumer. It keeps its state, which
-    /// is durable when this returns; clients with pull requests are told to ask again.
-    ///
-    /// # Errors
-    /// When its files cannot be read or written.
-    pub fn convert_consumer(
-        &mut self,
-        id: u64,
-        is_replica: bool,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> StoreResult<()> {
-        if self.streams.consumer(id).is_some_and(|entry| entry.unsent.is_some()) {
-            self.lead_consumer(id, false, now, out)?;
-        }
-        let entry = self.streams.consumer_mut(id).ok_or(StoreError::Closed)?;
-        if entry.consumer.is_asleep() == is_replica {
-            return Ok(());
-        }
-        let (stream, name) = (entry.stream, entry.consumer.name().to_owned());
-        let (config, created) = (entry.consumer.config().clone(), entry.consumer.created());
-        let requests = entry.consumer.waiting_requests();
-        let (store, state) = if is_replica {
-            let state = entry.consumer.store().state()?.clone();
-            if let Some(job) = entry.consumer.start_stop(now) {
-                job.run().map_err(|failure| StoreError::Other(failure.error().to_string()))?;
-            }
-            let answers = std::mem::take(&mut entry.answers);
-            self.release(answers, None, out);
-            (ConsumerStore::in_memory(&name, config)?, Some(state))
-        } else {
-            self.save_consumer(id, now)?;
-            (self.consumer_files(id, now)?, None)
-        };
-        let mut found = self.new_consumer(stream, &name, created, now).ok_or(StoreError::Closed)?;
-        (found.recovering, found.asleep) = (store.has_state(), is_replica);
-        let parent = self.streams.get_mut(&stream).ok_or(StoreError::Closed)?;
-        let mut consumer = found.start(parent.stream.store(), store, &AlwaysInterested)?;
-        state.map_or(Ok(()), |state| consumer.restore_agreement(state))?;
-        let account = parent.account.clone();
-        self.streams.consumer_mut(id).ok_or(StoreError::Closed)?.consumer = consumer;
-        if is_replica {
-            super::consumers::unsubscribe(id, &account, out);
-            self.end_requests(id, &requests, out);
-        } else {
-            self.subscribe_consumer(id, out);
-            self.watch_delivery(id, now, out);
-        }
-        self.pump_consumer(id, now, out);
-        Ok(())
     }
 
     /// A stream that this server has, as lists show it.

@@ -52,6 +52,7 @@ mod recovery;
 mod releasing;
 mod replicas;
 mod restores;
+mod saving;
 mod schedule;
 mod settings;
 mod shards;
@@ -59,6 +60,7 @@ mod snapshots;
 mod stored;
 mod stream_api;
 mod streams;
+mod tracing;
 mod units;
 mod unpacking;
 pub mod usage;
@@ -82,9 +84,11 @@ pub use outside::{ClientId, Delivery, Incoming, Level, Outgoing, Outside, Target
 pub use planning::{Catalogue, Planned, PlannedConsumer};
 pub use settings::{Commit, Keys, Settings};
 pub use shards::{Shard, ShardMessage, shard_of_request, shard_of_stream};
+pub use tracing::Trace;
 pub use usage::Tiers;
 
 use crate::api::responses::ClusterInfo;
+use crate::config::StreamMeta;
 use crate::consumer::files::ConsumerDirectory;
 use crate::consumers::subjects::reset_consumer;
 use crate::consumers::{Consumer, FilterIndex};
@@ -195,10 +199,14 @@ struct Unit {
     closing: Closing,
     /// Why a task has failed to apply a committed configuration or to create a consumer, until the cluster asks.
     failed_update: Option<StoreError>,
-    /// What a task has removed from its replica, until the cluster asks.
-    removed: Option<Box<replicas::Removed>>,
+    /// What a task has changed in its replica, until the cluster asks.
+    changed: Option<Box<replicas::Changed>>,
     /// Who has had its store for reading, and who is next.
     borrowing: reading::Borrowing,
+    /// The trace of the message that it is handling in parts.
+    trace: Option<Box<Trace>>,
+    /// The work on the files of its consumers that are replicas.
+    saving: saving::Saving,
 }
 
 impl Unit {
@@ -246,6 +254,8 @@ enum Handover {
     Created,
     /// It is elected, and sleeps until a task has found its start.
     Elected,
+    /// It is a replica whose state is in no log and no file yet, so it must not join its group.
+    Unsaved,
 }
 
 /// One shard of a server's JetStream. See the module for how to drive it.
@@ -324,6 +334,8 @@ pub struct JetStream {
     spread: Spread,
     /// Assigned streams whose stores a task opens or closes, or (`Some`) has opened, by account and name.
     opening: BTreeMap<(String, String), Option<Opened>>,
+    /// Those of them that are new. Their directories must not be read: the first sync puts the metadata in place.
+    created_ahead: BTreeMap<(String, String), StreamMeta>,
     for_cluster: ForCluster,
     /// Why the shard takes no more input.
     failed: Option<String>,
@@ -452,6 +464,7 @@ impl JetStream {
             served: 0,
             spread: crate::spread::in_turn(),
             opening: BTreeMap::new(),
+            created_ahead: BTreeMap::new(),
             for_cluster: ForCluster::default(),
             failed: None,
             api_total: 0,

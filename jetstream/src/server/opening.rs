@@ -11,7 +11,7 @@ use super::beside::Task;
 use super::control::Control;
 use super::files::{Files, FoundStream, Opened};
 use super::{AccountFacts, JetStream, Secrets, Settings, Shard, Spread, layout};
-use crate::config::{StorageType, StreamConfig};
+use crate::config::{StorageType, StreamConfig, StreamMeta};
 use crate::disk::{SharedDisk, remove_dir_if_exists};
 use crate::time::{DateTime, Timestamp};
 use std::path::PathBuf;
@@ -116,7 +116,7 @@ impl AccountOpener {
 }
 
 impl JetStream {
-    /// Has a task open the stored files of an assigned stream, for [`JetStream::host_stream`]. Returns whether the
+    /// Has a task open or create the files of an assigned stream, for [`JetStream::host_stream`]. Returns whether the
     /// caller must wait for it ([`JetStream::is_opening`]), and then call again.
     pub fn open_ahead(
         &mut self,
@@ -126,17 +126,28 @@ impl JetStream {
         now: Timestamp,
     ) -> bool {
         let key = (account.to_owned(), config.name.clone());
+        let dir = self.stream_dir(account, &config.name);
+        // A reset of the meta state forgets the change for which the files were created.
+        let is_stale = |meta: &StreamMeta| meta.created != created || meta.config != *config;
+        if self.created_ahead.get(&key).is_some_and(is_stale) {
+            self.close_opened(account, &config.name);
+        }
         if let Some(opened) = self.opening.get(&key) {
             return opened.is_none();
         }
-        let dir = self.stream_dir(account, &config.name);
-        if config.storage == StorageType::Memory
-            || self.hosted(account, &config.name).is_some()
-            || !self.disk.exists(&dir)
-        {
+        if config.storage == StorageType::Memory || self.hosted(account, &config.name).is_some() {
             return false;
         }
-        let (files, owner, wanted) = (OwnedFiles::of(self), account.to_owned(), config.clone());
+        let (owner, wanted) = (account.to_owned(), config.clone());
+        if !self.disk.exists(&dir) {
+            self.control.assignments().assign(account, config);
+            let create = self.store_creator(account, config, created.to_timestamp(), now);
+            self.created_ahead.insert(key.clone(), StreamMeta { created, config: config.clone() });
+            let task = Task::new(move || Opened::stream(&owner, wanted, create(), now));
+            self.start_opening(key, task);
+            return true;
+        }
+        let files = OwnedFiles::of(self);
         let task = Task::new(move || {
             let files = files.as_files();
             let found = files.find_stream(&owner, &dir).ok().map(|found| found.meta);
@@ -149,9 +160,13 @@ impl JetStream {
             let store = files.reopen(&owner, &meta, &wanted, now);
             Opened::stream(&owner, wanted, store, now)
         });
-        self.start_opening(account, &config.name, task);
-        self.opening.insert(key, None);
+        self.start_opening(key, task);
         true
+    }
+
+    /// Whether [`JetStream::open_ahead`] is creating a stream that is not hosted yet.
+    pub fn is_created_ahead(&self, account: &str, stream: &str) -> bool {
+        self.created_ahead.contains_key(&(account.to_owned(), stream.to_owned()))
     }
 
     /// Whether a task has the files of a stream that does not run: it opens or closes them.
@@ -163,12 +178,21 @@ impl JetStream {
     pub(super) fn take_opened(&mut self, account: &str, stream: &str) -> Option<Opened> {
         let key = (account.to_owned(), stream.to_owned());
         self.opening.get(&key)?.as_ref()?;
+        self.created_ahead.remove(&key);
         self.opening.remove(&key)?
     }
 
-    /// Closes what [`JetStream::open_ahead`] has opened, if the stream was not hosted after all.
+    /// Drops what tasks have prepared for a change of a stream's assignment, if the change has not used it.
     pub fn close_opened(&mut self, account: &str, stream: &str) {
-        self.take_opened(account, stream);
+        let is_new = self.is_created_ahead(account, stream);
+        if self.take_opened(account, stream).is_some() && is_new {
+            // If this fails, the directory is an orphan.
+            let _ = self.discard_dir(account, &self.stream_dir(account, stream));
+            self.control.assignments().unassign(account, stream);
+        }
+        if let Some(entry) = self.hosted(account, stream).and_then(|id| self.streams.get_mut(&id)) {
+            entry.saving.forget_result();
+        }
     }
 
     /// What opens this shard's streams of an account, if these facts would make it bring them back. In a cluster

@@ -121,14 +121,19 @@ impl JetStream {
         target: Target,
         message: Incoming,
     ) -> Option<Incoming> {
-        let entry = self.streams.get_mut(&id)?;
-        let access = entry.stream.access_of(&message.subject, &message.header, &message.payload);
-        let access = access.filter(|access| entry.needs_prefetch(access));
-        if access.is_some_and(|access| self.prefetch(id, access, Borrower::Message)) {
+        if self.prefetches_for(id, &message) {
             self.keep_first(id, target, message);
             return None;
         }
         Some(message)
+    }
+
+    /// Starts a task if a message for stream `id` needs blocks that are not loaded. Returns whether it did.
+    pub(super) fn prefetches_for(&mut self, id: u64, message: &Incoming) -> bool {
+        let Some(entry) = self.streams.get_mut(&id) else { return false };
+        let access = entry.stream.access_of(&message.subject, &message.header, &message.payload);
+        let access = access.filter(|access| entry.needs_prefetch(access));
+        access.is_some_and(|access| self.prefetch(id, access, Borrower::Message))
     }
 
     /// Whether `access` to a replica must wait for a task that loads blocks. It must then be repeated once the stream

@@ -3,6 +3,7 @@
 //! The cluster takes a leader's proposals ([`JetStream::take_proposers`]), and applies committed entries to
 //! [`JetStream::replica`] while [`JetStream::can_apply`], with [`JetStream::end_applying`] after each run.
 
+use super::beside::Cost;
 use super::held::{Awaited, HeldAnswer};
 use super::{JetStream, Outside, TaskNews, Unit};
 use crate::api::subjects::{Call, StreamCall};
@@ -11,7 +12,7 @@ use crate::config::StorageType;
 use crate::deletes::ReplicatedState;
 use crate::error::{StoreError, StoreResult};
 use crate::store::{Access, PurgeRequest, Scrubbed, Store};
-use crate::stream::{Demand, NotApplied, PurgedStore, QueueLimits, Standing, Stream};
+use crate::stream::{Demand, NotApplied, PurgedStore, QueueLimits, Repairs, Standing, Stream};
 use crate::time::Timestamp;
 use crate::types::{StreamSequence, StreamState};
 use bytes::Bytes;
@@ -34,12 +35,14 @@ pub(super) struct ForCluster {
     pub scrubbed: Option<StoreResult<Option<Scrubbed>>>,
 }
 
-/// The result of a task that has removed messages from a replica.
-pub(super) enum Removed {
+/// The result of a task that has changed a replica.
+pub(super) enum Changed {
     /// A committed removal was applied.
     Message(StreamSequence, StoreResult<bool>),
     /// The messages that a snapshot does not have were removed.
     Absent(ReplicatedState, StoreResult<()>),
+    /// So many lost messages were put back.
+    Repaired(StoreResult<u64>),
 }
 
 impl JetStream {
@@ -76,6 +79,13 @@ impl JetStream {
     /// The outcome of [`JetStream::start_scrub`], once.
     pub fn take_scrubbed(&mut self) -> Option<StoreResult<Option<Scrubbed>>> {
         self.for_cluster.scrubbed.take()
+    }
+
+    /// Tells the cluster that it can repeat the change of a stream's assignment, or of one of its consumers.
+    pub(super) fn tell_ready(&mut self, stream: u64) {
+        if let Some(Unit { account, name, .. }) = self.streams.get(&stream) {
+            self.for_cluster.tasks.push_back(TaskNews::Ready(account.clone(), name.clone()));
+        }
     }
 
     /// A stream, to read its state.
@@ -145,6 +155,73 @@ impl JetStream {
         self.update_subscriptions(id, out);
         self.pump_stream(id, now, out);
         Ok(())
+    }
+
+    /// Starts a task that syncs an unreplicated stream in files, which becomes a replica as soon as that is done. Returns
+    /// whether it did; [`TaskNews::Ready`] then follows. An error shows in [`JetStream::replicate_stream`].
+    pub fn replicates_beside(&mut self, id: u64) -> bool {
+        let must_sync = |stream: &Stream| {
+            !stream.is_replicated()
+                && stream.config().storage == StorageType::File
+                && stream.write_error().is_none()
+        };
+        let replicate = move |engine: &mut JetStream, _, now, out: &mut dyn Outside| {
+            let _ = engine.replicate_stream(id, now, out);
+            engine.tell_ready(id);
+        };
+        self.stream(id).is_some_and(must_sync)
+            && self.with_lent_store_at(Cost::Waits, id, |store| store.sync(), replicate)
+    }
+
+    /// Starts a task that syncs a stream in files and, if that succeeds, runs `then`. Returns whether it did;
+    /// [`TaskNews::Ready`] then follows. The store keeps an error.
+    pub fn syncs_beside(&mut self, id: u64, then: impl FnOnce() + Send + 'static) -> bool {
+        let sync = move |store: &mut dyn Store| _ = store.sync().map(|_| then());
+        self.stream(id).is_some_and(|stream| stream.config().storage == StorageType::File)
+            && self.with_lent_store_at(Cost::Waits, id, sync, move |engine, (), _, _| {
+                engine.tell_ready(id);
+            })
+    }
+
+    /// Starts a task that writes to a stream's directory; [`TaskNews::Saved`] follows with `mark` and its result. False
+    /// while the store is busy.
+    pub fn write_for_stream(
+        &mut self,
+        id: u64,
+        mark: u64,
+        write: impl FnOnce() -> bool + Send + 'static,
+    ) -> bool {
+        self.with_lent_store_at(
+            Cost::Waits,
+            id,
+            |_| write(),
+            move |engine, is_written, _, _| {
+                engine.for_cluster.tasks.push_back(TaskNews::Saved(mark, is_written));
+            },
+        )
+    }
+
+    /// Starts a task that repairs a replica; [`JetStream::take_repaired`] has the result once the stream
+    /// [`can_apply`](JetStream::can_apply). Must be called only while it can.
+    pub fn repair_beside(&mut self, id: u64, repairs: Repairs) {
+        let repair = move |store: &mut dyn Store| (repairs.apply_to(store), repairs);
+        self.with_lent_store(id, repair, move |engine, (result, repairs), _, _| {
+            if let Some(entry) = engine.streams.get_mut(&id) {
+                entry.stream.repaired(&repairs, &result);
+                entry.changed = Some(Box::new(Changed::Repaired(result)));
+            }
+        });
+    }
+
+    /// How many messages the task of [`JetStream::repair_beside`] has put back.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub fn take_repaired(&mut self, id: u64) -> StoreResult<u64> {
+        match self.streams.get_mut(&id).and_then(|entry| entry.changed.take()).map(|done| *done) {
+            Some(Changed::Repaired(result)) => result,
+            _ => Ok(0),
+        }
     }
 
     /// Makes a replica an unreplicated stream.
@@ -218,10 +295,10 @@ impl JetStream {
         let stream = &mut entry.stream;
         let in_files = stream.config().storage == StorageType::File;
         let waits = in_files && (erase || stream.store().removal_waits());
-        let removed = match (stream.begin_removal(sequence), entry.removed.take().map(|done| *done))
+        let removed = match (stream.begin_removal(sequence), entry.changed.take().map(|done| *done))
         {
             (false, _) => Err(StoreError::Eof),
-            (true, Some(Removed::Message(done, removed))) if done == sequence => removed,
+            (true, Some(Changed::Message(done, removed))) if done == sequence => removed,
             (true, _) if waits => {
                 self.remove_beside(id, sequence, erase, now, out);
                 return Ok(None);
@@ -256,18 +333,18 @@ impl JetStream {
                 Some(random) => store.erase(sequence, &mut **random),
                 None => store.remove(sequence),
             };
-            Removed::Message(sequence, removed)
+            Changed::Message(sequence, removed)
         });
     }
 
     fn remove_in_task(
         &mut self,
         id: u64,
-        remove: impl FnOnce(&mut dyn Store) -> Removed + Send + 'static,
+        remove: impl FnOnce(&mut dyn Store) -> Changed + Send + 'static,
     ) {
         self.with_lent_store(id, remove, move |engine, removed, _, _| {
             if let Some(entry) = engine.streams.get_mut(&id) {
-                entry.removed = Some(Box::new(removed));
+                entry.changed = Some(Box::new(removed));
             }
         });
     }
@@ -283,13 +360,13 @@ impl JetStream {
         let Some(entry) = self.streams.get_mut(&id) else { return Some(Err(StoreError::Closed)) };
         let first = entry.stream.state().first_seq.max(StreamSequence::new(1));
         let may_remove = first < state.first || !state.deleted.is_empty();
-        let removed = match entry.removed.take().map(|done| *done) {
-            Some(Removed::Absent(done, removed)) if done == *state => removed,
+        let removed = match entry.changed.take().map(|done| *done) {
+            Some(Changed::Absent(done, removed)) if done == *state => removed,
             _ if may_remove && entry.changes_slowly() => {
                 let state = state.clone();
                 self.remove_in_task(id, move |store| {
                     let removed = remove_absent(store, &state);
-                    Removed::Absent(state, removed)
+                    Changed::Absent(state, removed)
                 });
                 return None;
             }

@@ -344,7 +344,7 @@ impl JetStream {
     fn place_restored(
         &mut self,
         id: u64,
-        mut complete: Box<Complete>,
+        complete: Box<Complete>,
         now: Timestamp,
     ) -> Result<(), ApiError> {
         let Some(restoring) = self.restores.get(&id) else {
@@ -359,10 +359,10 @@ impl JetStream {
         if let Some(restoring) = self.restores.get_mut(&id) {
             restoring.is_placed = true;
             restoring.config = config.clone();
-            restoring.created.into_iter().for_each(|created| complete.set_created(created));
         }
+        let created = self.restores.get(&id).and_then(|restoring| restoring.created);
         let task = Task::new(move || {
-            Step::Placed(complete.place(&config, now).map(|mut placed| {
+            Step::Placed(complete.place(&config, created, now).map(|mut placed| {
                 let ids = RecentIds::of(&mut *placed.store, now);
                 (Box::new(placed), ids)
             }))
@@ -412,7 +412,7 @@ impl JetStream {
         };
         restoring.is_placed = false;
         let (account, config) = (restoring.account.clone(), restoring.config.clone());
-        let (account, has_other_time) = (account.as_str(), restoring.created.is_some());
+        let account = account.as_str();
         // Other streams may have been created meanwhile.
         let assigned = {
             let mut assignments = self.control.assignments();
@@ -453,17 +453,12 @@ impl JetStream {
         };
         let end =
             move |engine: &mut JetStream, recovered: Outcome<()>, now, out: &mut dyn Outside| {
-                let updated = recovered.and_then(|()| match engine.streams.get_mut(&id) {
-                    Some(entry) if meta.config != config => {
-                        entry.stream.update_config(config, now).map_err(failed)
-                    }
-                    // Only the files change, so there is no advisory of an update.
-                    Some(entry) if has_other_time => {
-                        entry.stream.store().update_config(config, now).map_err(failed)
-                    }
-                    _ => Ok(()),
-                });
-                engine.begin_restored(restore, id, updated, now, out);
+                let is_updated = recovered.is_ok() && meta.config != config;
+                if let Some(entry) = engine.streams.get_mut(&id).filter(|_| is_updated) {
+                    // The store has the configuration already; this publishes the advisory.
+                    entry.stream.adopt_config(config, now);
+                }
+                engine.begin_restored(restore, id, recovered, now, out);
             };
         self.in_parts(part, end, now, out);
         Ok(())

@@ -53,6 +53,9 @@ impl JetStream {
 
     /// The stored configuration of a stream, if it can be read.
     pub fn stored_stream(&self, account: &str, stream: &str) -> Option<StreamMeta> {
+        if let Some(meta) = self.created_ahead.get(&(account.to_owned(), stream.to_owned())) {
+            return Some(meta.clone());
+        }
         let dir = Some(self.stream_dir(account, stream)).filter(|dir| self.disk.exists(dir))?;
         Some(self.files().find_stream(account, &dir).ok()?.meta)
     }

@@ -5,9 +5,7 @@ use super::control::Scope;
 use super::ingest::Burst;
 use super::reading::Borrowing;
 use super::usage::StreamResources;
-use super::{
-    ById, ClientId, Closing, Incoming, JetStream, NoRequester, Outside, Target, Unit, layout,
-};
+use super::{ById, ClientId, Closing, Incoming, JetStream, Outside, Target, Unit, layout};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::{RetentionPolicy, StorageType, StreamConfig};
 use crate::consumers::FilterIndex;
@@ -18,7 +16,7 @@ use crate::filestore::{FileStore, FileStoreOptions, MAX_BLOCK_SIZE};
 use crate::steps;
 use crate::store::{RandomSource, Store};
 use crate::stream::context::{MemoryStaging, StagingArea};
-use crate::stream::{Inbound, Origin, RecentIds, Stream, StreamContext, Traced};
+use crate::stream::{Inbound, Origin, RecentIds, Stream, StreamContext};
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
@@ -27,9 +25,6 @@ use std::sync::Arc;
 
 /// The queue group of the servers that answer direct gets.
 const DIRECT_QUEUE: &str = "_sys_";
-/// The header that asks for traces, and its value where a message is not traced any further.
-const TRACE_DESTINATION: &[u8] = b"Nats-Trace-Dest";
-const TRACE_DISABLED: &[u8] = b"trace disabled";
 
 /// The most subjects that are subscribed or unsubscribed in one turn.
 const SUBSCRIBED_AT_ONCE: usize = 100;
@@ -70,6 +65,7 @@ pub(super) fn open_stage(
     let mut options = FileStoreOptions::new(disk.clone(), dir.join(hash), created, random);
     options.block_size = MAX_BLOCK_SIZE;
     options.encryption = encryption;
+    options.is_temporary = true;
     let store = FileStore::open(options, config, now).map_err(|error| error.0)?;
     Ok(Box::new(store))
 }
@@ -152,6 +148,7 @@ impl JetStream {
             batch_count: self.control.batch_count.clone(),
             resources: Arc::new(StreamResources { server: self.usage.clone(), account: usage }),
             staging,
+            is_encrypted: self.settings.keys.is_some(),
             seed: self.random.next(),
         };
         self.control.assignments().start(account, &config, self.shard.stream_key(id));
@@ -193,10 +190,12 @@ impl JetStream {
             uncounted: BTreeSet::new(),
             cluster: None,
             closing: Closing::default(),
+            trace: None,
+            saving: Default::default(),
             failed_update: None,
             unaware: Vec::new(),
             unstarted: Default::default(),
-            removed: None,
+            changed: None,
             borrowing: Borrowing::default(),
         };
         self.streams.insert(id, entry);
@@ -411,40 +410,6 @@ impl JetStream {
         self.pump_stream(id, now, out);
     }
 
-    /// Handles a traced message for a stream; with `only`, the message is traced but not stored. Returns the stream's
-    /// name and the outcome; `None` if `target` is no stream, or the stream is gone.
-    pub fn publish_traced(
-        &mut self,
-        target: Target,
-        mut message: Incoming,
-        only: bool,
-        now: Timestamp,
-        out: &mut dyn Outside,
-    ) -> Option<(String, Traced)> {
-        let Target::Publish(id) = target else { return None };
-        if self.failed.is_some() {
-            return None;
-        }
-        if self.streams.get(&id).is_some_and(|entry| entry.meanwhile.is_some()) {
-            // The outcome is not known yet.
-            if !only {
-                self.keep_waiting(id, target, "", message, &NoRequester);
-            }
-            return None;
-        }
-        let entry = self.streams.get_mut(&id)?;
-        if !only {
-            // Deliveries of the stored message are not part of this trace.
-            let (key, disabled) = (TRACE_DESTINATION, TRACE_DISABLED);
-            message.header = parser::headers::set(&message.header, key, disabled).into();
-        }
-        let message = inbound(message, Origin::Client);
-        let traced = (entry.name.clone(), entry.stream.publish_traced(message, only, now));
-        self.mark_dirty(id);
-        self.pump_stream(id, now, out);
-        Some(traced)
-    }
-
     /// A message or an answer for a mirror or source.
     pub(super) fn source_message(
         &mut self,
@@ -466,7 +431,7 @@ impl JetStream {
 }
 
 /// A message for the engine of a stream.
-fn inbound(message: Incoming, from: Origin) -> Inbound {
+pub(super) fn inbound(message: Incoming, from: Origin) -> Inbound {
     let Incoming { subject, reply, header, payload } = message;
     Inbound { subject, reply, header, payload, from }
 }

@@ -435,25 +435,33 @@ impl Filling {
 struct Refused(&'static str, String);
 
 impl Complete {
-    /// Gives the stream another time of creation than the archive's.
-    pub fn set_created(&mut self, created: DateTime) {
-        self.meta.created = created;
-    }
-
-    /// Moves the stream into place, and opens it with the current configuration.
-    pub fn place(self, config: &StreamConfig, now: Timestamp) -> Result<Placed, ApiError> {
-        let Complete { meta, plan, memory, consumers, consumers_in_memory } = self;
+    /// Moves the stream into place, and opens it with the current configuration. `created` replaces the archive's time
+    /// of creation.
+    pub fn place(
+        self,
+        config: &StreamConfig,
+        created: Option<DateTime>,
+        now: Timestamp,
+    ) -> Result<Placed, ApiError> {
+        let Complete { mut meta, plan, memory, consumers, consumers_in_memory } = self;
+        meta.created = created.unwrap_or(meta.created);
+        let is_changed = created.is_some() || meta.config != *config;
+        let update = |mut store: Box<dyn Store>| {
+            if is_changed {
+                store.update_config(config.clone(), now)?;
+            }
+            Ok(store)
+        };
         let (files, account) = (plan.files(), plan.account.as_str());
         if let Some(store) = memory {
             let consumers = consumers.unwrap_or_default().into_iter().map(Ok).collect();
-            let (store, claim) = (Box::new(store), plan.claim);
+            let (store, claim) = (update(Box::new(store)).map_err(failed)?, plan.claim);
             return Ok(Placed { store, meta, consumers, consumers_in_memory, claim });
         }
         let place = layout::stream(&plan.settings.store_dir, account, &config.name);
-        let opened = files
-            .move_in(&plan.dir, &place)
-            .map_err(failed)
-            .and_then(|()| files.restored_store(account, config, &meta, now).map_err(failed));
+        let opened = files.move_in(&plan.dir, &place).map_err(failed).and_then(|()| {
+            files.restored_store(account, config, &meta, now).and_then(update).map_err(failed)
+        });
         let store = opened.inspect_err(|_| {
             // Report only the first error.
             let _ = remove_dir_if_exists(plan.disk.as_ref(), &place);

@@ -145,6 +145,8 @@ pub struct StreamContext {
     pub resources: Arc<dyn Resources>,
     /// Where atomic batches wait.
     pub staging: Box<dyn StagingArea>,
+    /// Files are encrypted, so each new block needs a key.
+    pub is_encrypted: bool,
     /// Seeds jitter and names.
     pub seed: u64,
 }
@@ -161,6 +163,7 @@ impl Default for StreamContext {
             batch_count: Arc::default(),
             resources: Arc::new(Unlimited),
             staging: Box::new(MemoryStaging),
+            is_encrypted: false,
             seed: 0,
         }
     }

@@ -53,7 +53,7 @@ pub use direct_get::{DirectGet, GetRequest, Reading};
 pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
 pub use removal::{LARGE, PurgedStore};
 pub use replicated::{
-    Agreed, BatchPlace, Change, Demand, NotApplied, QueueLimits, Standing, Verdict,
+    Agreed, BatchPlace, Change, Demand, NotApplied, QueueLimits, Repairs, Standing, Verdict,
 };
 pub use rules::stored_size;
 pub use tracing::Traced;
@@ -84,6 +84,7 @@ use sourcing::Sourcing;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use sublist::transform::SubjectTransform;
+use tracing::Tracing;
 
 /// A stream on one server. The module doc gives the order of calls.
 pub struct Stream {
@@ -120,6 +121,8 @@ pub struct Stream {
     /// A message that waits for [`Stream::next_part`].
     suspended: Option<Inbound>,
     loading: parts::Loading,
+    /// Set from [`Stream::start_traced`] until its outcome is taken.
+    tracing: Option<Box<Tracing>>,
     /// The lookup of a wildcard subject's last sequence, for the message being checked.
     last_of: Option<LastOf>,
     /// Set by the first failed write. Nothing is stored afterwards, unless the error was transient (a full disk)
@@ -176,6 +179,7 @@ impl Stream {
             internal: VecDeque::new(),
             suspended: None,
             loading: parts::Loading::No,
+            tracing: None,
             last_of: None,
             write_error: None,
             lacking: None,
@@ -426,6 +430,7 @@ impl Stream {
     /// Takes the store back after the slow work.
     pub(crate) fn take_back_store(&mut self, lent: &LentStore, now: Timestamp) {
         lent::take_back(&mut self.store, lent);
+        self.end_truncation();
         self.drain_store();
         // A purge beyond the last sequence advances it.
         self.last_sequence = self.last_sequence.max(self.store.fast_state().last_seq);

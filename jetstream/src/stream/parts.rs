@@ -1,5 +1,5 @@
 //! Work too long for one turn of the driver (spec 07a §A7), done in parts by [`Stream::next_part`]: committing a
-//! batch, and handling many messages that expire at once.
+//! batch or storing one from the log, and handling many messages that expire at once.
 //!
 //! A publisher may also expect a last sequence for a wildcard subject, which is slow to find in a large stream. The
 //! message then waits ([`Stream::wanted_last`]) while the driver looks it up on any thread
@@ -11,6 +11,7 @@
 
 use super::publish_headers::{PublishHeaders, given};
 use super::replicated::Queued;
+use super::tracing::Tracing;
 use super::{Inbound, LARGE, Published, Stream, rules};
 use crate::config::StorageType;
 use crate::filter::SubjectFilter;
@@ -51,6 +52,7 @@ impl Stream {
     pub fn has_more(&self) -> bool {
         self.suspended.is_some()
             || self.atomic.is_committing()
+            || self.is_applying()
             || !self.expired.is_empty()
             || !self.internal.is_empty()
             || !matches!(self.loading, Loading::No)
@@ -90,12 +92,23 @@ impl Stream {
         }
         let published = match self.suspended.take() {
             Some(message) => {
-                let published = self.take_in(message, now);
+                let published = match self.tracing.as_deref() {
+                    Some(&Tracing::Suspended { only }) => {
+                        self.end_traced(message, only, now);
+                        None
+                    }
+                    _ => Some(self.take_in(message, now)),
+                };
                 self.last_of = None;
-                Some(published)
+                published
+            }
+            None if self.is_applying() => {
+                self.next_agreed_part(now);
+                None
             }
             None => self.commit_part(now),
         };
+        self.note_traced(published.as_ref());
         self.settle(now);
         if matches!(self.loading, Loading::Done) {
             self.loading = Loading::No;
@@ -137,7 +150,7 @@ impl Stream {
         true
     }
 
-    /// What checking and storing a message will read from the stream's files; `None` if it reads nothing.
+    /// What checking and storing a message needs from the stream's files; `None` if it only appends.
     pub fn access_of<'a>(
         &self,
         subject: &'a [u8],
@@ -153,7 +166,11 @@ impl Stream {
             !header.is_empty() && value(headers::EXPECTED_LAST_SUBJECT_SEQUENCE).is_some();
         let reads_last = expects || config.allow_msg_counter || self.republish.is_some();
         let has_limit = config.max_msgs > 0 || config.max_bytes > 0;
-        if !(reads_last || has_limit || config.max_msgs_per_subject > 0) {
+        if !(reads_last
+            || has_limit
+            || config.max_msgs_per_subject > 0
+            || self.context.is_encrypted)
+        {
             return None;
         }
         let bytes = rules::stored_size(config.storage, subject.len(), header.len(), payload.len());
@@ -213,7 +230,7 @@ impl Stream {
             self.drain_store();
             left -= 1;
         }
-        if self.replica.is_some() && !self.has_rollup() {
+        if self.replica.is_some() && !self.has_rollup() && !self.is_applying() {
             // A replica stores only what is durable in the logs of a quorum.
             self.committed(self.last_sequence);
             self.drain_queue(now);

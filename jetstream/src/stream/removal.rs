@@ -30,6 +30,10 @@ impl PurgedStore {
             store.purge_matching(request)
         };
         let first = store.fast_state().first_seq;
+        if request.filter.is_all() && first > store.fast_state().last_seq {
+            // Otherwise the next access to a file would wait for the new directory. The store keeps an error.
+            let _ = store.sync();
+        }
         let matching_first = match &messages {
             Ok(_) if !request.filter.is_all() => {
                 store.filtered_state(first, &request.filter).map(|state| state.first)
@@ -199,8 +203,9 @@ impl Stream {
     /// Purges the messages that a rollup replaces. If that may take long or wait for the disk, the purge is
     /// deferred, and the new message is not committed until it is done.
     pub(super) fn replace(&mut self, request: PurgeRequest) -> StoreResult<()> {
-        // Replicas must all purge at the same point, so the state of one replica's files cannot decide.
-        let waits = self.replica.is_none() && self.store.removal_waits();
+        let is_empty_after = request.filter.is_all() && request.keep == 0;
+        let waits = self.store.removal_waits()
+            || (is_empty_after && self.config.storage == StorageType::File);
         if !waits && self.store.fast_state().messages < LARGE {
             return self.purge_store(request).map(|_| ());
         }
@@ -211,24 +216,28 @@ impl Stream {
         }
         if !is_only {
             // Messages stored in the meantime must stay, so bound the purge by sequence.
-            self.rollups.push_back(PurgeRequest { below: self.last_sequence, keep: 0, ..request });
+            let last = self.last_sequence;
+            let below = if request.keep == 0 { last.next() } else { last };
+            self.rollups.push_back(PurgeRequest { below, keep: 0, ..request });
         }
         Ok(())
     }
 
-    /// Whether a deferred purge is waiting.
+    /// Whether a deferred purge is waiting, and can run. After a write error it is kept until that has cleared.
     pub fn has_rollup(&self) -> bool {
-        !self.rollups.is_empty()
+        !self.rollups.is_empty() && self.write_error.is_none()
     }
 
     /// Takes the next deferred purge. The caller runs it and calls [`rolled_up`](Stream::rolled_up).
     pub fn take_rollup(&mut self) -> Option<PurgeRequest> {
-        self.rollups.pop_front()
+        if self.has_rollup() { self.rollups.pop_front() } else { None }
     }
 
     /// Completes a deferred purge.
     pub fn rolled_up(&mut self, request: PurgeRequest, purged: PurgedStore, now: Timestamp) {
-        if let Err(error) = self.store_purged(request, purged) {
+        if let Err(error) = self.store_purged(request.clone(), purged) {
+            // A replica that skipped it would keep messages that the others have purged.
+            self.rollups.push_front(request);
             self.store_failed(error);
         }
         self.settle(now);

@@ -29,24 +29,71 @@ pub struct Traced {
     pub error: String,
 }
 
+/// How far a traced message has got.
+#[derive(Debug)]
+pub(super) enum Tracing {
+    /// It waits for a lookup, and is checked in the next part.
+    Suspended {
+        only: bool,
+    },
+    /// It is published like any other message, on this subject.
+    Publishing(Bytes),
+    Done(Traced),
+}
+
 impl Stream {
-    /// Like [`publish`](Stream::publish), and returns the outcome for the trace. With `only`, nothing is stored and
-    /// only errors are sent to the publisher.
-    pub fn publish_traced(&mut self, mut message: Inbound, only: bool, now: Timestamp) -> Traced {
+    /// Like [`start_publish`](Stream::start_publish); [`take_traced`](Stream::take_traced) then has the outcome for the
+    /// trace. With `only`, nothing is stored and only errors are sent to the publisher.
+    pub fn start_traced(&mut self, mut message: Inbound, only: bool, now: Timestamp) {
         if let Some(header) = headers::without_status(&message.header) {
             message.header = header.into();
         }
         let in_batch = FastReply::of(&message.reply, &message.header).is_some()
             || batch_id(&message.header).is_some();
-        let traced = if (in_batch || self.is_replicated()) && !only {
+        if (in_batch || self.is_replicated()) && !only {
             let subject = self.transformed(message.subject.clone());
-            let published = self.publish(message, now);
-            outcome(subject, published)
+            self.tracing = Some(Box::new(Tracing::Publishing(subject)));
+            let published = self.start_publish(message, now);
+            return self.note_traced(Some(&published));
+        }
+        if self.must_look_for_last(&PublishHeaders::parse(&message.header)) {
+            self.tracing = Some(Box::new(Tracing::Suspended { only }));
+            self.suspend(message);
         } else {
-            self.trace_single(message, only, now)
-        };
+            self.end_traced(message, only, now);
+        }
         self.settle(now);
-        traced
+    }
+
+    /// The outcome of [`start_traced`](Stream::start_traced), once it is known. It is empty if the stream has dropped
+    /// the message.
+    pub fn take_traced(&mut self) -> Option<Traced> {
+        let is_over = !self.is_publishing();
+        match *self.tracing.take_if(|tracing| is_over || matches!(**tracing, Tracing::Done(_)))? {
+            Tracing::Done(traced) => Some(traced),
+            _ => Some(Traced::default()),
+        }
+    }
+
+    /// Whether a message waits for a later part.
+    fn is_publishing(&self) -> bool {
+        self.suspended.is_some() || self.atomic.is_committing() || self.awaited().is_some()
+    }
+
+    /// Takes the result of a part as the outcome of a traced message, unless more parts follow.
+    pub(super) fn note_traced(&mut self, published: Option<&Published>) {
+        if let Some(Tracing::Publishing(subject)) = self.tracing.as_deref()
+            && let Some(published) = published.filter(|_| !self.is_publishing())
+        {
+            let traced = outcome(subject.clone(), published.clone());
+            self.tracing = Some(Box::new(Tracing::Done(traced)));
+        }
+    }
+
+    /// Checks a traced message that is not part of a batch, and stores it unless `only`.
+    pub(super) fn end_traced(&mut self, message: Inbound, only: bool, now: Timestamp) {
+        let traced = self.trace_single(message, only, now);
+        self.tracing = Some(Box::new(Tracing::Done(traced)));
     }
 
     fn trace_single(&mut self, message: Inbound, only: bool, now: Timestamp) -> Traced {

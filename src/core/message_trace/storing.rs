@@ -56,7 +56,8 @@ impl Storing {
     }
 }
 
-/// A stream's handle for reporting on a traced message.
+/// A stream's handle for reporting on a traced message. Only one of its copies may report.
+#[derive(Clone)]
 pub struct Storage {
     storing: Arc<Storing>,
     event: usize,

@@ -41,13 +41,13 @@ use jetstream::api_level::API_LEVEL;
 use jetstream::clock::WallClock;
 use jetstream::disk::SharedDisk;
 use jetstream::pacing::paced;
-use jetstream::server::{Commit, Incoming, JetStream, Secrets, Settings, Target};
+use jetstream::server::{Commit, Incoming, JetStream, Secrets, Settings, Target, Trace};
 use jetstream::store::RandomSource;
 use jetstream::time::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread::Scope;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -170,8 +170,8 @@ struct Worker {
     in_jobs: usize,
     /// When the thread that looks after the time is woken.
     armed: Option<Timestamp>,
-    /// Traces of messages that were stored in this pass.
-    traces: Vec<Tracer>,
+    /// The traces that the engine has completed.
+    traces: (mpsc::Sender<Box<Tracer>>, mpsc::Receiver<Box<Tracer>>),
     /// When the report of the meta group was last published, and its fingerprint then.
     meta_published: Option<(Instant, MetaFingerprint)>,
 }
@@ -228,7 +228,7 @@ pub(super) fn start(
             turn_takers: 0,
             in_jobs: 0,
             armed: None,
-            traces: Vec::new(),
+            traces: mpsc::channel(),
             meta_published: None,
         }
     };
@@ -445,9 +445,6 @@ impl Worker {
         engine.start_commit(time, &mut out);
         // Before the hand-over, which may forward requests that count on these orders.
         self.send_orders();
-        for tracer in self.traces.drain(..) {
-            message_trace::publish(&mut self.publisher, tracer);
-        }
         if self.may_deliver() {
             let Worker { engine, subscriptions, publisher, .. } = self;
             let turn_ends = Some(Instant::now() + SLICE);
@@ -462,6 +459,9 @@ impl Worker {
             for question in questions.drain(..) {
                 question(&mut *engine, time, &mut Driver::new(subscriptions, publisher));
             }
+        }
+        for tracer in self.traces.1.try_iter() {
+            message_trace::publish(&mut self.publisher, *tracer);
         }
         self.engine.debug_check();
         self.publish_counts();
@@ -510,7 +510,7 @@ impl Worker {
             engine,
             subscriptions,
             publisher,
-            traces,
+            traces: (traces, _),
             priority,
             backlog,
             handle,
@@ -614,7 +614,7 @@ impl Worker {
 fn receive(
     engine: &mut Member,
     message: Received<'_>,
-    traces: &mut Vec<Tracer>,
+    traces: &mpsc::Sender<Box<Tracer>>,
     time: Timestamp,
     out: &mut Driver<'_>,
 ) -> usize {
@@ -630,9 +630,12 @@ fn receive(
         payload: message.body_bytes(),
     };
     if let Some(storage) = message.trace {
-        let traced = engine.publish_traced(target, incoming, storage.only(), time, out);
-        let (stream, traced) = traced.unwrap_or_default();
-        traces.extend(storage.tell(&stream, &traced).map(|tracer| *tracer));
+        let (storage, traces) = (storage.clone(), traces.clone());
+        let trace = Trace::new(storage.only(), move |stream, traced| {
+            // A shard that has ended sends no traces: the server is stopping.
+            let _ = storage.tell(stream, traced).map(|tracer| traces.send(tracer));
+        });
+        engine.received_traced(target, incoming, trace, time, out);
     } else {
         engine.received(target, &account.name, incoming, &Sender(message), time, out);
     }

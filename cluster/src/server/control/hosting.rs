@@ -6,6 +6,7 @@
 
 use super::asset;
 use super::assets::Reply;
+use super::last_log::LastLog;
 use crate::meta::Change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
@@ -14,7 +15,6 @@ use crate::raft::Time;
 use crate::server::{Cluster, Turn};
 use jetstream::api_error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
-use jetstream::disk::{Durability, remove_file_if_exists};
 use jetstream::server::{Asked, Level};
 use jetstream::stream::Stream;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -32,9 +32,6 @@ const ACCOUNT_RETRY: Time = Time::from_secs(30);
 
 /// How soon assignments that have failed are tried again, at first and at least. The disk may have been full.
 const FAILURE_RETRY: (Time, Time) = (Time::from_secs(2), Time::from_secs(300));
-
-/// In the directory of a stream: see [`Cluster::note_last_log`].
-const LAST_LOG_FILE: &str = "last-log";
 
 /// Where a change comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +56,8 @@ pub(super) struct Changes {
     queued: VecDeque<(Change, Origin)>,
     /// The change that is being carried out needs more turns, and is to be repeated.
     is_unfinished: bool,
+    /// It is repeated after the task of [`Cluster::syncs_first`].
+    has_synced: bool,
     /// Unreplicated streams that were opened, by their ids, with the consumers that they still wait for.
     reopening: VecDeque<(u64, VecDeque<Change>)>,
     /// By stream.
@@ -133,8 +132,9 @@ impl Cluster {
             } else if !self.control.is_disabled() {
                 self.meta.is_starting = origin != Origin::Log;
                 self.control.changes.is_unfinished = false;
+                self.control.changes.has_synced = self.thaw(&stream, turn);
                 self.follow(&change, origin, turn);
-                self.meta.is_starting = false;
+                (self.meta.is_starting, self.control.changes.has_synced) = (false, false);
                 turn.engine.close_opened(&stream.account, &stream.stream);
                 if self.control.changes.is_unfinished
                     || turn.engine.is_opening(&stream.account, &stream.stream)
@@ -143,7 +143,7 @@ impl Cluster {
                     self.control.changes.block(stream, change, origin, turn.time);
                 }
                 left -= 1;
-                if left == 0 {
+                if left == 0 || turn.out.is_turn_over() {
                     return;
                 }
             }
@@ -166,7 +166,14 @@ impl Cluster {
 
     fn must_wait(&self, stream: &Asset, change: &Change, since: Time, turn: &mut Turn<'_>) -> bool {
         if let Some(id) = turn.engine.hosted(&stream.account, &stream.stream) {
-            return !turn.engine.can_apply(id);
+            let changed = match change {
+                Change::Stream(..) | Change::NoStream(..) => Some(id),
+                Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _) => {
+                    turn.engine.hosted_consumer(id, &consumer.name)
+                }
+            };
+            return !turn.engine.can_apply(id)
+                || changed.is_some_and(|id| turn.engine.is_saving(id));
         }
         if turn.engine.is_opening(&stream.account, &stream.stream) {
             return true;
@@ -182,20 +189,32 @@ impl Cluster {
     /// Puts changes that need not wait any longer back in front of the queue.
     pub(crate) fn retry_blocked(&mut self, turn: &mut Turn<'_>) {
         for (stream, blocked) in std::mem::take(&mut self.control.changes.blocked) {
-            let Some((first, _)) = blocked.changes.front() else { continue };
-            if self.must_wait(&stream, first, blocked.since, turn) {
-                self.control.changes.blocked.insert(stream, blocked);
-                continue;
-            }
-            if !turn.engine.is_enabled(&stream.account) {
-                self.control
-                    .changes
-                    .missing_accounts
-                    .insert(stream.account, turn.time + ACCOUNT_RETRY);
-            }
-            for change in blocked.changes.into_iter().rev() {
-                self.control.changes.queued.push_front(change);
-            }
+            self.unblock(stream, blocked, turn);
+        }
+    }
+
+    /// The same for one stream.
+    pub(crate) fn retry_stream(&mut self, account: &str, name: &str, turn: &mut Turn<'_>) {
+        let stream = asset(account, name, None);
+        match self.control.changes.blocked.remove(&stream) {
+            Some(blocked) => self.unblock(stream, blocked, turn),
+            // A reset of the meta state has dropped the change.
+            None if !self.control.changes.has_queued() => turn.engine.close_opened(account, name),
+            None => {}
+        }
+    }
+
+    fn unblock(&mut self, stream: Asset, blocked: Blocked, turn: &mut Turn<'_>) {
+        let Some((first, _)) = blocked.changes.front() else { return };
+        if self.must_wait(&stream, first, blocked.since, turn) {
+            self.control.changes.blocked.insert(stream, blocked);
+            return;
+        }
+        if !turn.engine.is_enabled(&stream.account) {
+            self.control.changes.missing_accounts.insert(stream.account, turn.time + ACCOUNT_RETRY);
+        }
+        for change in blocked.changes.into_iter().rev() {
+            self.control.changes.queued.push_front(change);
         }
     }
 
@@ -362,7 +381,7 @@ impl Cluster {
     }
 
     /// Opens or updates a stream, and joins or leaves its group. Returns its id in the engine; `None` while a task
-    /// updates its store.
+    /// updates or syncs its store.
     fn host_stream(
         &mut self,
         new: &StreamAssignment,
@@ -384,7 +403,7 @@ impl Cluster {
             }
             None => {
                 let (created, is_replica) = (new.created, group.is_replicated());
-                if is_replica {
+                if is_replica && !turn.engine.is_created_ahead(account, new.name()) {
                     self.set_aside_unsynced(account, new.name(), turn);
                 }
                 let (id, is_new) = turn
@@ -399,6 +418,9 @@ impl Cluster {
                 id
             }
         };
+        if self.syncs_first(id, new, turn) {
+            return Ok(None);
+        }
         if !group.is_replicated() && self.groups_of.contains_key(&id) {
             // The log is about to be deleted.
             let synced = turn.engine.replica(id).map(Stream::sync).transpose();
@@ -406,7 +428,7 @@ impl Cluster {
             turn.engine.release_replica(id, turn.now, turn.out);
         }
         if self.leave_replaced_group(id, group, turn) || group.peers.len() > 1 {
-            self.note_last_log(account, new.name(), None, turn);
+            LastLog::of(account, new.name(), turn.engine).clear();
         }
         if !self.groups_of.contains_key(&id) {
             // A replica may have led the group that it has left.
@@ -417,6 +439,9 @@ impl Cluster {
         if self.groups_of.contains_key(&id) {
             self.follow_group(id, new, turn);
         } else if group.is_replicated() {
+            if turn.engine.replicates_beside(id) {
+                return Ok(None);
+            }
             self.join_group(id, new, turn);
             self.group_joined(asset(account, new.name(), None), id, group, turn);
         }
@@ -444,33 +469,28 @@ impl Cluster {
         }
     }
 
-    /// Records the name of the log that a stream gives up as it scales down to one replica; `None` clears the record.
-    /// Returns whether the change is durable.
-    pub(super) fn note_last_log(
-        &self,
-        account: &str,
-        stream: &str,
-        log: Option<&str>,
-        turn: &Turn<'_>,
-    ) -> bool {
-        let (disk, dir) = (turn.engine.disk(), turn.engine.stream_dir(account, stream));
-        let path = dir.join(LAST_LOG_FILE);
-        match log {
-            Some(log) if disk.exists(&dir) => {
-                disk.write_atomic(&path, log.as_bytes(), Durability::Synced).is_ok()
-            }
-            // If the file reappeared after a power loss, the remains of a deleted log would be replayed.
-            _ if disk.exists(&path) => remove_file_if_exists(disk.as_ref(), &path)
-                .and_then(|_| disk.sync_dir(&dir))
-                .is_ok(),
-            _ => true,
-        }
+    /// Starts a task that syncs a stream and clears its [`LastLog`], if the assignment needs that. Returns whether it did.
+    /// The replica applies nothing until the change is repeated, so nothing is left to sync then.
+    fn syncs_first(&mut self, id: u64, new: &StreamAssignment, turn: &mut Turn<'_>) -> bool {
+        let copy = self.groups_of.get(&id).and_then(|group| self.copies.get_mut(group));
+        let Some(copy) = copy.filter(|_| !self.control.changes.has_synced) else { return false };
+        let file = LastLog::of(new.account(), new.name(), turn.engine);
+        let is_needed = !new.group.is_replicated()
+            || ((new.group.peers.len() > 1 || copy.group != new.group.name)
+                && file.read().is_some());
+        copy.progress.is_frozen = is_needed && turn.engine.syncs_beside(id, move || file.clear());
+        copy.progress.is_frozen
     }
 
-    /// The name that [`Cluster::note_last_log`] has recorded for a stream.
+    /// Lets a stream's replica apply entries again. Returns whether [`Cluster::syncs_first`] had stopped it.
+    fn thaw(&mut self, stream: &Asset, turn: &Turn<'_>) -> bool {
+        let copy = self.group_of(stream, turn.engine).and_then(|id| self.copies.get_mut(&id));
+        copy.is_some_and(|copy| std::mem::take(&mut copy.progress.is_frozen))
+    }
+
+    /// The log that a stream is giving up, if any.
     pub(super) fn last_log(stream: &StreamAssignment, turn: &Turn<'_>) -> Option<String> {
-        let path = turn.engine.stream_dir(stream.account(), stream.name()).join(LAST_LOG_FILE);
-        String::from_utf8(turn.engine.disk().read(&path).ok()?).ok()
+        LastLog::of(stream.account(), stream.name(), turn.engine).read()
     }
 
     /// A server killed while its stream became unreplicated may hold acknowledged messages only in the old log. Returns
@@ -669,7 +689,7 @@ impl Cluster {
     }
 
     /// Opens or updates a consumer, and joins or leaves its group. Returns its id in the engine; `None` while a task
-    /// creates it or counts its messages.
+    /// creates it, saves it or counts its messages.
     fn host_consumer(
         &mut self,
         stream: u64,
@@ -697,11 +717,13 @@ impl Cluster {
             turn.out,
         )?;
         let Some(id) = id else { return Ok(None) };
-        let has_left = self.leave_replaced_group(id, group, turn);
+        self.leave_replaced_group(id, group, turn);
         let has_group = self.groups_of.contains_key(&id);
-        if was_running && (has_left || (is_replica && !has_group)) {
+        if !has_group {
             let converted = turn.engine.convert_consumer(id, is_replica, now, turn.out);
-            converted.map_err(|error| ErrorKind::ConsumerCreate.with(error))?;
+            if !converted.map_err(|error| ErrorKind::ConsumerCreate.with(error))? {
+                return Ok(None);
+            }
         }
         if is_replica {
             self.follow_consumer_group(id, new, turn);

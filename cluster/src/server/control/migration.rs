@@ -4,6 +4,7 @@
 //! a stream's snapshot in the RAFT log before it has fetched the messages that the snapshot stands for, so the
 //! leader asks each peer whether it has them on disk before any other peer may leave.
 
+use super::last_log::LastLog;
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::{self, Asset, Kind, Member, Reconcile, Step, View};
 use crate::meta::group::{Group, peer_of};
@@ -39,14 +40,25 @@ struct Migration {
     requested: Option<(Step, Time)>,
     /// When each peer last said that it has the stream's messages.
     complete: BTreeMap<PeerId, Time>,
-    /// The asset no longer needs its log.
-    is_prepared: bool,
+    preparation: Preparation,
+}
+
+/// How far an asset is from doing without its log.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Preparation {
+    #[default]
+    No,
+    /// A task writes its files.
+    Running,
+    Done,
 }
 
 /// The groups that may have to change their peers.
 pub(super) struct Migrations {
     groups: BTreeMap<u64, Migration>,
     due: BTreeSet<(Time, u64)>,
+    /// Groups whose preparation found no task free. The end of a task checks the next one at once.
+    unprepared: BTreeSet<u64>,
     /// The prefix of the subjects on which peers answer.
     pub inbox: String,
 }
@@ -65,7 +77,12 @@ impl Migrations {
         let mut inbox = "$JSC.R.".to_owned();
         random.append_name(8, &mut inbox);
         inbox.push('.');
-        Migrations { groups: BTreeMap::new(), due: BTreeSet::new(), inbox }
+        Migrations {
+            groups: BTreeMap::new(),
+            due: BTreeSet::new(),
+            unprepared: BTreeSet::new(),
+            inbox,
+        }
     }
 
     pub fn subjects(&self, own: PeerId) -> [String; 2] {
@@ -95,6 +112,7 @@ impl Migrations {
     }
 
     pub fn forget(&mut self, id: u64) {
+        self.unprepared.remove(&id);
         if let Some(migration) = self.groups.remove(&id) {
             self.due.remove(&(migration.due, id));
         }
@@ -168,7 +186,7 @@ impl Cluster {
             self.check_peers(id, &asset, turn);
         }
         if let Step::Add(_) = step {
-            self.control.migrations.groups.entry(id).or_default().is_prepared = false;
+            self.control.migrations.groups.entry(id).or_default().preparation = Preparation::No;
         }
         let (kind, description) = self.take_step(id, &asset, step, turn);
         if let Some(migration) = self.control.migrations.groups.get_mut(&id) {
@@ -291,20 +309,40 @@ impl Cluster {
             Step::Finish(peers) => *peers == [self.own],
             _ => false,
         };
-        let was_prepared =
-            self.control.migrations.groups.get(&id).is_some_and(|found| found.is_prepared);
-        let Some(group) = self.control.assets.get(id).filter(|_| ends_alone && !was_prepared)
-        else {
-            return true;
-        };
-        let is_prepared = match asset.consumer {
-            None => self.note_last_log(&asset.account, &asset.stream, Some(&group.group), turn),
-            Some(_) => turn.engine.save_consumer(group.local, turn.now).is_ok(),
-        };
-        if let Some(migration) = self.control.migrations.groups.get_mut(&id) {
-            migration.is_prepared = is_prepared;
+        let Some(group) = self.control.assets.get(id).filter(|_| ends_alone) else { return true };
+        let Some(migration) = self.control.migrations.groups.get_mut(&id) else { return false };
+        if migration.preparation != Preparation::No {
+            return migration.preparation == Preparation::Done;
         }
-        is_prepared
+        let has_task = if asset.consumer.is_some() {
+            turn.engine.save_consumer(group.local, id, turn.now)
+        } else {
+            let file = LastLog::of(&asset.account, &asset.stream, turn.engine);
+            let log = group.group.clone();
+            turn.engine.write_for_stream(group.local, id, move || file.write(&log))
+        };
+        if has_task {
+            migration.preparation = Preparation::Running;
+            self.control.migrations.unprepared.remove(&id);
+        } else {
+            self.control.migrations.unprepared.insert(id);
+        }
+        false
+    }
+
+    /// Handles the end of a task of [`Cluster::is_durable_without_log`]. After a failure the next check tries again.
+    pub(crate) fn end_preparing(&mut self, id: u64, is_saved: bool, now: Time) {
+        let migrations = &mut self.control.migrations;
+        if let Some(next) = migrations.unprepared.pop_first() {
+            migrations.schedule(next, now);
+        }
+        let migration = migrations.groups.get_mut(&id);
+        if let Some(migration) = migration.filter(|it| it.preparation == Preparation::Running) {
+            migration.preparation = if is_saved { Preparation::Done } else { Preparation::No };
+            if is_saved {
+                migrations.check_soon(id, now);
+            }
+        }
     }
 
     /// Sends a step to the meta leader, unless the same one was sent just now.

@@ -25,6 +25,7 @@ mod consumer_requests;
 mod health;
 mod hosting;
 mod info;
+mod last_log;
 mod leadership;
 mod migration;
 mod old_leaders;

@@ -40,6 +40,8 @@ const LOW_SPACE_BYTES: u64 = 1 << 30;
 const SWEEP_INTERVAL: Time = Time::from_secs(600);
 /// Streams that are compared with their assignments in one turn.
 const CHECKED_PER_TURN: usize = 32;
+/// Orphaned logs that one check removes. If there are more, another check follows.
+const LOGS_PER_CHECK: usize = 64;
 /// How soon proposals that may have been lost are repeated.
 const ADOPTION_RETRY: Time = Time::from_millis(500);
 
@@ -139,7 +141,10 @@ impl Cluster {
         let check = self.control.orphans.check.take().filter(|_| !self.control.is_disabled());
         let Some(Check { mut streams, mut is_waiting }) = check else { return };
         let (own, is_adopting) = (self.own, self.is_adopting(turn));
-        for (account, name) in std::iter::from_fn(|| streams.pop_first()).take(CHECKED_PER_TURN) {
+        for checked in 0..CHECKED_PER_TURN {
+            // Setting a stream aside waits for the disk.
+            let next = (checked == 0 || !turn.out.is_turn_over()).then(|| streams.pop_first());
+            let Some((account, name)) = next.flatten() else { break };
             let assigned = self.meta.assignments().stream(&account, &name);
             if turn.engine.is_opening(&account, &name) {
                 is_waiting = true;
@@ -342,14 +347,14 @@ impl Cluster {
     fn discard(&mut self, dirs: Vec<PathBuf>, turn: &mut Turn<'_>) {
         let (disk, orphans) =
             (turn.engine.disk(), turn.engine.settings().store_dir.join(ORPHANS_DIR));
-        for from in dirs {
-            let to = orphans.join(format!("0.{}", self.random.id()));
-            match move_dir(disk.as_ref(), &from, &to) {
-                Ok(()) => self.groups.remove_dir(disk.clone(), to),
-                Err(error) => turn
-                    .out
-                    .log(Level::Warn, &format!("Could not remove {}: {error}", from.display())),
-            }
+        let moves: Vec<_> =
+            dirs.into_iter().map(|from| (from, format!("0.{}", self.random.id()))).collect();
+        if let Err(error) = move_dirs(disk.as_ref(), &moves, &orphans) {
+            let text = format!("Could not move files to {}: {error}", orphans.display());
+            return turn.out.log(Level::Warn, &text);
+        }
+        for (_, name) in moves {
+            self.groups.remove_dir(disk.clone(), orphans.join(name));
         }
     }
 
@@ -407,8 +412,9 @@ impl Cluster {
         } else {
             ORPHANS_DIR
         });
-        let to = dir.join(format!("{}.{account}.{name}", seconds(turn)));
-        let moved = move_dir(disk.as_ref(), &from, &to);
+        let name = format!("{}.{account}.{name}", seconds(turn));
+        let to = dir.join(&name);
+        let moved = move_dirs(disk.as_ref(), &[(from, name)], &dir);
         let to = to.display();
         let text = match moved {
             Err(error) => {
@@ -443,6 +449,11 @@ impl Cluster {
         logs.retain(|entry| {
             entry.is_dir && entry.name.contains("-R") && !used.contains(&*entry.name)
         });
+        if logs.len() > LOGS_PER_CHECK {
+            logs.truncate(LOGS_PER_CHECK);
+            let at = turn.time + ADOPTION_RETRY;
+            self.order_all(move |shard, _| shard.control.orphans.next_check = Some(at));
+        }
         self.discard(logs.into_iter().map(|entry| dir.join(entry.name)).collect(), turn);
     }
 
@@ -478,12 +489,15 @@ impl Cluster {
     }
 }
 
-/// Moves a directory for good: a power loss must not undo or repeat that when another one has taken its place.
-fn move_dir(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
-    let parent = to.parent().unwrap_or(to);
+/// Moves directories into `parent` under new names, for good: a power loss must not undo or repeat that when another
+/// one has taken the place. One that cannot be moved does not keep the others.
+fn move_dirs(disk: &dyn Disk, moves: &[(PathBuf, String)], parent: &Path) -> io::Result<()> {
+    if moves.is_empty() {
+        return Ok(());
+    }
     disk.create_dir_all(parent)?;
-    disk.rename(from, to)?;
-    disk.sync_dir(parent)
+    let renamed = moves.iter().map(|(from, name)| disk.rename(from, &parent.join(name)));
+    renamed.fold(Ok(()), Result::and).and(disk.sync_dir(parent))
 }
 
 fn seconds(turn: &Turn<'_>) -> i64 {

@@ -11,6 +11,7 @@ use jetstream::server::Level;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// The meta leader marks a member offline that has not answered heartbeats for this long.
 const UNRESPONSIVE: Time = Time::from_secs(4);
@@ -38,6 +39,35 @@ pub(super) struct Servers {
     inquire_until: Time,
     /// The content of [`NAMES_FILE`].
     saved_names: Vec<String>,
+    names_file: Hint,
+    not_extended_file: Hint,
+}
+
+/// A small file that the server can do without. Tasks write it, in any order; the latest content stays.
+#[derive(Default)]
+struct Hint {
+    version: u64,
+    /// Locked only by tasks.
+    written: Arc<Mutex<u64>>,
+}
+
+impl Hint {
+    /// Starts a task that replaces the file, or removes it.
+    fn set(&mut self, path: PathBuf, content: Option<String>, turn: &mut Turn<'_>) {
+        self.version += 1;
+        let (version, written, disk) =
+            (self.version, self.written.clone(), turn.engine.disk().clone());
+        turn.engine.write_beside(move || {
+            let mut written = written.lock().unwrap_or_else(PoisonError::into_inner);
+            if *written < version {
+                *written = version;
+                let _ = match content {
+                    Some(content) => disk.write_atomic(&path, content.as_bytes(), Durability::Lazy),
+                    None => disk.remove_file(&path),
+                };
+            }
+        });
+    }
 }
 
 impl Cluster {
@@ -73,14 +103,10 @@ impl Cluster {
         });
     }
 
-    pub(super) fn remember_extension(&self, extends: bool, turn: &mut Turn<'_>) {
-        let (path, disk) = (self.logs_dir(turn).join(NOT_EXTENDED_FILE), turn.engine.disk());
+    pub(super) fn remember_extension(&mut self, extends: bool, turn: &mut Turn<'_>) {
+        let path = self.logs_dir(turn).join(NOT_EXTENDED_FILE);
         // Without the file the next start waits for its leafnode connection, as the first one did.
-        let _ = if extends {
-            disk.remove_file(&path)
-        } else {
-            disk.write_atomic(&path, b"", Durability::Lazy)
-        };
+        self.control.servers.not_extended_file.set(path, (!extends).then(String::new), turn);
     }
 
     /// `STATSZ`, `SHUTDOWN` or `LAMEDUCK` of a server.
@@ -290,7 +316,7 @@ impl Cluster {
         if self.meta.leader.is_some() && names != self.control.servers.saved_names {
             let (path, content) = (self.logs_dir(turn).join(NAMES_FILE), json!(names).to_string());
             // The names only make messages clearer; without them, peer ids are shown.
-            let _ = turn.engine.disk().write_atomic(&path, content.as_bytes(), Durability::Lazy);
+            self.control.servers.names_file.set(path, Some(content), turn);
             self.control.servers.saved_names = names;
         }
     }

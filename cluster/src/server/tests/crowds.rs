@@ -49,10 +49,12 @@ fn an_unreplicated_stream_starts_when_it_has_all_its_consumers() {
 fn an_account_with_many_groups_goes_and_comes_back() {
     let mut net = crowded(3);
     for server in 0..3 {
-        net.drive_all(server, |member, now, out| {
-            while let Some(closing) = member.remove_account_part("A", now, out) {
-                assert_eq!(closing.run(&member.spread(), now), [] as [String; 0]);
-            }
+        net.allowing_syncs(|net| {
+            net.drive_all(server, |member, now, out| {
+                while let Some(closing) = member.remove_account_part("A", now, out) {
+                    assert_eq!(closing.run(&member.spread(), now), [] as [String; 0]);
+                }
+            });
         });
         assert!(net.running(server).hosted("A", "S").is_none());
         assert_eq!(net.stored_logs(server).len(), CONSUMERS + 1);

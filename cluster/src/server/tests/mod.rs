@@ -39,3 +39,4 @@ mod tiers;
 mod traffic;
 mod transit;
 mod volume;
+mod waiting;

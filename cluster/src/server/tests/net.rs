@@ -10,7 +10,7 @@ use super::transit::{Pending, Transit};
 use crate::server::shards::META_SHARD;
 use crate::server::{Member, Settings, Shared};
 use bytes::Bytes;
-use jetstream::disk::SimDisk;
+use jetstream::disk::{Disk, SimDisk};
 use jetstream::random::Random;
 use jetstream::server::{
     AccountFacts, ClientId, Delivery, Incoming, JetStream, Level, NoRequester, Outgoing, Outside,
@@ -19,6 +19,7 @@ use jetstream::server::{
 use jetstream::store::RandomSource;
 use jetstream::time::Timestamp;
 use serde_json::{Value, json};
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -261,6 +262,10 @@ pub(super) struct Net {
     /// The shards that have had input since their last pass, by server and number.
     woken: BTreeSet<(usize, usize)>,
     disks: Vec<SimDisk>,
+    /// Syncs that shards have waited for, other than at a server's start and stop.
+    pub syncs_in_steps: u64,
+    /// No server has crashed, and no test has tampered with a disk. Until then, no shard may wait for a sync.
+    is_healthy: Cell<bool>,
     router: Router,
     pub now: Timestamp,
     clients: usize,
@@ -298,6 +303,8 @@ impl Net {
         let mut net = Net {
             members: (0..servers).map(|_| Vec::new()).collect(),
             disks: (0..servers).map(|n| SimDisk::new(seed + n as u64)).collect(),
+            syncs_in_steps: 0,
+            is_healthy: Cell::new(true),
             woken: BTreeSet::new(),
             router: Router::default(),
             now,
@@ -317,6 +324,18 @@ impl Net {
     }
 
     pub fn start(&mut self, server: usize) {
+        self.allowing_syncs(|net| net.boot(server));
+    }
+
+    /// Runs what the real server does outside a shard's steps, or when no client waits.
+    pub fn allowing_syncs(&mut self, run: impl FnOnce(&mut Net)) {
+        let (syncs, is_healthy) = (self.syncs_in_steps, self.is_healthy.replace(false));
+        run(self);
+        self.syncs_in_steps = syncs;
+        self.is_healthy.set(is_healthy);
+    }
+
+    fn boot(&mut self, server: usize) {
         self.starts += 1;
         let seed = self.starts;
         let profile = self.profiles[server].clone();
@@ -389,6 +408,7 @@ impl Net {
 
     /// Ends a server without a word. What it had not synced is there, unless the power went.
     pub fn kill(&mut self, server: usize, power: bool) {
+        self.is_healthy.set(false);
         self.members[server].clear();
         self.woken.retain(|(other, _)| *other != server);
         self.router.transit.take_all(server);
@@ -412,11 +432,13 @@ impl Net {
             };
             self.drive(server, shard, |member, now, port| member.finish(work, now, port));
         }
-        self.drive_all(server, |member, now, out| {
-            member.commit(now, out);
-            member.stop(now, out);
+        self.allowing_syncs(|net| {
+            net.drive_all(server, |member, now, out| {
+                member.commit(now, out);
+                member.stop(now, out);
+            });
+            net.kill(server, false);
         });
-        self.kill(server, false);
     }
 
     /// Ends a server, and gives it an empty disk.
@@ -466,8 +488,19 @@ impl Net {
     ) -> T {
         self.woken.insert((server, shard));
         let member = self.members[server].get_mut(shard).expect("it runs");
+        let before = self.disks[server].sync_counts();
         let result = call(member, self.now, &mut Port { router: &mut self.router, server, shard });
+        let after = self.disks[server].sync_counts();
+        let syncs = (after.files - before.files) + (after.directories - before.directories);
         member.debug_check();
+        // These are rare, and wait for the disk: setting files aside, and leaving the cluster's JetStream.
+        let is_excused = || {
+            self.disks[server].exists("/js/.orphans".as_ref())
+                || self.meta_shard(server).disabled_reason().is_some()
+        };
+        let is_fine = syncs == 0 || !self.is_healthy.get() || is_excused();
+        assert!(is_fine, "a shard has waited for {syncs} syncs");
+        self.syncs_in_steps += syncs;
         result
     }
 
@@ -483,6 +516,7 @@ impl Net {
     }
 
     pub fn disk(&self, server: usize) -> &SimDisk {
+        self.is_healthy.set(false);
         &self.disks[server]
     }
 

@@ -61,9 +61,11 @@ fn an_interest_stream_keeps_the_first_message_for_a_consumer_that_its_leader_hea
 fn a_stream_keeps_its_files_when_it_replaces_one_that_did_not_run() {
     let mut net = Net::with_stream(json!({ "num_replicas": 1 }));
     let (server, old) = (net.leading("S"), net.assignment("S"));
-    net.inside(server, "S", |_, turn| {
-        let id = turn.engine.hosted("A", "S").expect("it runs");
-        turn.engine.unload_stream(id, turn.now, turn.out);
+    net.allowing_syncs(|net| {
+        net.inside(server, "S", |_, turn| {
+            let id = turn.engine.hosted("A", "S").expect("it runs");
+            turn.engine.unload_stream(id, turn.now, turn.out);
+        });
     });
     let mut new = old.clone();
     new.created = net.now.to_date_time();

@@ -2,9 +2,11 @@
 
 use super::sharding::facts;
 use super::*;
+use crate::filestore::encryption::Cipher;
 use crate::server::reading::MOST_UNFINISHED;
 use crate::store::Access;
 use crate::types::StreamSequence;
+use std::sync::mpsc;
 
 /// What was asked of the disk.
 #[derive(Clone, Copy, Default, Debug)]
@@ -833,4 +835,111 @@ fn a_refused_replica_has_the_store_before_the_next_reader() {
     world.is_turn_over = false;
     engine.work(*now, world);
     assert!(engine.can_apply(id), "a reader has the store again");
+}
+
+impl Watched {
+    /// Publishes a traced message to `S`. The receiver gets the error text of its trace.
+    fn trace(
+        &mut self,
+        subject: &str,
+        lines: &str,
+        only: bool,
+    ) -> mpsc::Receiver<(String, String)> {
+        let (sender, receiver) = mpsc::channel();
+        let trace = Trace::new(only, move |stream, traced| {
+            sender.send((stream.to_owned(), traced.error.clone())).expect("the test listens");
+        });
+        let message = Incoming {
+            subject: Bytes::copy_from_slice(subject.as_bytes()),
+            reply: Bytes::from_static(b"answer"),
+            header: format!("NATS/1.0\r\n{lines}\r\n\r\n").into(),
+            payload: Bytes::from_static(b"x"),
+        };
+        let Bench { engine, world, now, .. } = &mut self.bench;
+        let target = Target::Publish(engine.stream_id("$G", "S").expect("the stream"));
+        engine.received_traced(target, message, trace, *now, world);
+        receiver
+    }
+}
+
+/// What a trace was told about the stream `S`.
+fn error_of(trace: &mpsc::Receiver<(String, String)>) -> String {
+    let (stream, error) = trace.try_recv().expect("a report");
+    assert_eq!(stream, "S");
+    error
+}
+
+/// The second trace had no outcome, because the store was lent.
+#[test]
+fn traced_messages_wait_for_blocks_in_order_and_keep_their_outcomes() {
+    let mut watched = cold_stream(r#","max_msgs_per_subject":2"#, |_| {});
+    let mut traces = Vec::new();
+    watched.check_loads_in_jobs("traced", |watched| {
+        for only in [true, false, false] {
+            traces.push(watched.trace("S.7", "Nats-Expected-Last-Subject-Sequence: 58", only));
+        }
+    });
+    let errors: Vec<String> = traces.iter().map(error_of).collect();
+    assert_eq!(errors, ["", "", "last sequence by subject mismatch: 58 vs 101"]);
+}
+
+#[test]
+fn a_task_finds_the_last_message_of_a_wildcard_for_a_traced_message() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","subjects":["S.*"]"#);
+    (0..1_000).for_each(|n| watched.bench.publish_in("$G", &format!("S.{n}"), "", "", "x"));
+    watched.settle();
+    let lines = "Nats-Expected-Last-Subject-Sequence: 1000\r\n\
+                 Nats-Expected-Last-Subject-Sequence-Subject: S.*";
+    let traces = [true, false, true].map(|only| watched.trace("S.0", lines, only));
+    assert!(traces[0].try_recv().is_err(), "the lookup has not run");
+    watched.settle();
+    let errors = traces.each_ref().map(error_of);
+    assert_eq!(errors, ["", "", "last sequence by subject mismatch: 1000 vs 1001"]);
+}
+
+#[test]
+fn a_trace_is_told_when_its_stream_is_deleted_first() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", "");
+    watched.ask("STREAM.PURGE.S", "");
+    watched.ask("STREAM.DELETE.S", "");
+    let trace = watched.trace("S", "A: b", false);
+    watched.settle();
+    assert_eq!(trace.try_iter().collect::<Vec<_>>(), [Default::default()]);
+}
+
+fn encrypted() -> Settings {
+    let keys = Keys { current: "s3cret".to_owned(), previous: String::new(), cipher: Cipher::Aes };
+    Settings { keys: Some(keys), ..settings() }
+}
+
+#[test]
+fn a_traced_batch_of_an_encrypted_stream_syncs_only_in_jobs() {
+    for (last, error, messages) in [("A: b", "", 2), ("Nats-Expected-Stream: T", "not match", 0)] {
+        let mut watched = Watched::with(encrypted());
+        watched.bench.create("S", r#","allow_atomic":true"#);
+        let mut traces = Vec::new();
+        let work = watched.under_lock(|watched| {
+            for rest in ["1".to_owned(), format!("2\r\nNats-Batch-Commit: 1\r\n{last}")] {
+                let lines = format!("Nats-Batch-Id: b\r\nNats-Batch-Sequence: {rest}");
+                traces.push(watched.trace("S", &lines, false));
+            }
+        });
+        assert_eq!((work.syncs, error_of(&traces[0])), (0, String::new()));
+        let told = error_of(&traces[1]);
+        assert!(told.contains(error) && told.is_empty() == error.is_empty(), "{told}");
+        assert_eq!(watched.messages(), messages);
+    }
+}
+
+#[test]
+fn jobs_write_the_keys_of_blocks_that_fill_within_one_turn() {
+    let mut watched = Watched::with(encrypted());
+    // The low limit gives the stream its smallest blocks, and each message fills one.
+    watched.bench.create("S", r#","max_bytes":100000"#);
+    let work = watched.under_lock(|watched| {
+        (0..4).for_each(|_| watched.bench.publish_in("$G", "S", "", "", "x".repeat(20_000)));
+    });
+    assert_eq!((work.syncs, watched.messages()), (0, 4.into()));
 }

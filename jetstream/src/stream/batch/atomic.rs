@@ -32,14 +32,14 @@ const END_OF_BATCH: &[u8] = b"eob";
 const COMMIT: &[u8] = b"1";
 
 /// The bytes of a batch that are checked or stored in one part, including `OVERHEAD` per message.
-const PART_BYTES: usize = 128 << 10;
+pub(in crate::stream) const PART_BYTES: usize = 128 << 10;
 const OVERHEAD: usize = 1 << 10;
 /// Checking or storing a message takes as long as so many comparisons of subjects.
 const STEPS_OF_A_MESSAGE: usize = 20;
 
 /// A message's share of `PART_BYTES`.
-fn cost(proposal: &Proposal) -> usize {
-    proposal.header.len() + proposal.payload.len() + OVERHEAD
+pub(in crate::stream) fn part_cost(header: &[u8], payload: &[u8]) -> usize {
+    header.len() + payload.len() + OVERHEAD
 }
 
 /// Why a batch was given up, as advisories say.
@@ -449,7 +449,8 @@ impl Stream {
                 if sequence <= *last {
                     return match self.check_member(id, sequence, staged, now) {
                         Ok(Some(proposal)) => {
-                            *left = left.saturating_sub(cost(&proposal));
+                            *left =
+                                left.saturating_sub(part_cost(&proposal.header, &proposal.payload));
                             proposals.push(proposal);
                             Step::Next
                         }
@@ -475,7 +476,7 @@ impl Stream {
             }
             Phase::Storing { proposals, published } => match proposals.next() {
                 Some(proposal) if !matches!(published, Published::Failed(_)) => {
-                    *left = left.saturating_sub(cost(&proposal));
+                    *left = left.saturating_sub(part_cost(&proposal.header, &proposal.payload));
                     let fields = PublishHeaders::parse(&proposal.header);
                     let member = Stream::atomic_member(&fields);
                     *published = self.apply_as(&proposal, Place::Next, member, now);

@@ -8,7 +8,7 @@ mod staged;
 #[cfg(test)]
 mod tests;
 
-pub(super) use atomic::{Abandoned, AtomicBatches};
+pub(super) use atomic::{Abandoned, AtomicBatches, PART_BYTES, part_cost};
 pub(super) use fast::FastBatches;
 pub(super) use reply::FastReply;
 

@@ -2,20 +2,25 @@
 //!
 //! Every call can be repeated: what was applied before is skipped. After a run of calls the driver calls
 //! [`Stream::end_applying`].
+//!
+//! All replicas must make the same changes in the same order, wherever their turns end. So the driver applies nothing
+//! more while a roll-up is deferred ([`Stream::has_rollup`]), and a batch waits for one between its messages.
 
 use super::{Agreed, BatchPlace, NotApplied, Verdict};
 use crate::api_error::{ApiError, ErrorKind};
+use crate::config::StorageType;
 use crate::deletes::ReplicatedState;
 use crate::error::{StoreError, StoreResult};
 use crate::headers;
-use crate::store::{DiscardNewCheck, NewMessage, PurgeRequest, Restored};
+use crate::steps;
+use crate::store::{DiscardNewCheck, NewMessage, PurgeRequest, Restored, Store};
 use crate::stream::apply::Member;
-use crate::stream::batch::FastReply;
+use crate::stream::batch::{FastReply, PART_BYTES, part_cost};
 use crate::stream::check::{Consequences, Proposal};
 use crate::stream::outbox::OnFailure;
 use crate::stream::publish_headers::{PublishHeaders, given};
 use crate::stream::sourcing::is_control;
-use crate::stream::{PurgedStore, Stream, rules};
+use crate::stream::{LARGE, PurgedStore, Stream, rules};
 use crate::time::Timestamp;
 use crate::types::{MessageTtl, StreamSequence};
 use bytes::Bytes;
@@ -25,6 +30,70 @@ use bytes::Bytes;
 pub(super) struct OpenBatch {
     id: Bytes,
     messages: Vec<Agreed>,
+    /// Set while the batch is complete, and is stored in parts.
+    storing: Option<Storing>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Storing {
+    /// The index of the next message.
+    next: usize,
+    answers: bool,
+}
+
+/// A slow truncation that an entry waits for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Truncation {
+    #[default]
+    No,
+    /// Messages after this sequence must go, and the driver has not taken that yet.
+    Wanted(StreamSequence),
+    /// The driver has lent the store for it.
+    Taken,
+    /// The entry truncates what is left itself, and so meets the error of a task that has failed.
+    Tried,
+}
+
+/// A reference leader sends the flow control of its mirror or sources through the log.
+fn is_flow_control(agreed: &Agreed) -> bool {
+    !agreed.reply.is_empty() && is_control(&agreed.header, &agreed.payload)
+}
+
+/// What a peer has sent for the lost messages of a replica.
+#[derive(Debug, Default)]
+pub struct Repairs {
+    /// The messages that it has; `after` is their sequence.
+    pub messages: Vec<Agreed>,
+    /// The runs (first sequence, length) that count as deleted.
+    pub gone: Vec<(u64, u64)>,
+}
+
+impl Repairs {
+    /// Whether there is nothing to change.
+    pub fn is_empty(&self) -> bool {
+        self.messages.is_empty() && self.gone.is_empty()
+    }
+
+    /// Puts back the messages that are lost, which rewrites their blocks. Returns how many.
+    pub(crate) fn apply_to(&self, store: &mut dyn Store) -> StoreResult<u64> {
+        let mut restored = Vec::new();
+        for Agreed { after, timestamp, subject, header, payload, .. } in &self.messages {
+            let ttl = rules::ttl(&PublishHeaders::parse(header)).unwrap_or_default();
+            let (sequence, message) =
+                (StreamSequence::new(*after), NewMessage { subject, header, payload, ttl });
+            restored.push(Restored { sequence, timestamp: *timestamp, message });
+        }
+        let count = store.restore(&restored)?;
+        for joined in
+            self.gone.chunk_by(|(first, count), (next, _)| first.saturating_add(*count) == *next)
+        {
+            if let Some(((first, _), (last, count))) = joined.first().zip(joined.last()) {
+                let last = StreamSequence::new(last.saturating_add(*count)).previous();
+                store.forget_lost((*first).into(), last);
+            }
+        }
+        Ok(count)
+    }
 }
 
 impl Stream {
@@ -64,7 +133,8 @@ impl Stream {
         self.apply_message(agreed, false, answers, now)
     }
 
-    /// Applies a committed message of an atomic batch: all of the batch is stored with its last message.
+    /// Applies a committed message of an atomic batch: all of the batch is stored with its last message, a large one
+    /// in parts.
     ///
     /// # Errors
     /// See [`NotApplied`].
@@ -79,31 +149,111 @@ impl Stream {
         if place.sequence == 1 || open.is_some_and(|batch| batch.id != place.id) {
             self.abandon_batch();
         }
-        let is_applied = self.sequence_of(agreed).is_zero();
+        let is_applied = self.is_applied(agreed);
         let Some(replica) = &mut self.replica else { return Ok(()) };
         if replica.batch.is_none() && place.sequence > 1 && is_applied {
-            // The snapshot has the whole batch, and the log only its end.
+            // Its parts have stored the batch, or the snapshot has all of it and the log only its end.
             return Ok(());
         }
-        let new = || OpenBatch { id: place.id.clone(), messages: Vec::new() };
+        let new = || OpenBatch { id: place.id.clone(), messages: Vec::new(), storing: None };
         let batch = replica.batch.get_or_insert_with(new);
         batch.messages.push(agreed.clone());
         if batch.messages.len() as u64 != place.sequence {
             self.abandon_batch();
             return Ok(());
         }
-        let Some(mut batch) = replica.batch.take_if(|_| place.commits) else { return Ok(()) };
-        let mut messages = batch.messages.iter();
-        let applied =
-            messages.try_for_each(|message| self.apply_message(message, true, answers, now));
-        if applied.is_err()
-            && let Some(replica) = &mut self.replica
-        {
+        if !place.commits {
+            return Ok(());
+        }
+        batch.storing = Some(Storing { next: 0, answers });
+        self.store_batch_part(true, now)
+    }
+
+    /// Stores a bounded part of a complete batch. The first part waits for no block before its first new message, so
+    /// that it meets the error which has stopped a later part.
+    fn store_batch_part(&mut self, mut is_first: bool, now: Timestamp) -> Result<(), NotApplied> {
+        let batch = self.replica.as_mut().and_then(|replica| replica.batch.take());
+        let Some(mut batch) = batch else { return Ok(()) };
+        let Some(mut storing) = batch.storing.take() else { return Ok(()) };
+        let mut left = PART_BYTES;
+        let stopped = loop {
+            let Some(message) = batch.messages.get(storing.next) else { return Ok(()) };
+            let Agreed { subject, header, payload, .. } = message;
+            steps::count(1);
+            if !self.is_applied(message) {
+                let has_stored = left < PART_BYTES;
+                if left == 0
+                    || (has_stored && self.has_rollup())
+                    || (!is_first && self.must_load(self.access_of(subject, header, payload)))
+                {
+                    break NotApplied::Busy;
+                }
+                if let Err(why) = self.apply_message(message, true, storing.answers, now) {
+                    break why;
+                }
+                (left, is_first) = (left.saturating_sub(part_cost(header, payload)), false);
+            }
+            storing.next += 1;
+        };
+        if stopped == NotApplied::Busy {
+            batch.storing = Some(storing);
+        } else {
             // The caller applies the last entry again.
             batch.messages.pop();
+        }
+        if let Some(replica) = &mut self.replica {
             replica.batch = Some(batch);
         }
-        applied
+        Err(stopped)
+    }
+
+    /// Whether a batch from the log is partly stored.
+    pub(crate) fn is_storing_agreed(&self) -> bool {
+        let batch = self.replica.as_ref().and_then(|replica| replica.batch.as_ref());
+        batch.is_some_and(|batch| batch.storing.is_some())
+    }
+
+    /// Whether an entry waits for [`Stream::next_agreed_part`].
+    pub(in crate::stream) fn is_applying(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| {
+            matches!(replica.truncation, Truncation::Wanted(_) | Truncation::Taken)
+                || self.is_storing_agreed()
+        })
+    }
+
+    /// Goes on with what an entry waits for. An error shows when the entry is applied again.
+    pub(in crate::stream) fn next_agreed_part(&mut self, now: Timestamp) {
+        if self.take_wanted_truncation().is_some() {
+            self.end_truncation();
+        }
+        if self.is_storing_agreed() {
+            let _ = self.store_batch_part(false, now);
+        }
+    }
+
+    /// The sequence after which the driver should truncate the lent store. Otherwise the entry does that, slowly.
+    pub(crate) fn take_wanted_truncation(&mut self) -> Option<StreamSequence> {
+        let truncation = &mut self.replica.as_mut()?.truncation;
+        let Truncation::Wanted(last) = *truncation else { return None };
+        *truncation = Truncation::Taken;
+        Some(last)
+    }
+
+    /// Follows the store if the driver has had it for a truncation.
+    pub(in crate::stream) fn end_truncation(&mut self) {
+        if let Some(replica) = &mut self.replica
+            && replica.truncation == Truncation::Taken
+        {
+            replica.truncation = Truncation::Tried;
+            if self.store.fast_state().last_seq < self.last_sequence {
+                self.forget_truncated();
+            }
+        }
+    }
+
+    /// Whether applying a message would change nothing, not even the position.
+    fn is_applied(&self, agreed: &Agreed) -> bool {
+        self.sequence_of(agreed).is_zero() || is_flow_control(agreed)
     }
 
     /// Refuses the messages of an open batch: the log goes on with something else, as its leader was replaced.
@@ -120,13 +270,10 @@ impl Stream {
         answers: bool,
         now: Timestamp,
     ) -> Result<(), NotApplied> {
-        let sequence = self.sequence_of(agreed);
-        // A reference leader sends the flow control of its mirror or sources through the log.
-        let is_flow_control =
-            !agreed.reply.is_empty() && is_control(&agreed.header, &agreed.payload);
-        if sequence.is_zero() || is_flow_control {
+        if self.is_applied(agreed) {
             return Ok(());
         }
+        let sequence = self.sequence_of(agreed);
         if let Some(error) = self.write_error.clone() {
             return Err(NotApplied::Failed(error));
         }
@@ -142,11 +289,9 @@ impl Stream {
             self.advance_to(sequence, 0);
             return Ok(());
         }
-        let stored = self.cut_to(sequence.previous(), now).and_then(|()| {
-            let member = if in_batch { Stream::atomic_member(&fields) } else { Member::No };
-            self.store_agreed(agreed, &fields, member, answers, now)
-        });
-        match stored {
+        self.cut_to(sequence.previous(), now)?;
+        let member = if in_batch { Stream::atomic_member(&fields) } else { Member::No };
+        match self.store_agreed(agreed, &fields, member, answers, now) {
             Ok(true) => self.advance_to(sequence, 0),
             Ok(false) => self.advance_to(sequence.previous(), 1),
             Err(error) => return Err(self.not_applied(error)),
@@ -175,20 +320,38 @@ impl Stream {
     }
 
     /// Truncates the store after `last`. Replaying the log restores those messages.
-    fn cut_to(&mut self, last: StreamSequence, now: Timestamp) -> StoreResult<()> {
-        if self.last_sequence <= last {
+    fn cut_to(&mut self, last: StreamSequence, now: Timestamp) -> Result<(), NotApplied> {
+        let Some(replica) = &mut self.replica else { return Ok(()) };
+        let was_tried = std::mem::take(&mut replica.truncation) == Truncation::Tried;
+        if self.last_sequence > last {
+            let is_slow = self.config.storage == StorageType::File
+                || self.store.fast_state().messages >= LARGE;
+            if is_slow && !was_tried {
+                replica.truncation = Truncation::Wanted(last);
+                return Err(NotApplied::Busy);
+            }
+            self.store.truncate(last, now).map_err(|error| self.not_applied(error))?;
+            self.forget_truncated();
+        } else if !was_tried {
             return Ok(());
         }
-        self.store.truncate(last, now)?;
+        if self.last_sequence == last {
+            Ok(())
+        } else {
+            Err(self.not_applied(StoreError::SequenceMismatch))
+        }
+    }
+
+    fn forget_truncated(&mut self) {
         self.drain_store();
-        self.last_sequence = self.store.fast_state().last_seq;
+        let last = self.store.fast_state().last_seq;
+        self.last_sequence = last;
         self.rollups.clear();
         self.dedupe.forget_above(last);
         let message = self.store.load(last).ok().filter(|_| !last.is_zero());
         let id =
             message.as_ref().and_then(|last| headers::value(last.header(), headers::MESSAGE_ID));
         self.last_message_id = id.unwrap_or_default().to_vec();
-        if self.last_sequence == last { Ok(()) } else { Err(StoreError::SequenceMismatch) }
     }
 
     /// Stores a message at the next sequence. False if all replicas refuse it.
@@ -319,7 +482,7 @@ impl Stream {
     /// See [`NotApplied`].
     pub fn begin_purge(&mut self, now: Timestamp) -> Result<(), NotApplied> {
         self.abandon_batch();
-        self.cut_to(self.position(), now).map_err(|error| self.not_applied(error))
+        self.cut_to(self.position(), now)
     }
 
     /// The store was purged for a committed entry. Returns how many messages that removed.
@@ -372,7 +535,7 @@ impl Stream {
     /// does not have. Messages behind the store's last one must come from the leader ([`Stream::fill`]).
     pub fn follow_snapshot(&mut self, state: &ReplicatedState, now: Timestamp) {
         if let Some(replica) = &mut self.replica {
-            replica.batch = None;
+            (replica.batch, replica.truncation) = (None, Truncation::No);
             // A snapshot inside the log of a reference leader may be older than the entries before it.
             if state.last >= replica.position {
                 (replica.position, replica.failed) = (state.last, state.failed);
@@ -439,39 +602,19 @@ impl Stream {
         matches!(self.store.load(sequence), Err(StoreError::CorruptMessage { .. }))
     }
 
-    /// Puts back those messages of a catch-up that are lost; returns how many.
-    ///
-    /// # Errors
-    /// Any store error.
-    pub fn restore_lost(&mut self, messages: &[Agreed]) -> StoreResult<u64> {
-        let mut restored = Vec::new();
-        for Agreed { after, timestamp, subject, header, payload, .. } in messages {
-            let (sequence, fields) = (StreamSequence::new(*after), PublishHeaders::parse(header));
-            if let Some(id) = given(fields.message_id) {
-                self.dedupe.insert(id, sequence, *timestamp);
+    /// Completes a repair with the result of [`Repairs::apply_to`].
+    pub(crate) fn repaired(&mut self, repairs: &Repairs, result: &StoreResult<u64>) {
+        for Agreed { after, timestamp, header, .. } in &repairs.messages {
+            if let Some(id) = given(PublishHeaders::parse(header).message_id) {
+                self.dedupe.insert(id, StreamSequence::new(*after), *timestamp);
             }
-            let ttl = rules::ttl(&fields).unwrap_or_default();
-            let message = NewMessage { subject, header, payload, ttl };
-            restored.push(Restored { sequence, timestamp: *timestamp, message });
         }
-        let count = self.store.restore(&restored);
-        self.drain_store();
         // An acknowledgement may have come while the message was lost.
-        if let Some((first, last)) = restored.first().zip(restored.last()) {
-            self.request_review(first.sequence, last.sequence);
+        if let Some((first, last)) = repairs.messages.first().zip(repairs.messages.last()) {
+            self.request_review(first.after.into(), last.after.into());
         }
-        count.inspect_err(|error| drop(self.store_failed(error.clone())))
-    }
-
-    /// Counts the lost messages among these runs (first sequence, length) as deleted.
-    pub fn give_up_lost(&mut self, runs: &[(u64, u64)]) {
-        for joined in
-            runs.chunk_by(|(first, count), (next, _)| first.saturating_add(*count) == *next)
-        {
-            if let Some(((first, _), (last, count))) = joined.first().zip(joined.last()) {
-                let last = StreamSequence::new(last.saturating_add(*count)).previous();
-                self.store.forget_lost((*first).into(), last);
-            }
+        if let Err(error) = result {
+            self.store_failed(error.clone());
         }
     }
 

@@ -18,7 +18,8 @@ use crate::error::StoreError;
 use crate::positions::SourcePosition;
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
-use applying::OpenBatch;
+pub use applying::Repairs;
+use applying::{OpenBatch, Truncation};
 use bytes::Bytes;
 use proposing::Leader;
 use std::collections::BTreeMap;
@@ -105,6 +106,8 @@ pub enum NotApplied {
     Missing(StreamSequence),
     /// The store failed.
     Failed(StoreError),
+    /// The stream has slow work to do first: see [`Stream::has_more`].
+    Busy,
 }
 
 /// The state of a replica, as the cluster layer sees it.
@@ -127,6 +130,7 @@ pub(super) struct Replica {
     position: StreamSequence,
     /// The entries of an atomic batch whose last entry has not come yet.
     batch: Option<OpenBatch>,
+    truncation: Truncation,
     leader: Option<Box<Leader>>,
     /// The end of a snapshot that the store has not reached yet, and the positions of the sources there.
     sources: Option<(StreamSequence, BTreeMap<Vec<u8>, SourcePosition>)>,
@@ -210,6 +214,7 @@ impl Stream {
             |replica: &Replica| replica.position == self.last_sequence && replica.batch.is_none();
         self.replica.as_deref().is_some_and(matches)
             && self.write_error.is_none()
+            && !self.has_rollup()
             && self.lost().is_none()
     }
 

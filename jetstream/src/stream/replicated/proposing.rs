@@ -232,9 +232,15 @@ impl Stream {
         }
     }
 
-    /// Handles a message at the leader, or queues it. A follower drops it.
+    /// Handles a message at the leader, or queues it. A follower drops it; one that has not read its log yet refuses it.
     pub(in crate::stream) fn admit(&mut self, queued: Queued, now: Timestamp) -> Published {
-        let Some(leader) = self.leader() else { return Published::OutOfSequence };
+        let Some(leader) = self.leader() else {
+            // It has waited while the stream was synced for its first log.
+            if queued.link.is_none() && !self.standing().is_consistent {
+                return self.refuse(&queued.message.reply, ErrorKind::ClusterNotAvail.into());
+            }
+            return Published::OutOfSequence;
+        };
         if leader.queue.is_empty() && !self.must_wait(&queued) {
             return self.take_in_queued(queued, now);
         }

@@ -20,7 +20,13 @@ fn trace(
         payload: Bytes::copy_from_slice(payload.as_bytes()),
         from: Origin::Client,
     };
-    bench.stream.publish_traced(message, only, bench.now)
+    bench.stream.start_traced(message, only, bench.now);
+    loop {
+        if let Some(traced) = bench.stream.take_traced() {
+            return traced;
+        }
+        bench.stream.next_part(bench.now);
+    }
 }
 
 fn transformed() -> StreamConfig {

@@ -1,0 +1,202 @@
+//! Writing a replicated consumer's state to its own files, when the consumer gains or loses its RAFT log.
+//!
+//! A task does that. Nothing else may change the files meanwhile, so the cluster changes neither the consumer nor its
+//! stream while it [`is_saving`](JetStream::is_saving).
+
+use super::beside::Cost;
+use super::consumer_replicas::LARGE_STATE;
+use super::consumers::unsubscribe;
+use super::files::open_consumer;
+use super::{Handover, JetStream, Outside, TaskNews};
+use crate::consumer::ConsumerStore;
+use crate::consumers::{AlwaysInterested, Consumer};
+use crate::disk::DiskJob;
+use crate::error::{StoreError, StoreResult};
+use crate::time::Timestamp;
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+
+/// The most tasks of [`JetStream::save_consumer`] for one stream. A state that waited for long would be stale.
+const MOST_SAVING: usize = 2;
+
+/// The work on the files of a stream's replicated consumers.
+#[derive(Default)]
+pub(super) struct Saving {
+    /// The consumers whose tasks have not ended.
+    tasks: Vec<u64>,
+    /// The consumer whose conversion has had its task, with its reopened files.
+    result: Option<Box<(u64, StoreResult<ConsumerStore>)>>,
+    /// Jobs that write configurations, by consumer. A task must come after them.
+    writes: VecDeque<(u64, Weak<DiskJob>)>,
+}
+
+impl Saving {
+    pub fn note_write(&mut self, consumer: u64, job: &Arc<DiskJob>) {
+        while self.writes.front().is_some_and(|(_, job)| job.strong_count() == 0) {
+            self.writes.pop_front();
+        }
+        self.writes.push_back((consumer, Arc::downgrade(job)));
+    }
+
+    pub fn forget_result(&mut self) {
+        self.result = None;
+    }
+}
+
+impl JetStream {
+    /// Whether a task is writing the files of this consumer, or of any consumer of this stream.
+    pub fn is_saving(&self, id: u64) -> bool {
+        let stream = self.stream_of_consumer(id).unwrap_or(id);
+        let tasks = self.streams.get(&stream).map(|unit| &unit.saving.tasks);
+        tasks.into_iter().flatten().any(|consumer| *consumer == id || stream == id)
+    }
+
+    /// Starts a task that writes the state of a replica to the consumer's own files; [`TaskNews::Saved`] follows with
+    /// `mark`. False while enough such tasks run.
+    pub fn save_consumer(&mut self, id: u64, mark: u64, now: Timestamp) -> bool {
+        let tell = move |engine: &mut JetStream, saved: StoreResult<_>, _: &mut dyn Outside| {
+            engine.for_cluster.tasks.push_back(TaskNews::Saved(mark, saved.is_ok()));
+        };
+        let unit = self.streams.of_consumer_mut(id);
+        unit.is_some_and(|unit| unit.saving.tasks.len() < MOST_SAVING)
+            && !self.is_saving(id)
+            && self.start_saving(id, None, now, tell).is_ok()
+    }
+
+    /// Starts a task that stops `former`, writes the committed state of a replica, and opens the files again.
+    fn start_saving(
+        &mut self,
+        id: u64,
+        former: Option<Consumer>,
+        now: Timestamp,
+        then: impl FnOnce(&mut JetStream, StoreResult<ConsumerStore>, &mut dyn Outside) + Send + 'static,
+    ) -> StoreResult<()> {
+        let stream = self.stream_of_consumer(id).ok_or(StoreError::Closed)?;
+        let directory = self.consumer_directory(stream).ok_or(StoreError::Closed)?;
+        let unit = self.streams.get_mut(&stream).ok_or(StoreError::Closed)?;
+        let consumer = &unit.consumers.get(&id).ok_or(StoreError::Closed)?.consumer;
+        let (name, config) = (consumer.name().to_owned(), consumer.config().clone());
+        let (created, state) = (consumer.created(), consumer.agreed_state().cloned());
+        let is_large = state.as_ref().is_some_and(|state| state.entries() > LARGE_STATE);
+        let storage = unit.stream.config().storage;
+        let writes = unit.saving.writes.iter().filter(|(consumer, _)| *consumer == id);
+        let writes: Vec<_> = writes.filter_map(|(_, job)| job.upgrade()).collect();
+        let save = move || {
+            // What fails here is written again below.
+            for job in writes.into_iter().chain(former.and_then(|mut it| it.start_stop(now))) {
+                let _ = job.run();
+            }
+            let open = || open_consumer(&directory, storage, &name, created, config.clone());
+            let mut store = open()?;
+            store.update_config(config.clone())?;
+            if let Some(state) = state {
+                store.force_update(state, now)?;
+            }
+            if !store.is_in_files() {
+                return Ok(store);
+            }
+            store.stop(now)?;
+            open()
+        };
+        unit.saving.tasks.push(id);
+        let (account, cost) =
+            (unit.account.clone(), if is_large { Cost::Grows } else { Cost::Waits });
+        self.run_at(cost, account, save, move |engine, saved, out| {
+            if let Some(unit) = engine.streams.get_mut(&stream) {
+                unit.saving.tasks.retain(|consumer| *consumer != id);
+            }
+            then(engine, saved, out);
+        });
+        Ok(())
+    }
+
+    /// Makes a consumer that is in no group a replica that does not lead yet, or an unreplicated consumer. It keeps its
+    /// state; clients with pull requests are told to ask again. Returns whether that is done and durable. If not, the
+    /// call must be repeated once it is not [saving](JetStream::is_saving).
+    ///
+    /// # Errors
+    /// When its files cannot be read or written.
+    pub fn convert_consumer(
+        &mut self,
+        id: u64,
+        is_replica: bool,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> StoreResult<bool> {
+        if self.streams.consumer(id).is_some_and(|entry| entry.unsent.is_some()) {
+            self.lead_consumer(id, false, now, out)?;
+        }
+        let unit = self.streams.of_consumer_mut(id).ok_or(StoreError::Closed)?;
+        let entry = unit.consumers.get_mut(&id).ok_or(StoreError::Closed)?;
+        let (stream, is_asleep) = (entry.stream, entry.consumer.is_asleep());
+        if let Some(result) = unit.saving.result.take_if(|result| result.0 == id) {
+            let store = result.1?;
+            entry.handover = Handover::None;
+            if is_replica {
+                self.free_beside_stream(stream, store);
+            } else {
+                let former = self.restart_consumer(id, store, false, now, out)?;
+                self.free_beside_stream(stream, former);
+            }
+            return Ok(true);
+        }
+        if is_asleep == is_replica && entry.handover != Handover::Unsaved {
+            return Ok(true);
+        }
+        let answers = std::mem::take(&mut entry.answers);
+        let mut former = None;
+        if !is_asleep {
+            let consumer = &entry.consumer;
+            let store = ConsumerStore::in_memory(consumer.name(), consumer.config().clone())?;
+            entry.handover = Handover::Unsaved;
+            former = Some(self.restart_consumer(id, store, true, now, out)?);
+        }
+        self.start_saving(id, former, now, move |engine, saved, out| {
+            let failed = saved.as_ref().err().map(ToString::to_string);
+            engine.release(answers, failed.as_deref(), out);
+            if let Some(unit) = engine.streams.get_mut(&stream) {
+                unit.saving.result = Some(Box::new((id, saved)));
+            }
+            engine.tell_ready(stream);
+        })?;
+        Ok(false)
+    }
+
+    /// Replaces a consumer with one on `store`, and returns the former. A replica takes over the former's state.
+    fn restart_consumer(
+        &mut self,
+        id: u64,
+        store: ConsumerStore,
+        is_replica: bool,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> StoreResult<Consumer> {
+        let entry = self.streams.consumer(id).ok_or(StoreError::Closed)?;
+        let (stream, name) = (entry.stream, entry.consumer.name().to_owned());
+        let (created, requests) = (entry.consumer.created(), entry.consumer.waiting_requests());
+        let state = is_replica.then(|| entry.consumer.store().state().cloned()).transpose()?;
+        let mut found = self.new_consumer(stream, &name, created, now).ok_or(StoreError::Closed)?;
+        (found.recovering, found.asleep) = (store.has_state(), is_replica);
+        let unit = self.streams.get_mut(&stream).ok_or(StoreError::Closed)?;
+        let mut consumer = found.start(unit.stream.store(), store, &AlwaysInterested)?;
+        state.map_or(Ok(()), |state| consumer.restore_agreement(state))?;
+        let entry = unit.consumers.get_mut(&id).ok_or(StoreError::Closed)?;
+        let former = std::mem::replace(&mut entry.consumer, consumer);
+        if is_replica {
+            unsubscribe(id, &unit.account, out);
+            self.end_requests(id, &requests, out);
+        } else {
+            self.subscribe_consumer(id, out);
+            self.watch_delivery(id, now, out);
+        }
+        self.pump_consumer(id, now, out);
+        Ok(former)
+    }
+
+    /// Has another thread drop what may hold a large state.
+    fn free_beside_stream(&mut self, stream: u64, value: impl Send + 'static) {
+        if let Some(account) = self.streams.get(&stream).map(|unit| unit.account.clone()) {
+            self.free_beside(&account, value);
+        }
+    }
+}
