@@ -63,10 +63,14 @@ impl SourcePositions {
 
     /// Notes a message that was stored, if it is from one of the sources. The last one counts, not the
     /// one with the highest sequence: an origin may start anew.
+    #[inline]
     pub fn note(&mut self, header: &[u8]) {
-        if self.sources.is_empty() || header.is_empty() {
-            return;
+        if !self.sources.is_empty() && !header.is_empty() {
+            self.note_source(header);
         }
+    }
+
+    fn note_source(&mut self, header: &[u8]) {
         let Some(value) = headers::value(header, headers::STREAM_SOURCE) else { return };
         let mut fields = value.split(|byte| *byte == b' ');
         let (Some(origin), Some(sequence), Some(filters), Some(destinations)) =

@@ -1,5 +1,5 @@
 //! The longest step on three servers in this process, beside a replicated consumer with a million pending messages, and
-//! beside thousands of replicated consumers. The servers share the processors, so a step includes more waiting for one.
+//! beside thousands of replicated consumers, and while all of them lose and regain their replicas. The servers share the processors, so a step includes more waiting for one.
 
 use super::{BURST, Fallible, INTERVAL, LARGE, Publisher, longest_stall, start};
 use crate::support::free_address;
@@ -101,7 +101,22 @@ fn scenarios(servers: &[Arc<Server>], messages: usize, idle: Duration) -> Fallib
     };
     measure(servers, "create_consumers", || bulk.request_all((0..messages / 200).map(consumer)))?;
     measure(servers, "health", || await_health(servers))?;
-    measure(servers, "idle", || then_wait(Ok(())))
+    measure(servers, "idle", || then_wait(Ok(())))?;
+    for replicas in [1, 3] {
+        measure(servers, &format!("scale_to_{replicas}"), || {
+            bulk.request("UPDATE", &config.replace(":3}", &format!(":{replicas}}}")))?;
+            patiently(|| {
+                let cluster = bulk.ask("INFO", "")?["cluster"].take();
+                let peers = cluster["replicas"].as_array().map(Vec::as_slice).unwrap_or_default();
+                let is_done = peers.len() + 1 == replicas
+                    && cluster["desired"].is_null()
+                    && peers.iter().all(|peer| peer["current"] == true);
+                if is_done { Ok(()) } else { Err(cluster.to_string().into()) }
+            })?;
+            await_health(servers)
+        })?;
+    }
+    Ok(())
 }
 
 pub fn run(messages: usize, idle: Duration) -> Fallible<()> {

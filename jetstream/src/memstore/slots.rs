@@ -103,6 +103,7 @@ impl Slots {
     }
 
     /// The slot of a sequence.
+    #[inline]
     pub(super) fn get(&self, sequence: u64) -> Option<&Slot> {
         let (index, rank) = self.locate(sequence)?;
         self.chunks.get(index)?.slots.get(rank)
@@ -115,6 +116,7 @@ impl Slots {
     }
 
     /// Appends a message. `sequence` must be above all stored ones.
+    #[inline]
     pub(super) fn push(&mut self, sequence: u64, slot: Slot) {
         let (number, bit) = split(sequence);
         match self.chunks.back_mut() {

@@ -22,9 +22,13 @@ impl Stream {
         lacks.then(|| self.try_again_at.unwrap_or(Timestamp::ZERO))
     }
 
+    pub(super) fn try_again_later(&mut self, now: Timestamp) {
+        self.try_again_at = Some(now.saturating_add(TRY_AGAIN));
+    }
+
     /// Resumes accepting messages if the store has recovered.
     pub(super) fn go_on(&mut self, now: Timestamp) {
-        self.try_again_at = Some(now.saturating_add(TRY_AGAIN));
+        self.try_again_later(now);
         if self.write_error.is_some() {
             if self.store.try_again().is_err() {
                 return;

@@ -22,18 +22,23 @@ pub struct PurgedStore {
 }
 
 impl PurgedStore {
-    /// Purges a store.
+    /// Purges a store. One in files that is emptied waits for its new directory, so that the next access need not.
     pub fn of(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
+        let purged = PurgedStore::without_sync(store, request);
+        if request.filter.is_all() && store.fast_state().messages == 0 {
+            // The store keeps an error.
+            let _ = store.sync();
+        }
+        purged
+    }
+
+    fn without_sync(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
         let messages = if request.filter.is_all() && request.below.is_zero() && request.keep == 0 {
             store.purge()
         } else {
             store.purge_matching(request)
         };
         let first = store.fast_state().first_seq;
-        if request.filter.is_all() && first > store.fast_state().last_seq {
-            // Otherwise the next access to a file would wait for the new directory. The store keeps an error.
-            let _ = store.sync();
-        }
         let matching_first = match &messages {
             Ok(_) if !request.filter.is_all() => {
                 store.filtered_state(first, &request.filter).map(|state| state.first)
@@ -176,7 +181,7 @@ impl Stream {
 
     /// Purges, and tells consumers where they go on.
     pub(super) fn purge_store(&mut self, request: PurgeRequest) -> StoreResult<u64> {
-        let purged = PurgedStore::of(&mut *self.store, &request);
+        let purged = PurgedStore::without_sync(&mut *self.store, &request);
         self.store_purged(request, purged)
     }
 
@@ -223,9 +228,9 @@ impl Stream {
         Ok(())
     }
 
-    /// Whether a deferred purge is waiting, and can run. After a write error it is kept until that has cleared.
+    /// Whether a deferred purge is waiting, and can run. A replica keeps it while it has a write error.
     pub fn has_rollup(&self) -> bool {
-        !self.rollups.is_empty() && self.write_error.is_none()
+        !self.rollups.is_empty() && (self.write_error.is_none() || self.replica.is_none())
     }
 
     /// Takes the next deferred purge. The caller runs it and calls [`rolled_up`](Stream::rolled_up).
@@ -236,8 +241,11 @@ impl Stream {
     /// Completes a deferred purge.
     pub fn rolled_up(&mut self, request: PurgeRequest, purged: PurgedStore, now: Timestamp) {
         if let Err(error) = self.store_purged(request.clone(), purged) {
-            // A replica that skipped it would keep messages that the others have purged.
-            self.rollups.push_front(request);
+            if self.replica.is_some() {
+                // If it were skipped, this replica would keep messages that the others have purged.
+                self.rollups.push_front(request);
+                self.try_again_later(now);
+            }
             self.store_failed(error);
         }
         self.settle(now);

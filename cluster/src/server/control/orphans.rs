@@ -343,19 +343,27 @@ impl Cluster {
     }
 
     /// Removes directories in the background. They are moved away first, because their names may be used again before
-    /// that has happened. If the server stops in between, the next sweep finds orphans from 1970.
-    fn discard(&mut self, dirs: Vec<PathBuf>, turn: &mut Turn<'_>) {
+    /// that has happened. If the server stops in between, the next sweep finds orphans from 1970. Returns whether any
+    /// was moved.
+    fn discard(&mut self, dirs: Vec<PathBuf>, turn: &mut Turn<'_>) -> bool {
         let (disk, orphans) =
             (turn.engine.disk(), turn.engine.settings().store_dir.join(ORPHANS_DIR));
-        let moves: Vec<_> =
-            dirs.into_iter().map(|from| (from, format!("0.{}", self.random.id()))).collect();
-        if let Err(error) = move_dirs(disk.as_ref(), &moves, &orphans) {
-            let text = format!("Could not move files to {}: {error}", orphans.display());
-            return turn.out.log(Level::Warn, &text);
+        let mut moved = Vec::new();
+        for from in dirs {
+            let to = orphans.join(format!("0.{}", self.random.id()));
+            match disk.create_dir_all(&orphans).and_then(|()| disk.rename(&from, &to)) {
+                Ok(()) => moved.push(to),
+                Err(error) => turn
+                    .out
+                    .log(Level::Warn, &format!("Could not remove {}: {error}", from.display())),
+            }
         }
-        for (_, name) in moves {
-            self.groups.remove_dir(disk.clone(), orphans.join(name));
+        // One sync for all: see `move_dir`. If it fails, they wait for the sweep.
+        let is_moved = !moved.is_empty() && disk.sync_dir(&orphans).is_ok();
+        if is_moved {
+            moved.into_iter().for_each(|dir| self.groups.remove_dir(disk.clone(), dir));
         }
+        is_moved
     }
 
     /// Deletes the log of an asset that was deleted while it did not run here.
@@ -412,9 +420,8 @@ impl Cluster {
         } else {
             ORPHANS_DIR
         });
-        let name = format!("{}.{account}.{name}", seconds(turn));
-        let to = dir.join(&name);
-        let moved = move_dirs(disk.as_ref(), &[(from, name)], &dir);
+        let to = dir.join(format!("{}.{account}.{name}", seconds(turn)));
+        let moved = move_dir(disk.as_ref(), &from, &to);
         let to = to.display();
         let text = match moved {
             Err(error) => {
@@ -449,12 +456,11 @@ impl Cluster {
         logs.retain(|entry| {
             entry.is_dir && entry.name.contains("-R") && !used.contains(&*entry.name)
         });
-        if logs.len() > LOGS_PER_CHECK {
-            logs.truncate(LOGS_PER_CHECK);
+        let dirs = logs.iter().take(LOGS_PER_CHECK).map(|entry| dir.join(&entry.name)).collect();
+        if self.discard(dirs, turn) && logs.len() > LOGS_PER_CHECK {
             let at = turn.time + ADOPTION_RETRY;
             self.order_all(move |shard, _| shard.control.orphans.next_check = Some(at));
         }
-        self.discard(logs.into_iter().map(|entry| dir.join(entry.name)).collect(), turn);
     }
 
     pub(super) fn tick_orphans(&mut self, turn: &mut Turn<'_>) {
@@ -489,15 +495,12 @@ impl Cluster {
     }
 }
 
-/// Moves directories into `parent` under new names, for good: a power loss must not undo or repeat that when another
-/// one has taken the place. One that cannot be moved does not keep the others.
-fn move_dirs(disk: &dyn Disk, moves: &[(PathBuf, String)], parent: &Path) -> io::Result<()> {
-    if moves.is_empty() {
-        return Ok(());
-    }
+/// Moves a directory for good: a power loss must not undo or repeat that when another one has taken its place.
+fn move_dir(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
+    let parent = to.parent().unwrap_or(to);
     disk.create_dir_all(parent)?;
-    let renamed = moves.iter().map(|(from, name)| disk.rename(from, &parent.join(name)));
-    renamed.fold(Ok(()), Result::and).and(disk.sync_dir(parent))
+    disk.rename(from, to)?;
+    disk.sync_dir(parent)
 }
 
 fn seconds(turn: &Turn<'_>) -> i64 {
