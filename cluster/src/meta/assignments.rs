@@ -321,14 +321,15 @@ impl Assignments {
         }
         for (stream, consumers) in wanted.into_values() {
             let (account, name) = (stream.account().to_owned(), stream.name().to_owned());
+            let by_name: BTreeMap<&str, &ConsumerAssignment> =
+                consumers.iter().map(|new| (new.name.as_str(), new)).collect();
             let gone: Vec<_> = self
                 .stream(&account, &name)
                 .into_iter()
                 .flat_map(|stream| stream.consumers.values())
                 .filter(|own| {
-                    !consumers.iter().any(|new| {
-                        new.name == own.name
-                            && (new.created == own.created || new.group.name == own.group.name)
+                    !by_name.get(own.name.as_str()).is_some_and(|new| {
+                        new.created == own.created || new.group.name == own.group.name
                     })
                 })
                 .cloned()

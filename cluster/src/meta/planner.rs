@@ -403,17 +403,15 @@ impl Planner<'_> {
         Ok(next)
     }
 
-    /// The operations that bring the consumers of `stream` onto the target peers of `assignment`.
-    pub fn remap_consumers(&mut self, stream: &Stream, assignment: &StreamAssignment) -> Vec<Op> {
-        let supported = stream.consumers.values().filter(|c| c.consumer.unsupported().is_none());
-        supported.filter_map(|consumer| self.remap_consumer(consumer, assignment)).collect()
-    }
-
-    fn remap_consumer(
+    /// The operation that brings a consumer onto the target peers of its stream, if it needs one.
+    pub fn remap_consumer(
         &mut self,
         old: &ConsumerAssignment,
         stream: &StreamAssignment,
     ) -> Option<Op> {
+        if old.consumer.unsupported().is_some() {
+            return None;
+        }
         let (group, hosts) = (&old.group, stream.target_peers());
         let wanted = consumer_replicas(&old.consumer.config, &stream.stream.config);
         let current = group.target(group.peers.len());

@@ -136,6 +136,11 @@ impl Meta {
         self.proposed.as_ref().unwrap_or(&self.assignments)
     }
 
+    /// The entries that this leader has proposed and not applied yet.
+    pub fn in_flight(&self) -> &VecDeque<Index> {
+        &self.in_flight
+    }
+
     /// Whether there is no leader although the server has run for a while.
     pub fn is_leaderless(&self, now: Time) -> bool {
         self.leader.is_none() && self.opened.is_some_and(|opened| opened + LEADERLESS_AFTER < now)
@@ -265,6 +270,7 @@ impl Cluster {
         self.meta.leads = None;
         self.meta.proposed = None;
         self.meta.in_flight.clear();
+        self.drop_chores();
         turn.out.unsubscribe(&self.settings.system_account, LEADER_SUBJECTS, Target::Cluster);
     }
 

@@ -523,6 +523,7 @@ impl Cluster {
     fn has_news(&self, engine: &JetStream) -> bool {
         self.groups.has_news()
             || self.control.has_work()
+            || self.has_chore_to_do()
             || engine.has_news_for_cluster()
             || self.can_review(engine)
             || self.next_ready(engine).is_some()

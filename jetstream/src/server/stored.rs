@@ -1,9 +1,11 @@
 //! The assets in the store directory, whether they run or not. A clustered server compares them with its assignments.
 
+use super::beside::Task;
 use super::{JetStream, Level, Outside, Unit, layout};
 use crate::config::{ConsumerMeta, StreamMeta};
 use crate::disk::remove_dir_if_exists;
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
 
 impl JetStream {
@@ -74,6 +76,32 @@ impl JetStream {
         let dir = layout::consumers(&self.stream_dir(account, stream)).join(name);
         let dir = Some(dir).filter(|dir| self.disk.exists(dir))?;
         Some(self.files().find_consumer(account, stream, &dir).ok()?.meta)
+    }
+
+    /// Deletes the files of a stream that does not run.
+    pub fn remove_stored_stream(&mut self, account: &str, stream: &str, out: &mut dyn Outside) {
+        let dir = self.stream_dir(account, stream);
+        if let Err(error) = self.discard_dir(account, &dir) {
+            out.log(Level::Warn, &format!("Could not remove {}: {error}", dir.display()));
+        }
+    }
+
+    /// Moves the directory of a stream that does not run to `to`. The stream [is opening](JetStream::is_opening) until a
+    /// task has made that durable: a power loss must not undo the move when another stream has taken its place.
+    ///
+    /// # Errors
+    /// When it cannot be renamed. A failure of the task is logged.
+    pub fn move_stored_stream(&mut self, account: &str, stream: &str, to: &Path) -> io::Result<()> {
+        let (disk, parent) = (self.disk.clone(), to.parent().unwrap_or(to).to_owned());
+        disk.create_dir_all(&parent)?;
+        disk.rename(&self.stream_dir(account, stream), to)?;
+        self.close_opened(account, stream);
+        let sync = move || {
+            let failed = disk.sync_dir(&parent).err();
+            Vec::from_iter(failed.map(|e| format!("Could not sync {}: {e}", parent.display())))
+        };
+        self.start_closing(account, stream, Task::new(sync));
+        Ok(())
     }
 
     /// Deletes the files of a consumer that does not run.

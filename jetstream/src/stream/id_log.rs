@@ -32,11 +32,18 @@ struct Record {
     entry: Entry,
 }
 
+#[derive(Debug)]
+struct Page {
+    records: Vec<Record>,
+    /// The highest sequence among them.
+    highest: StreamSequence,
+}
+
 /// Records by position. Positions count up from zero, and the oldest record leaves first.
 #[derive(Debug, Default)]
 struct Pages {
     /// Each begins at a multiple of [`PAGE`]; the first one has the position `first`.
-    pages: VecDeque<Vec<Record>>,
+    pages: VecDeque<Page>,
     first: u64,
     /// The position of the next record.
     end: u64,
@@ -45,13 +52,17 @@ struct Pages {
 impl Pages {
     fn get(&self, position: u64) -> Option<&Record> {
         let page = (position / PAGE).checked_sub(self.first / PAGE)?;
-        self.pages.get(usize::try_from(page).ok()?)?.get((position % PAGE) as usize)
+        self.pages.get(usize::try_from(page).ok()?)?.records.get((position % PAGE) as usize)
     }
 
     fn push(&mut self, record: Record) {
+        let sequence = record.entry.sequence;
         match self.pages.back_mut() {
-            Some(page) if !self.end.is_multiple_of(PAGE) => page.push(record),
-            _ => self.pages.push_back(vec![record]),
+            Some(page) if !self.end.is_multiple_of(PAGE) => {
+                page.highest = page.highest.max(sequence);
+                page.records.push(record);
+            }
+            _ => self.pages.push_back(Page { records: vec![record], highest: sequence }),
         }
         self.end += 1;
     }
@@ -173,7 +184,11 @@ impl IdLog {
 
     /// Forgets the ids whose latest entries are behind `last`.
     pub fn forget_above(&mut self, last: StreamSequence) {
-        for position in self.records.first..self.records.end {
+        let pages = (self.records.first / PAGE..).zip(&self.records.pages);
+        let pages: Vec<u64> =
+            pages.filter(|(_, page)| page.highest > last).map(|(n, _)| n).collect();
+        for position in pages.into_iter().flat_map(|page| page * PAGE..(page + 1) * PAGE) {
+            steps::count(1);
             if self.records.get(position).is_some_and(|record| record.entry.sequence > last) {
                 self.unindex(position);
             }
@@ -182,7 +197,11 @@ impl IdLog {
 
     /// The times of all entries.
     pub fn times_mut(&mut self) -> impl Iterator<Item = &mut Timestamp> {
-        self.records.pages.iter_mut().flatten().map(|record| &mut record.entry.stored)
+        self.records
+            .pages
+            .iter_mut()
+            .flat_map(|page| &mut page.records)
+            .map(|record| &mut record.entry.stored)
     }
 }
 
@@ -221,5 +240,18 @@ mod tests {
             assert_eq!(log.oldest(), queue.front().map(|(_, entry)| *entry));
             assert!(latest.iter().all(|(id, entry)| log.latest(id) == Some(*entry)));
         }
+    }
+
+    #[test]
+    fn forgetting_visits_only_pages_with_later_sequences() {
+        let (mut log, id) = (IdLog::default(), u64::to_le_bytes);
+        // Sequences repeat after a truncation.
+        for (number, sequence) in (0..).zip([9_999].into_iter().chain(1..10_000)) {
+            let sequence = StreamSequence::new(sequence);
+            log.push(&id(number), Entry { sequence, stored: Timestamp::ZERO });
+        }
+        let (visited, ()) = steps::of(|| log.forget_above(StreamSequence::new(9_990)));
+        assert_eq!(visited, 2 * PAGE);
+        assert_eq!((log.len(), log.latest(&id(0)), log.latest(&id(9_991))), (9_990, None, None));
     }
 }

@@ -1,7 +1,7 @@
 //! Requests about the cluster itself, which the system account makes (spec 08b §11.3, §12; spec 10a §6.3, §7).
 
 use crate::meta::assignment::{Requester, StreamAssignment};
-use crate::meta::group::peer_of;
+use crate::meta::group::{Group, peer_of};
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
 use crate::meta::planner::Departure;
@@ -16,9 +16,12 @@ use jetstream::api::subjects::PREFIX;
 use jetstream::api_error::{ApiError, ErrorKind};
 use jetstream::api_level;
 use jetstream::server::{Incoming, Level};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 const SERVER_REMOVE_RESPONSE: &str = "meta_server_remove_response";
+const SERVER_EVACUATE_RESPONSE: &str = "meta_server_evacuate_response";
+const ACCOUNT_PURGE_RESPONSE: &str = "account_purge_response";
 
 /// A request to remove a server, which is answered when the meta group has committed the removal.
 pub(super) struct ServerRemoval {
@@ -67,7 +70,7 @@ impl Cluster {
             }
             ["SERVER", "EVACUATE"] => {
                 let begun = level.and_then(|()| self.evacuate_server(request, turn));
-                ("meta_server_evacuate_response", begun.map(|()| true))
+                (SERVER_EVACUATE_RESPONSE, begun.map(|()| false))
             }
             ["ACCOUNT", "STREAM", "MOVE", account, stream] => {
                 let begun = level.and_then(|()| self.move_stream(account, stream, request, turn));
@@ -79,17 +82,15 @@ impl Cluster {
                 ("stream_update_response", begun.map(|()| false))
             }
             ["ACCOUNT", "PURGE", account] => {
-                let body = Initiated { initiated: level.is_ok() };
-                if level.is_ok() {
-                    self.purge_account(account, turn);
-                }
-                let kind = response_type("account_purge_response");
-                return self.respond(kind, request, level.err(), body, turn);
+                let Err(error) = level else { return self.purge_account(account, request, turn) };
+                let (kind, body) =
+                    (response_type(ACCOUNT_PURGE_RESPONSE), Initiated { initiated: false });
+                return self.respond(kind, request, Some(error), body, turn);
             }
             _ => return,
         };
         match outcome {
-            // It is answered when the change has been committed.
+            // It is answered when the change has been proposed or committed.
             Ok(false) => {}
             Ok(true) => {
                 self.respond(response_type(name), request, None, Success { success: true }, turn);
@@ -151,27 +152,50 @@ impl Cluster {
         turn: &mut Turn<'_>,
     ) -> Result<(), ApiError> {
         let peer = self.read_server(request, turn)?;
-        for old in self.supported_streams(|stream| stream.group.involves(peer)) {
-            let group = self.plan(|p, _| p.replace_peers(&old, &[peer], Departure::Evacuate, &[]));
-            let group =
-                group.filter(|group| self.check_single_move(group, old.replicas(), turn).is_ok());
-            let is_short = |group: &crate::meta::group::Group| {
-                group.target(old.replicas()).len() < old.replicas()
-            };
-            if group.as_ref().is_none_or(is_short) {
-                let (account, name) = (old.account(), old.name());
-                let text = format!(
-                    "JetStream cluster could not replace peer for stream '{account} > {name}'"
-                );
-                turn.out.log(Level::Warn, &text);
-            }
-            let Some(mut group) = group else { continue };
-            if is_short(&group) {
-                group.excluded.push(peer);
-            }
-            self.propose_stream_change(old.with_group(group), turn);
-        }
+        let mut streams = self.supported_streams();
+        streams.retain(|stream| stream.group.involves(peer));
+        self.add_stream_chores(streams, move |cluster, old, turn| {
+            cluster.evacuate(old, peer, turn)
+        });
+        self.answer_after_chores(SERVER_EVACUATE_RESPONSE, request, Success { success: true });
         Ok(())
+    }
+
+    fn evacuate(&mut self, old: &StreamAssignment, peer: PeerId, turn: &mut Turn<'_>) {
+        if !old.group.involves(peer) {
+            return;
+        }
+        let group = self.plan(|p, _| p.replace_peers(old, &[peer], Departure::Evacuate, &[]));
+        let group =
+            group.filter(|group| self.check_single_move(group, old.replicas(), turn).is_ok());
+        let is_short = |group: &Group| group.target(old.replicas()).len() < old.replicas();
+        if group.as_ref().is_none_or(is_short) {
+            let (account, name) = (old.account(), old.name());
+            let text =
+                format!("JetStream cluster could not replace peer for stream '{account} > {name}'");
+            turn.out.log(Level::Warn, &text);
+        }
+        let Some(mut group) = group else { return };
+        if is_short(&group) {
+            group.excluded.push(peer);
+        }
+        self.propose_stream_change(old.with_group(group), turn);
+    }
+
+    /// Answers a request once the chores that are queued now have proposed their changes.
+    fn answer_after_chores(
+        &mut self,
+        name: &'static str,
+        request: &Request<'_>,
+        body: impl Serialize + Send + 'static,
+    ) {
+        let (account, subject) = (request.account.clone(), request.subject.to_owned());
+        let (message, client, info) =
+            (request.message.clone(), request.client.clone(), request.info.clone());
+        self.add_chore(move |cluster, turn| {
+            let request = Request { account, subject: &subject, message: &message, client, info };
+            cluster.respond(response_type(name), &request, None, body, turn);
+        });
     }
 
     fn check_account(&self, account: &str, turn: &Turn<'_>) -> Result<(), ApiError> {
@@ -215,19 +239,19 @@ impl Cluster {
     }
 
     /// Deletes all streams of an account, and with them their consumers.
-    fn purge_account(&mut self, account: &str, turn: &mut Turn<'_>) {
-        let mut removals = Vec::new();
+    fn purge_account(&mut self, account: &str, request: &Request<'_>, turn: &mut Turn<'_>) {
         let (streams, consumers) = self.meta.planned().counts(account);
-        for stream in self.meta.planned().streams(account) {
-            let removal = StreamAssignment { reply: String::new(), ..(*stream.assignment).clone() };
-            removals.push(Op::RemoveStream(removal));
-        }
         let text = format!(
             "Purge request for account {account} (streams: {streams}, consumer: {consumers}, hasAccount: {})",
             turn.engine.is_enabled(account)
         );
         turn.out.log(Level::Info, &text);
-        self.propose_ops(removals, turn);
+        let streams = self.meta.planned().streams(account).map(|found| found.assignment.clone());
+        self.add_stream_chores(streams.collect(), |cluster, stream, turn| {
+            let removal = StreamAssignment { reply: String::new(), ..stream.clone() };
+            cluster.propose(Op::RemoveStream(removal), turn);
+        });
+        self.answer_after_chores(ACCOUNT_PURGE_RESPONSE, request, Initiated { initiated: true });
     }
 
     /// Lowers this server's quorum of the meta group. Every server answers for itself.

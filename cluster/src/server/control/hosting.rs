@@ -403,8 +403,11 @@ impl Cluster {
             }
             None => {
                 let (created, is_replica) = (new.created, group.is_replicated());
-                if is_replica && !turn.engine.is_created_ahead(account, new.name()) {
-                    self.set_aside_unsynced(account, new.name(), turn);
+                if is_replica
+                    && !turn.engine.is_created_ahead(account, new.name())
+                    && Self::set_aside_unsynced(account, new.name(), turn)
+                {
+                    return Ok(None);
                 }
                 let (id, is_new) = turn
                     .engine
@@ -553,7 +556,7 @@ impl Cluster {
             return;
         }
         if hosted.is_none() && gone.group.has(self.own) {
-            self.remove_stored_stream(gone, turn);
+            Self::remove_stored_stream(gone, turn);
             self.remove_unopened_log(&stream, &gone.group, turn);
         }
         self.remove_local_stream(&stream, reply, turn);

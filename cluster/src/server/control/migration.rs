@@ -225,9 +225,11 @@ impl Cluster {
         };
         let members: Vec<Member> = raft.members().peers.iter().map(member).collect();
         let is_changing = group.desired.is_some() || group.peers.len() > replicas;
-        let consumers = stream.consumers.iter().filter(|_| is_changing && asset.consumer.is_none());
-        let consumers: Vec<(&str, &[PeerId])> =
-            consumers.map(|(name, found)| (name.as_str(), &*found.group.peers)).collect();
+        let mut consumers: Vec<(&str, &[PeerId])> = Vec::new();
+        if is_changing && asset.consumer.is_none() {
+            let all = stream.consumers.iter();
+            consumers.extend(all.map(|(name, found)| (name.as_str(), &*found.group.peers)));
+        }
         let view = View {
             own: self.own,
             term: term.0,

@@ -3,6 +3,7 @@
 //! On the meta leader:
 //! - [`stream_requests`], [`consumer_requests`], [`admin`]: requests become proposals;
 //! - [`reconciling`]: changes of peers, and healing;
+//! - [`chores`]: work on many assignments, in parts;
 //! - [`old_leaders`]: changes of peers that wait for a group leader of version 2.14;
 //! - [`results`]: assignments that a server could not carry out.
 //!
@@ -20,6 +21,7 @@
 mod admin;
 mod advisories;
 mod assets;
+mod chores;
 mod confirming;
 mod consumer_requests;
 mod health;
@@ -69,6 +71,7 @@ const RETRY: Time = Time::from_millis(10);
 pub(super) struct Control {
     changes: Changes,
     assets: Assets,
+    chores: chores::Chores,
     confirmations: Confirmations,
     migrations: Migrations,
     /// Why assignments could not be carried out on this server, for `/healthz`.
@@ -97,6 +100,7 @@ impl Control {
         Control {
             changes: Changes::default(),
             assets: Assets::default(),
+            chores: chores::Chores::default(),
             confirmations: Confirmations::default(),
             migrations: Migrations::new(random),
             failures: BTreeMap::new(),
@@ -177,6 +181,7 @@ impl Cluster {
     /// Follows up on what the groups have applied. Cheap when nothing has happened.
     pub(super) fn run_control(&mut self, turn: &mut Turn<'_>) {
         self.check_recovered(turn);
+        self.do_chores(turn);
         self.follow_restores(turn);
         self.host_queued(turn);
         // A stream whose deletion is queued would look like an orphan.

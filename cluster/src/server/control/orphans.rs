@@ -19,11 +19,10 @@ use crate::raft::Time;
 use crate::server::shards::META_SHARD;
 use crate::server::{Cluster, Turn};
 use jetstream::config::{StorageType, StreamMeta};
-use jetstream::disk::{Disk, Durability};
+use jetstream::disk::Durability;
 use jetstream::server::Level;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use sublist::subject::subjects_collide;
 
 /// The directory of streams that were set aside, each named `<seconds since 1970>.<account>.<stream>`.
@@ -142,7 +141,6 @@ impl Cluster {
         let Some(Check { mut streams, mut is_waiting }) = check else { return };
         let (own, is_adopting) = (self.own, self.is_adopting(turn));
         for checked in 0..CHECKED_PER_TURN {
-            // Setting a stream aside waits for the disk.
             let next = (checked == 0 || !turn.out.is_turn_over()).then(|| streams.pop_first());
             let Some((account, name)) = next.flatten() else { break };
             let assigned = self.meta.assignments().stream(&account, &name);
@@ -303,7 +301,7 @@ impl Cluster {
     }
 
     /// Sets aside a local stream that has the assigned stream's name but a different creation time. False while
-    /// that stream is being stopped.
+    /// that is under way.
     pub(super) fn set_aside_namesake(
         &mut self,
         assigned: &StreamAssignment,
@@ -322,7 +320,7 @@ impl Cluster {
     }
 
     /// Sets aside a stream whose assignment went while this server was down. It may only be missing from a snapshot,
-    /// which does not show that anybody deleted it. False while the stream is being stopped.
+    /// which does not show that anybody deleted it. False while that is under way.
     pub(super) fn set_aside_missing(
         &mut self,
         gone: &StreamAssignment,
@@ -335,10 +333,10 @@ impl Cluster {
     }
 
     /// Deletes the files of a stream that was deleted while it did not run here.
-    pub(super) fn remove_stored_stream(&mut self, gone: &StreamAssignment, turn: &mut Turn<'_>) {
+    pub(super) fn remove_stored_stream(gone: &StreamAssignment, turn: &mut Turn<'_>) {
         let stored = turn.engine.stored_stream(gone.account(), gone.name());
         if stored.is_some_and(|stored| is_removed_by(stored.created, gone)) {
-            self.discard(vec![turn.engine.stream_dir(gone.account(), gone.name())], turn);
+            turn.engine.remove_stored_stream(gone.account(), gone.name(), turn.out);
         }
     }
 
@@ -358,7 +356,7 @@ impl Cluster {
                     .log(Level::Warn, &format!("Could not remove {}: {error}", from.display())),
             }
         }
-        // One sync for all: see `move_dir`. If it fails, they wait for the sweep.
+        // One sync for all, or a power loss could bring back half a log. If it fails, they wait for the sweep.
         let is_moved = !moved.is_empty() && disk.sync_dir(&orphans).is_ok();
         if is_moved {
             moved.into_iter().for_each(|dir| self.groups.remove_dir(disk.clone(), dir));
@@ -385,16 +383,17 @@ impl Cluster {
     }
 
     /// Sets aside the store of a replica that stopped before its first sync, which names the metadata files. The
-    /// group's log stays and refills the replica: no snapshot replaces a log before the store is synced.
-    pub(super) fn set_aside_unsynced(&mut self, account: &str, name: &str, turn: &mut Turn<'_>) {
+    /// group's log stays and refills the replica: no snapshot replaces a log before the store is synced. Returns whether
+    /// the store is being moved.
+    pub(super) fn set_aside_unsynced(account: &str, name: &str, turn: &mut Turn<'_>) -> bool {
         let (disk, dir) = (turn.engine.disk(), turn.engine.stream_dir(account, name));
         let has = |file| disk.exists(&dir.join(file));
-        if has("msgs") && !(has("meta.inf") && has("meta.sum")) {
-            Self::move_files(account, name, false, turn);
-        }
+        has("msgs")
+            && !(has("meta.inf") && has("meta.sum"))
+            && Self::move_files(account, name, false, turn)
     }
 
-    /// Stops a stream and moves its files away. False while it is being stopped: the call must be repeated.
+    /// Stops a stream and moves its files away. False while that is under way: the call must be repeated.
     fn set_aside(
         &mut self,
         account: &str,
@@ -402,18 +401,15 @@ impl Cluster {
         is_conflict: bool,
         turn: &mut Turn<'_>,
     ) -> bool {
-        let is_closed = self.unload_stream(&asset(account, name, None), Files::Delete, turn);
-        if is_closed {
-            Self::move_files(account, name, is_conflict, turn);
-        }
-        is_closed
+        self.unload_stream(&asset(account, name, None), Files::Delete, turn)
+            && !Self::move_files(account, name, is_conflict, turn)
     }
 
-    fn move_files(account: &str, name: &str, is_conflict: bool, turn: &mut Turn<'_>) {
+    /// Returns whether there were files to move, and a task now makes that durable.
+    fn move_files(account: &str, name: &str, is_conflict: bool, turn: &mut Turn<'_>) -> bool {
         let stream = asset(account, name, None);
-        let (disk, from) = (turn.engine.disk(), turn.engine.stream_dir(account, name));
-        if !disk.exists(&from) {
-            return;
+        if !turn.engine.disk().exists(&turn.engine.stream_dir(account, name)) {
+            return false;
         }
         let dir = turn.engine.settings().store_dir.join(if is_conflict {
             CONFLICTS_DIR
@@ -421,9 +417,9 @@ impl Cluster {
             ORPHANS_DIR
         });
         let to = dir.join(format!("{}.{account}.{name}", seconds(turn)));
-        let moved = move_dir(disk.as_ref(), &from, &to);
+        let moved = turn.engine.move_stored_stream(account, name, &to);
         let to = to.display();
-        let text = match moved {
+        let text = match &moved {
             Err(error) => {
                 format!("Detected orphaned {stream}, which cannot be moved to {to}: {error}")
             }
@@ -435,6 +431,7 @@ impl Cluster {
             Ok(()) => format!("Detected orphaned {stream}; its files are kept for a day in {to}"),
         };
         turn.out.log(Level::Warn, &text);
+        moved.is_ok()
     }
 
     /// Removes the logs of groups that this server has left, so that it never votes with them or reuses them.
@@ -493,14 +490,6 @@ impl Cluster {
             }
         }
     }
-}
-
-/// Moves a directory for good: a power loss must not undo or repeat that when another one has taken its place.
-fn move_dir(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
-    let parent = to.parent().unwrap_or(to);
-    disk.create_dir_all(parent)?;
-    disk.rename(from, to)?;
-    disk.sync_dir(parent)
 }
 
 fn seconds(turn: &Turn<'_>) -> i64 {

@@ -1,6 +1,7 @@
 //! The meta leader's side of changes of peers: it proposes them, answers the steps that group leaders ask for,
 //! and heals groups that have lost peers (spec 10a §5, §6.5, §12).
 
+use super::asset;
 use crate::meta::Assignments;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::{Asset, Reconcile, reconcile};
@@ -11,7 +12,11 @@ use crate::meta::planner::{Departure, Planner, consumer_replicas, group_name};
 use crate::raft::types::PeerId;
 use crate::server::{Cluster, Turn};
 use jetstream::api_error::{ApiError, ErrorKind};
+use std::ops::Bound;
 use std::sync::Arc;
+
+/// The most consumers that get new peers in one part.
+const REMAPPED_AT_ONCE: usize = if cfg!(test) { 2 } else { 32 };
 
 impl Cluster {
     /// The members of the meta group.
@@ -94,13 +99,27 @@ impl Cluster {
         Ok(())
     }
 
-    /// The streams that this server may change, of those that `filter` accepts.
-    pub(super) fn supported_streams(
-        &self,
-        filter: impl Fn(&StreamAssignment) -> bool,
-    ) -> Vec<Arc<StreamAssignment>> {
+    /// Queues a chore for each of these streams. It gets the assignment of its time, unless the stream was deleted.
+    pub(super) fn add_stream_chores(
+        &mut self,
+        streams: Vec<Arc<StreamAssignment>>,
+        chore: impl Fn(&mut Cluster, &StreamAssignment, &mut Turn<'_>) + Copy + Send + 'static,
+    ) {
+        for stream in streams {
+            self.add_chore(move |cluster, turn| {
+                if let Ok(current) = cluster.planned_stream(stream.account(), stream.name())
+                    && current.created == stream.created
+                {
+                    chore(cluster, &current, turn);
+                }
+            });
+        }
+    }
+
+    /// The streams that this server may change.
+    pub(super) fn supported_streams(&self) -> Vec<Arc<StreamAssignment>> {
         let all = self.meta.planned().all().map(|stream| &stream.assignment);
-        all.filter(|found| found.stream.unsupported().is_none() && filter(found)).cloned().collect()
+        all.filter(|found| found.stream.unsupported().is_none()).cloned().collect()
     }
 
     /// Proposes a stream's new assignment, and what follows from it for its consumers.
@@ -138,14 +157,48 @@ impl Cluster {
 
     /// The operations that bring a stream's consumers onto its target peers, whatever versions those run.
     pub(super) fn remap_with_desired_states(&mut self, stream: &StreamAssignment) -> Vec<Op> {
+        self.remap_part(stream, "", usize::MAX).0
+    }
+
+    /// At most `limit` of those operations, for the consumers from the name `first` on, and the name to go on with.
+    fn remap_part(
+        &mut self,
+        stream: &StreamAssignment,
+        first: &str,
+        limit: usize,
+    ) -> (Vec<Op>, Option<String>) {
         self.plan_with(&Loads::new(), |planner, planned| {
             let found = planned.stream(stream.account(), stream.name());
-            found.map_or_else(Vec::new, |found| planner.remap_consumers(found, stream))
+            let names = (Bound::Included(first), Bound::Unbounded);
+            let mut rest =
+                found.into_iter().flat_map(|found| found.consumers.range::<str, _>(names));
+            let ops = rest.by_ref().filter_map(|(_, old)| planner.remap_consumer(old, stream));
+            (ops.take(limit).collect(), rest.next().map(|(name, _)| name.clone()))
         })
     }
 
+    /// The first operations that bring a stream's consumers onto its target peers. Chores propose the others.
     fn remap_consumers(&mut self, stream: &StreamAssignment) -> Vec<Op> {
-        let mut ops = self.remap_with_desired_states(stream);
+        self.remap_from(stream, "")
+    }
+
+    fn remap_from(&mut self, stream: &StreamAssignment, first: &str) -> Vec<Op> {
+        // A leader of version 2.14 would end a move without the consumers that have not begun theirs.
+        let limit = if self.has_old_peer(&stream.group) { usize::MAX } else { REMAPPED_AT_ONCE };
+        let (mut ops, next) = self.remap_part(stream, first, limit);
+        let key = asset(stream.account(), stream.name(), None);
+        if let Some(next) = next
+            && self.control.chores.remapping.insert(key.clone(), next).is_none()
+        {
+            self.add_chore(move |cluster, turn| {
+                if let Some(next) = cluster.control.chores.remapping.remove(&key)
+                    && let Ok(stream) = cluster.planned_stream(&key.account, &key.stream)
+                {
+                    let ops = cluster.remap_from(&stream, &next);
+                    cluster.propose_ops(ops, turn);
+                }
+            });
+        }
         for op in &mut ops {
             if let Op::AssignConsumer(consumer) = op {
                 self.fit_to_old_peers(consumer, stream);
@@ -249,26 +302,31 @@ impl Cluster {
     /// Replaces the peers that have left the meta group and fills missing replicas, on `newcomer` alone if there
     /// is one.
     pub(crate) fn heal_streams(&mut self, newcomer: Option<PeerId>, turn: &mut Turn<'_>) {
-        let members = self.meta_members().to_vec();
+        let streams = self.supported_streams();
+        self.add_stream_chores(streams, move |cluster, old, turn| {
+            cluster.heal(old, newcomer, turn)
+        });
+        self.do_chores(turn);
+    }
+
+    fn heal(&mut self, old: &StreamAssignment, newcomer: Option<PeerId>, turn: &mut Turn<'_>) {
+        let members = self.meta_members();
         let is_other = |peer: &PeerId| newcomer.is_some_and(|newcomer| newcomer != *peer);
         let ignored: Vec<PeerId> = members.iter().copied().filter(is_other).collect();
-        for old in self.supported_streams(|_| true) {
-            let involved = old.group.peers.iter().chain(old.target_peers()).copied();
-            let mut gone: Vec<PeerId> = involved.filter(|peer| !members.contains(peer)).collect();
-            gone.sort_unstable();
-            gone.dedup();
-            let needs_peers = !gone.is_empty() || old.target_peers().len() < old.replicas();
-            let group = needs_peers.then(|| {
-                self.plan(|p, _| p.replace_peers(&old, &gone, Departure::Remove, &ignored))
-            });
-            match group.flatten() {
-                Some(group) => self.propose_stream_change(old.with_group(group), turn),
-                // A leader of version 2.14 is still moving the consumers itself.
-                None if old.group.peers.len() > old.replicas() => {}
-                None => {
-                    let consumers = self.remap_consumers(&old);
-                    self.propose_ops(consumers, turn);
-                }
+        let involved = old.group.peers.iter().chain(old.target_peers()).copied();
+        let mut gone: Vec<PeerId> = involved.filter(|peer| !members.contains(peer)).collect();
+        gone.sort_unstable();
+        gone.dedup();
+        let needs_peers = !gone.is_empty() || old.target_peers().len() < old.replicas();
+        let group = needs_peers
+            .then(|| self.plan(|p, _| p.replace_peers(old, &gone, Departure::Remove, &ignored)));
+        match group.flatten() {
+            Some(group) => self.propose_stream_change(old.with_group(group), turn),
+            // A leader of version 2.14 is still moving the consumers itself.
+            None if old.group.peers.len() > old.replicas() => {}
+            None => {
+                let consumers = self.remap_consumers(old);
+                self.propose_ops(consumers, turn);
             }
         }
     }

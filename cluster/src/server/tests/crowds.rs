@@ -1,11 +1,13 @@
 //! Streams with many consumers or messages, whose changes take several turns.
 
 use super::net::Net;
-use super::script::SECOND;
+use super::script::{SECOND, error_code};
+use crate::meta::nodes::peer_id;
 use crate::server::HealthCheck;
 use jetstream::api::responses::AccountLimits;
 use jetstream::disk::Disk;
 use serde_json::json;
+use std::time::Duration;
 
 const CONSUMERS: usize = 70;
 
@@ -266,4 +268,52 @@ fn a_leader_that_steps_down_acknowledges_what_it_has_committed() {
     net.publish(leader, "$JS.API.STREAM.LEADER.STEPDOWN.S", "stepped", "", "");
     assert_eq!(net.content("S").len(), MESSAGES);
     assert!(net.take(inbox).len() >= MESSAGES);
+}
+
+/// The meta leader used to give all consumers their new peers in one step.
+#[test]
+fn consumers_get_their_peers_in_parts_and_from_the_next_meta_leader() {
+    let mut net = crowded(1);
+    net.shorten_turns();
+    let moving = |net: &Net| {
+        let consumers = net.assignments().stream("A", "S").expect("the stream").consumers.values();
+        consumers.filter(|it| it.group.desired.is_some() || it.group.peers.len() > 1).count()
+    };
+    let host = net.leader("S");
+    net.make_meta_leader((host + 1) % 3);
+    let mut config = json!(net.assignment("S").stream.config);
+    config["num_replicas"] = json!(3);
+    net.publish(host, "$JS.API.STREAM.UPDATE.S", "updated", "", &config.to_string());
+    net.settle_until(|net| moving(net) > 0);
+    assert!((1..CONSUMERS / 2).contains(&moving(&net)), "{}", moving(&net));
+    net.kill((host + 1) % 3, false);
+    net.start((host + 1) % 3);
+    assert_eq!(net.settled("S"), [0, 1, 2]);
+    assert_eq!((moving(&net), net.settled("S.c69")), (CONSUMERS, vec![0, 1, 2]));
+    net.update("S", json!({ "num_replicas": 1 }));
+    assert_eq!((net.settled("S").len(), moving(&net)), (1, 0));
+    assert_eq!(net.consume("c69", 1), ["for the last"]);
+}
+
+#[test]
+fn requests_for_many_streams_are_answered_after_their_last_part() {
+    let mut net = Net::new(4);
+    (0..12).for_each(|number| net.add_stream(json!({ "name": format!("S{number}") })));
+    net.shorten_turns();
+    let leaving = peer_id("s3");
+    let staying = |net: &Net| {
+        net.assignments().all().filter(|it| it.assignment.target_peers().contains(&leaving)).count()
+    };
+    let streams = |net: &Net| net.assignments().all().count();
+    let requests: [(_, _, &dyn Fn(&Net) -> usize); 2] =
+        [("SERVER.EVACUATE", r#"{"peer":"s3"}"#, &staying), ("ACCOUNT.PURGE.A", "", &streams)];
+    for (call, body, left) in requests {
+        let (inbox, before) = (net.subscribe_as_system(0, call), left(&net));
+        net.publish_as_system(0, &format!("$JS.API.{call}"), call, body.as_bytes());
+        net.settle_until(|net| left(net) < before);
+        assert_eq!((left(&net), net.take(inbox).len()), (before - 1, 0), "{call}");
+        net.run_for(Duration::ZERO);
+        let answers: Vec<_> = net.take_json(inbox).iter().map(error_code).collect();
+        assert_eq!((left(&net), answers), (0, vec![0]), "{call}");
+    }
 }

@@ -493,9 +493,9 @@ impl Net {
         let after = self.disks[server].sync_counts();
         let syncs = (after.files - before.files) + (after.directories - before.directories);
         member.debug_check();
-        // These are rare, and wait for the disk: setting files aside, and leaving the cluster's JetStream.
+        // These wait for the disk: the meta shard's removal of orphaned logs, and leaving the cluster's JetStream.
         let is_excused = || {
-            self.disks[server].exists("/js/.orphans".as_ref())
+            (shard == META_SHARD && self.disks[server].exists("/js/.orphans".as_ref()))
                 || self.meta_shard(server).disabled_reason().is_some()
         };
         let is_fine = syncs == 0 || !self.is_healthy.get() || is_excused();
