@@ -94,9 +94,14 @@ fn a_reference_against_the_direction_is_noticed() {
 fn only_the_account_changes_its_subscriptions() {
     for (path, text) in files(&source()) {
         let code: String = text.split_whitespace().collect();
-        for change in ["insert", "remove", "update_remote_queue_sub"] {
-            let is_changed = code.contains(&format!(".sublist().{change}"));
-            assert!(!is_changed, "{} calls {change} on a sublist", path.display());
+        let is_door = path.ends_with("account/interest.rs");
+        assert!(is_door || !code.contains(".sublist."), "{} uses the field", path.display());
+        for after in code.split(".sublist()").skip(1) {
+            // A sublist that is bound to a name could be changed unseen.
+            let method = after.strip_prefix('.').map(identifier);
+            let changes = ["insert", "remove", "update_remote_queue_sub"];
+            let reads = method.is_some_and(|name| !changes.iter().any(|it| name.starts_with(it)));
+            assert!(reads, "{} may change a sublist: {method:?}", path.display());
         }
     }
 }

@@ -338,6 +338,12 @@ pub trait Store: Send {
         true
     }
 
+    /// Flushes, unless the disk is too full: then a flush or a sync reads blocks and waits for the disk to make room.
+    /// Returns whether they are spared that. They also report an error that this has met.
+    fn try_flush(&mut self) -> bool {
+        true
+    }
+
     /// Hands everything appended to the operating system.
     fn flush(&mut self) -> StoreResult<()>;
 

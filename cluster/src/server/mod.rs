@@ -226,11 +226,10 @@ impl Member {
         closing
     }
 
-    /// Transfers leadership of all groups, for a shutdown or lame duck mode. The replicas keep running.
-    pub fn enter_lame_duck(&mut self, now: Timestamp, out: &mut dyn Outside) {
-        if let Some((cluster, mut turn)) = self.split(now, out) {
-            cluster.enter_lame_duck(&mut turn);
-        }
+    /// Transfers leadership of all groups, for a shutdown or lame duck mode. The replicas keep running. Returns whether
+    /// some groups are left, for later turns or further calls.
+    pub fn enter_lame_duck(&mut self, now: Timestamp, out: &mut dyn Outside) -> bool {
+        self.split(now, out).is_some_and(|(cluster, mut turn)| cluster.enter_lame_duck(&mut turn))
     }
 
     /// Sets whether this server extends its hub's domain, as a leafnode connection of the system account has shown.
@@ -417,7 +416,7 @@ impl Member {
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
             cluster.resume_cut(&mut turn);
-            cluster.enter_lame_duck(&mut turn);
+            while cluster.enter_lame_duck(&mut turn) {}
             // Former leaders end their pull requests and reject queued work.
             cluster.go_on(&mut turn);
             cluster.snapshot_meta(&mut turn);

@@ -359,31 +359,39 @@ impl FileStore {
 
     /// Hands the last block's waiting bytes to its file.
     pub(super) fn flush_last(&mut self) -> StoreResult<()> {
-        let Some(block) = self.blocks.back() else { return Ok(()) };
+        self.write_last(true).map(drop)
+    }
+
+    /// The same. On a full disk it makes room, which is slow, or returns `false` if it may not.
+    pub(super) fn write_last(&mut self, makes_room: bool) -> StoreResult<bool> {
+        let Some(block) = self.blocks.back() else { return Ok(true) };
         if block.pending() == 0 {
-            return Ok(());
+            return Ok(true);
         }
         if block.file.is_none() {
             self.settle_purge()?;
             self.note_new_file();
         }
-        let Some(block) = self.blocks.back_mut() else { return Ok(()) };
+        let Some(block) = self.blocks.back_mut() else { return Ok(true) };
         block.used_at = self.now;
         self.upkeep.note_cache_use(self.now, self.cache_expire);
         let path = self.paths.block(block.index);
         let mut written = write_pending(self.disk.as_ref(), &path, block);
+        if written.as_ref().is_err_and(is_full) && !makes_room {
+            return Ok(false);
+        }
         if written.as_ref().is_err_and(is_full) && self.unlink_early()? {
             let block = self.blocks.back_mut().expect("the last block is never dropped");
             written = write_pending(self.disk.as_ref(), &path, block);
         }
         if written.as_ref().is_err_and(is_full) && self.erase_instead()? {
-            return Ok(());
+            return Ok(true);
         }
         written.map_err(|error| self.fail_for_now(disk_error("write", &path, &error)))?;
         if let Some(block) = self.blocks.back_mut() {
             block.file.take_if(|file| !file.may_stay_open());
         }
-        Ok(())
+        Ok(true)
     }
 
     /// The file of a block that was started on a full disk is about to be made.

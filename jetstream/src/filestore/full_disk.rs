@@ -73,9 +73,38 @@ impl FileStore {
         }
         self.room = Room::default();
         match self.keep_room(len) {
-            Err(StoreError::NoSpace(_)) if self.unlink_early()? => self.keep_room(len),
+            Err(StoreError::NoSpace(_)) if self.can_unlink_early() && self.unlink_early()? => {
+                self.keep_room(len)
+            }
             kept => kept,
         }
+    }
+
+    fn can_unlink_early(&self) -> bool {
+        !self.doomed.is_empty() && !self.upkeep.doomed_displaced
+    }
+
+    /// Whether finding room for a message may unlink blocks, or flush to start a new one. After a sync it does not.
+    #[inline]
+    pub(super) fn finds_room_slowly(&self, len: u64) -> bool {
+        let flushes =
+            || !self.last_block_takes(len) && self.blocks.back().is_some_and(|it| it.pending() > 0);
+        len > self.room.bytes
+            && (self.can_unlink_early() || flushes())
+            && self.failed.is_none()
+            && !self.has_ample_room()
+    }
+
+    /// See [`Store::try_flush`](crate::store::Store::try_flush).
+    pub(super) fn flush_if_room(&mut self) -> bool {
+        let mut flush = || {
+            self.writable()?;
+            if !self.doomed.is_empty() {
+                self.tell_last()?;
+            }
+            self.write_last(false)
+        };
+        flush().unwrap_or(true) && self.unmarked.len() <= self.unmarkable
     }
 
     /// Reserves space for tombstones, so that messages in compressed blocks can be removed on a full disk. Returns
@@ -140,6 +169,7 @@ impl FileStore {
                 self.failed = None;
                 self.can_try_again = false;
                 self.unmarked.clear();
+                self.unmarkable = 0;
             }
             Err(error) if error.is_passing() => {}
             Err(error) => self.failed = Some(error.clone()),
@@ -164,13 +194,16 @@ impl FileStore {
     /// Erases in place the messages removed while writes were failing, which makes the removals durable before
     /// their tombstones.
     pub(super) fn mark_removed(&mut self) -> StoreResult<()> {
-        if !self.unmarked.is_empty() {
-            let wanted = std::mem::take(&mut self.unmarked);
-            if !self.erase_records(&wanted, &mut Unchanged)? {
-                self.unmarked = wanted;
-            }
+        if self.unmarked.len() <= self.unmarkable {
+            return Ok(());
         }
-        Ok(())
+        let wanted = std::mem::take(&mut self.unmarked);
+        let erased = self.erase_records(&wanted, &mut Unchanged);
+        if erased != Ok(true) {
+            self.unmarked = wanted;
+        }
+        self.unmarkable = self.unmarked.len();
+        erased.map(drop)
     }
 
     /// Erases messages in place instead of writing their buffered tombstones, and drops those. Returns `false` if
@@ -394,7 +427,7 @@ impl FileStore {
     /// that displaced it is durable.
     pub(super) fn unlink_early(&mut self) -> StoreResult<bool> {
         self.settle_sync()?;
-        if self.doomed.is_empty() || self.upkeep.doomed_displaced {
+        if !self.can_unlink_early() {
             return Ok(false);
         }
         let Some(telling) = self.blocks.iter().rfind(|block| self.tells_durable(block)) else {

@@ -242,6 +242,8 @@ pub struct FileStore {
     can_try_again: bool,
     /// Sequences removed since the failure that are not yet erased in place.
     unmarked: BTreeSet<u64>,
+    /// How many of them were left by the last attempt to erase them. The next one waits for another removal.
+    unmarkable: usize,
     room: full_disk::Room,
     closed: bool,
     /// Blocks before the last one whose files have unsynced bytes.

@@ -1,4 +1,4 @@
-//! Loading ahead the blocks that a publish or a removal will need, and writing the key of a new block.
+//! Loading ahead the blocks that a publish or a removal will need, writing the key of a new block, and making room on a full disk.
 
 use super::FileStore;
 use super::limits::limit;
@@ -27,6 +27,10 @@ impl FileStore {
                 {
                     self.meter.spend_slowly(0)?;
                     self.write_key_ahead(index)?;
+                }
+                if self.finds_room_slowly(*bytes) {
+                    self.meter.spend_slowly(0)?;
+                    self.sync_now()?;
                 }
                 self.load_for_limits(subject, *bytes)
             }

@@ -97,6 +97,7 @@ impl FileStore {
         self.failed = None;
         self.can_try_again = false;
         self.unmarked.clear();
+        self.unmarkable = 0;
         if messages > 0 {
             self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
         }

@@ -127,6 +127,7 @@ impl FileStore {
             failed: None,
             can_try_again: false,
             unmarked: BTreeSet::new(),
+            unmarkable: 0,
             room: Default::default(),
             closed: false,
             unsynced: Vec::new(),

@@ -90,6 +90,10 @@ impl Store for FileStore {
         self.unmarked.is_empty() && (self.failed.is_none() || self.can_try_again)
     }
 
+    fn try_flush(&mut self) -> bool {
+        self.flush_if_room()
+    }
+
     fn flush(&mut self) -> StoreResult<()> {
         self.mark_removed()?;
         self.writable()?;

@@ -255,6 +255,8 @@ enum Then {
     RolledUp(PurgeRequest),
     /// A replica has applied a committed purge.
     Purged(PurgeRequest),
+    /// A store on a full disk was synced.
+    Synced,
     /// A part of a replica was checked.
     Scrubbed,
     /// Consumers' pending messages were counted or indexed.
@@ -646,6 +648,19 @@ impl JetStream {
         self.with_lent_store_at(Cost::Waits, id, |store| store.prepare_removal(), |_, _, _, _| {});
     }
 
+    /// Commits a stream in a task, because its store has to make room first.
+    pub(super) fn commit_on_full_disk(&mut self, id: u64) {
+        let Some(account) = self.streams.get(&id).map(|entry| entry.account.clone()) else {
+            return;
+        };
+        let Some(lent) = self.lend(id) else { return };
+        let store = lent.clone();
+        // The flush keeps the removals, even if an earlier sync still fails.
+        let sync = move || store.with(|store| store.flush().and_then(|()| store.sync()));
+        let (task, lent) = (Task::new(sync), Some((id, lent)));
+        self.queue_task(LongWork { account, task, lent, then: Then::Synced, is_short: true });
+    }
+
     fn lend(&mut self, id: u64) -> Option<Arc<LentStore>> {
         let rests = self.streams.get(&id).is_none_or(Unit::rests);
         if rests { None } else { self.lend_now(id) }
@@ -672,6 +687,16 @@ impl JetStream {
             // Hand over the results that the stream waits for before it resumes.
             match &then {
                 Then::Counted => self.take_counts(&task),
+                Then::Synced => {
+                    if let Some(entry) = self.streams.get_mut(stream)
+                        && let Some(synced) = task.take::<Option<_>>().flatten()
+                    {
+                        // The stream keeps the error.
+                        entry.is_new &= entry.stream.synced(synced).is_err();
+                        self.release_of_stream(*stream, false, out);
+                        self.wake_waiting(*stream);
+                    }
+                }
                 Then::FoundLast => {
                     if let Some(entry) = self.streams.get_mut(stream)
                         && let Some(last) = task.take::<Option<StreamSequence>>().flatten()
@@ -684,7 +709,7 @@ impl JetStream {
             self.take_back(*stream, lent, now, out);
         }
         match then {
-            Then::Counted | Then::FoundLast => {}
+            Then::Counted | Then::FoundLast | Then::Synced => {}
             Then::Opened(stream) => {
                 self.for_cluster.tasks.push_back(TaskNews::Ready(account.clone(), stream.clone()));
                 self.opening.insert((account, stream), Some(task.take().unwrap_or_default()));
@@ -785,6 +810,19 @@ impl JetStream {
         // A stream whose store is lent is checked when the store returns.
         let entry = self.streams.get_mut(&id).filter(|entry| !entry.rests());
         let Some(entry) = entry else { return false };
+        if let Some(retry) = entry.stream.take_retry(now) {
+            self.with_lent_store_at(Cost::Waits, id, retry, move |engine, works, now, out| {
+                // If the stream rests again, the next retry finds the store recovered.
+                let Some(entry) = engine.streams.get_mut(&id) else { return };
+                let goes_on = works && !entry.rests();
+                entry.stream.retried(goes_on, now);
+                if goes_on {
+                    engine.mark_dirty(id);
+                    engine.pump_stream(id, now, out);
+                }
+            });
+            return false;
+        }
         if entry.changes_slowly() && !entry.awaits_upkeep && entry.stream.is_upkeep_due(now) {
             if entry.is_upkeep_overdue && self.upkeep.running.len() < MOST_UPKEEP {
                 // By the time a thread asks for a job, the next message would have the store lent again.

@@ -136,12 +136,17 @@ impl JetStream {
             // A replicated stream is durable through its replicas' logs.
             let is_replicated = entry.stream.is_replicated();
             let is_durable = is_durable && !is_replicated;
-            if in_files && (is_durable || !entry.answers.is_empty()) {
-                if entry.has_sync_job {
-                    // A periodic sync is under way. Its end starts another one if that is needed.
-                    (entry.syncing, entry.dirty) = (true, true);
-                    continue;
-                }
+            let syncs = in_files && (is_durable || !entry.answers.is_empty());
+            if syncs && entry.has_sync_job {
+                // A periodic sync is under way. Its end starts another one if that is needed.
+                (entry.syncing, entry.dirty) = (true, true);
+                continue;
+            }
+            if (syncs || !is_replicated) && entry.stream.must_make_room() {
+                self.commit_on_full_disk(id);
+                continue;
+            }
+            if syncs {
                 if let Some(disk) = entry.stream.start_sync() {
                     (entry.syncing, entry.has_sync_job) = (true, true);
                     self.jobs.push_back(Job::disk(Owner::Stream(id), disk));
@@ -163,7 +168,7 @@ impl JetStream {
     }
 
     /// Sends the answers that waited for a stream. `is_behind` means that another sync is needed.
-    fn release_of_stream(&mut self, id: u64, is_behind: bool, out: &mut dyn Outside) {
+    pub(super) fn release_of_stream(&mut self, id: u64, is_behind: bool, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         if !entry.answers.is_empty() && entry.subject_changes.is_none() {
             let failed = entry.stream.write_error().map(ToString::to_string);

@@ -7,7 +7,7 @@
 use super::Stream;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
-use crate::store::Lookup;
+use crate::store::{Lookup, Store};
 use crate::time::Timestamp;
 use std::time::Duration;
 
@@ -24,6 +24,34 @@ impl Stream {
 
     pub(super) fn try_again_later(&mut self, now: Timestamp) {
         self.try_again_at = Some(now.saturating_add(TRY_AGAIN));
+    }
+
+    /// Flushes the store if that is quick. Otherwise a task should sync it, and [`Stream::synced`] gets the result.
+    pub(crate) fn must_make_room(&mut self) -> bool {
+        // After a failure only further removals are worth a task.
+        !self.store.try_flush() && (self.write_error.is_none() || !self.store.keeps_removals())
+    }
+
+    /// The slow part of a retry that is due, for a task. [`Stream::retried`] gets its result.
+    pub(crate) fn take_retry(
+        &mut self,
+        now: Timestamp,
+    ) -> Option<impl FnOnce(&mut dyn Store) -> bool + Send + use<>> {
+        self.full_disk_deadline().filter(|deadline| *deadline <= now)?;
+        self.try_again_later(now);
+        let (has_failed, size) = (self.write_error.is_some(), self.lacking.as_ref().map(|it| it.1));
+        Some(move |store: &mut dyn Store| {
+            if has_failed && store.try_again().is_err() {
+                return false;
+            }
+            // Smaller messages may fit again.
+            size.is_none_or(|size| store.has_room(size)) || has_failed
+        })
+    }
+
+    /// Completes a retry. The interval counts from its end, which leaves time for the other timers.
+    pub(crate) fn retried(&mut self, has_recovered: bool, now: Timestamp) {
+        if has_recovered { self.go_on(now) } else { self.try_again_later(now) }
     }
 
     /// Resumes accepting messages if the store has recovered.

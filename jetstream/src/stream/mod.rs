@@ -442,7 +442,16 @@ impl Stream {
     /// # Errors
     /// Store errors, after which the stream stores nothing more.
     pub fn sync(&mut self) -> StoreResult<StreamSequence> {
-        match self.store.sync() {
+        let synced = self.store.sync();
+        self.synced(synced)
+    }
+
+    /// The rest of [`Stream::sync`], also for a store that was synced while it was lent.
+    pub(crate) fn synced(
+        &mut self,
+        synced: StoreResult<StreamSequence>,
+    ) -> StoreResult<StreamSequence> {
+        match synced {
             Ok(durable) => {
                 self.committed(durable);
                 Ok(durable)

@@ -169,7 +169,8 @@ impl Stream {
         if !(reads_last
             || has_limit
             || config.max_msgs_per_subject > 0
-            || self.context.is_encrypted)
+            || self.context.is_encrypted
+            || self.lacking.is_some())
         {
             return None;
         }

@@ -136,15 +136,15 @@ impl Fanout {
         account: &Account,
         subject: &[u8],
     ) -> Option<&Matches<Arc<Subscription>>> {
-        let sublist = account.sublist();
+        let slot = |subject| slot_of(account.sublist().subject_hash(subject));
         if let Some(inbox) = inbox_of(subject)
-            && let Some(Some(entry)) = self.inboxes.slots.get(slot_of(sublist.subject_hash(inbox)))
+            && let Some(Some(entry)) = self.inboxes.slots.get(slot(inbox))
             && entry.is_uniform
             && entry.is_for(account, inbox)
         {
             return Some(&entry.matches);
         }
-        let cached = self.cache.get(slot_of(sublist.subject_hash(subject)))?.as_ref()?;
+        let cached = self.cache.get(slot(subject))?.as_ref()?;
         cached.is_for(account, subject).then(|| cached.matches())
     }
 }

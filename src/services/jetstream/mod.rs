@@ -241,9 +241,10 @@ impl Handle {
 
     /// In a cluster, hands over everything that this server leads. Returns when the successors have been told.
     pub fn hand_over_leadership(&self) {
-        if self.settings.clustered.is_some() {
-            self.ask_all(|member, now, out| member.enter_lame_duck(now, out));
-        }
+        let next_part = || self.ask_all(|member, now, out| member.enter_lame_duck(now, out));
+        while self.settings.clustered.is_some()
+            && next_part().is_some_and(|has_more| has_more.contains(&true))
+        {}
     }
 
     /// Tells the shards about a leafnode connection to a hub.

@@ -152,8 +152,8 @@ impl Cluster {
         turn: &mut Turn<'_>,
     ) -> Result<(), ApiError> {
         let peer = self.read_server(request, turn)?;
-        let mut streams = self.supported_streams();
-        streams.retain(|stream| stream.group.involves(peer));
+        // All of them: an earlier chore may still place one on that server.
+        let streams = self.supported_streams();
         self.add_stream_chores(streams, move |cluster, old, turn| {
             cluster.evacuate(old, peer, turn)
         });

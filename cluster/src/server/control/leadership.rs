@@ -6,7 +6,7 @@ use crate::meta::placement::shuffle;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::server::requests::Request;
-use crate::server::{Cluster, Settings, Turn};
+use crate::server::{Cluster, Settings, Turn, is_over_after};
 use jetstream::api::requests::StepdownRequest;
 use jetstream::api::shapes;
 use jetstream::api_error::{ApiError, ErrorKind};
@@ -33,6 +33,8 @@ struct Balancing {
 /// Why this server may not lead.
 pub(super) struct Leadership {
     is_lame_duck: bool,
+    /// The groups that have yet to follow a change of whether this server may lead.
+    pub unchecked: BTreeSet<u64>,
     /// This server extends another cluster's domain over a leafnode; the meta leader is in that cluster.
     is_meta_observer: bool,
     /// Accounts whose leafnode connection is down.
@@ -46,6 +48,7 @@ impl Leadership {
     pub fn new(settings: &Settings) -> Leadership {
         Leadership {
             is_lame_duck: false,
+            unchecked: BTreeSet::new(),
             is_meta_observer: settings.is_observer,
             observed_accounts: BTreeSet::new(),
             observed_from: BTreeMap::new(),
@@ -149,13 +152,31 @@ impl Cluster {
     }
 
     /// Transfers leadership of all groups, and stops campaigning. The replicas keep running and count towards quorums.
-    pub(crate) fn enter_lame_duck(&mut self, turn: &mut Turn<'_>) {
-        self.control.leadership.is_lame_duck = true;
-        self.nodes.gone(&self.settings.server_name);
-        let groups: Vec<u64> = self.control.assets.iter().map(|(id, _)| id).collect();
-        for id in std::iter::once(self.meta.id).chain(groups) {
-            self.apply_observer_rules(id, turn);
+    /// Returns whether some groups are left for later turns.
+    pub(crate) fn enter_lame_duck(&mut self, turn: &mut Turn<'_>) -> bool {
+        if !std::mem::replace(&mut self.control.leadership.is_lame_duck, true) {
+            self.control.leadership.unchecked =
+                self.control.assets.iter().map(|(id, _)| id).collect();
         }
+        self.nodes.gone(&self.settings.server_name);
+        self.apply_observer_rules(self.meta.id, turn);
+        self.check_observed(turn)
+    }
+
+    /// Makes the next groups follow a change of [`Cluster::must_observe`]. Returns whether any are left.
+    pub(super) fn check_observed(&mut self, turn: &mut Turn<'_>) -> bool {
+        let mut served = 0;
+        while !is_over_after(served, turn.out)
+            && let Some(id) = self.control.leadership.unchecked.pop_first()
+        {
+            served += 1;
+            self.apply_observer_rules(id, turn);
+            if !self.must_observe(id) {
+                let time = turn.time;
+                self.groups.call(id, time, turn.out, |raft, _| raft.set_observer(false, time));
+            }
+        }
+        !self.control.leadership.unchecked.is_empty()
     }
 
     /// Keeps this server from leading the groups of an account, or lets it again (`jetstream_cluster_migrate`).
@@ -192,13 +213,8 @@ impl Cluster {
         if !has_changed {
             return;
         }
-        for id in self.control.assets.of_account(account).collect::<Vec<_>>() {
-            self.apply_observer_rules(id, turn);
-            if !self.must_observe(id) {
-                let time = turn.time;
-                self.groups.call(id, time, turn.out, |raft, _| raft.set_observer(false, time));
-            }
-        }
+        self.control.leadership.unchecked.extend(self.control.assets.of_account(account));
+        self.check_observed(turn);
     }
 
     /// Sets whether this server extends its hub's domain, as a leafnode connection has shown.

@@ -137,7 +137,9 @@ impl Control {
 
     /// Whether [`Cluster::run_control`] has something to do.
     pub fn has_work(&self) -> bool {
-        self.changes.has_queued() || self.orphans.is_checking()
+        self.changes.has_queued()
+            || self.orphans.is_checking()
+            || !self.leadership.unchecked.is_empty()
     }
 
     /// Whether changes of a stream or of its consumers wait for its store.
@@ -182,6 +184,7 @@ impl Cluster {
     pub(super) fn run_control(&mut self, turn: &mut Turn<'_>) {
         self.check_recovered(turn);
         self.do_chores(turn);
+        self.check_observed(turn);
         self.follow_restores(turn);
         self.host_queued(turn);
         // A stream whose deletion is queued would look like an orphan.

@@ -12,6 +12,7 @@ use crate::meta::planner::{Departure, Planner, consumer_replicas, group_name};
 use crate::raft::types::PeerId;
 use crate::server::{Cluster, Turn};
 use jetstream::api_error::{ApiError, ErrorKind};
+use jetstream::config::RetentionPolicy;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -124,12 +125,25 @@ impl Cluster {
 
     /// Proposes a stream's new assignment, and what follows from it for its consumers.
     pub(super) fn propose_stream_change(&mut self, mut new: StreamAssignment, turn: &mut Turn<'_>) {
+        self.remap_before_return(&new, turn);
         if self.has_old_peer(&new.group) {
             let replicas = new.replicas();
             self.plan_without_loads(|p| p.without_desired_state(&mut new.group, replicas));
         }
         let consumers = self.remap_consumers(&new);
         self.propose_ops(std::iter::once(Op::UpdateStream(new)).chain(consumers).collect(), turn);
+    }
+
+    /// A peer that has left a stream has deleted its consumers. If `new` brings it back before all of them were remapped,
+    /// the others are remapped now: they would seem to run there.
+    fn remap_before_return(&mut self, new: &StreamAssignment, turn: &mut Turn<'_>) {
+        let Some(stream) = self.meta.planned().stream(new.account(), new.name()) else { return };
+        let old = stream.assignment.clone();
+        let mut peers = stream.consumers.values().flat_map(|consumer| &consumer.group.peers);
+        if peers.any(|peer| !old.group.has(*peer) && new.group.involves(*peer)) {
+            let ops = self.remap_with_desired_states(&old);
+            self.propose_ops(ops, turn);
+        }
     }
 
     /// Proposes a consumer's new assignment.
@@ -183,8 +197,12 @@ impl Cluster {
     }
 
     fn remap_from(&mut self, stream: &StreamAssignment, first: &str) -> Vec<Op> {
-        // A leader of version 2.14 would end a move without the consumers that have not begun theirs.
-        let limit = if self.has_old_peer(&stream.group) { usize::MAX } else { REMAPPED_AT_ONCE };
+        // A leader of version 2.14 would end a move without the consumers that have not begun theirs. An unreplicated
+        // stream that starts anew on another server would drop what only the missing consumers need.
+        let needs_all = self.has_old_peer(&stream.group)
+            || (!stream.group.is_replicated()
+                && stream.stream.config.retention == RetentionPolicy::Interest);
+        let limit = if needs_all { usize::MAX } else { REMAPPED_AT_ONCE };
         let (mut ops, next) = self.remap_part(stream, first, limit);
         let key = asset(stream.account(), stream.name(), None);
         if let Some(next) = next

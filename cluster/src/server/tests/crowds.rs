@@ -317,3 +317,43 @@ fn requests_for_many_streams_are_answered_after_their_last_part() {
         assert_eq!((left(&net), answers), (0, vec![0]), "{call}");
     }
 }
+
+#[test]
+fn consumers_follow_a_peer_that_returns_between_two_parts() {
+    let mut net = Net::new(4);
+    net.add_stream(json!({}));
+    (0..8).for_each(|n| {
+        _ = net.add_consumer(json!({ "name": format!("c{n}") , "durable_name": format!("c{n}") }))
+    });
+    net.shorten_turns();
+    let (leader, peers) = (net.leader("S"), net.settled("S"));
+    let followers = peers.iter().filter(|peer| **peer != leader);
+    let meta_leader = net.meta_leader().expect("a meta leader");
+    // The only server that can replace the second is the first.
+    let spare = (0..4).filter(|peer| !peers.contains(peer));
+    for peer in followers.take(1).copied().chain(spare) {
+        let body = json!({ "peer": format!("s{peer}") }).to_string();
+        net.publish(meta_leader, "$JS.API.STREAM.PEER.REMOVE.S", "removed", "", &body);
+    }
+    assert_eq!(net.settled("S"), peers);
+    assert_eq!((net.settled("S.c7"), net.hosts("S.c7")), (peers.clone(), peers));
+}
+
+#[test]
+fn a_lame_duck_hands_its_groups_over_in_parts() {
+    let mut net = crowded(3);
+    net.shorten_turns();
+    let led = |net: &Net, server| {
+        let clusters = net.shards(server).iter().filter_map(|shard| shard.cluster.as_deref());
+        let rafts = clusters.flat_map(|it| it.consumers.keys().map(move |id| (it, *id)));
+        rafts
+            .filter(|(it, id)| it.groups.raft(*id).and_then(|raft| raft.leader()) == Some(it.own))
+            .count()
+    };
+    let duck = (0..3).max_by_key(|server| led(&net, *server)).expect("a server");
+    let before = led(&net, duck);
+    net.drive_all(duck, |member, now, out| _ = member.enter_lame_duck(now, out));
+    assert!(led(&net, duck) + 2 >= before);
+    net.seconds(2);
+    assert_eq!((led(&net, duck), (0..3).map(|it| led(&net, it)).sum()), (0, CONSUMERS));
+}

@@ -174,7 +174,7 @@ impl Bench {
     }
 
     /// Whether a message is acknowledged.
-    fn stores(&mut self, subject: &str, body: &str) -> bool {
+    pub(super) fn stores(&mut self, subject: &str, body: &str) -> bool {
         self.api_error(subject, body).is_null()
     }
 }

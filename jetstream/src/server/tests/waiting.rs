@@ -943,3 +943,43 @@ fn jobs_write_the_keys_of_blocks_that_fill_within_one_turn() {
     });
     assert_eq!((work.syncs, watched.messages()), (0, 4.into()));
 }
+
+/// Each commit read and verified a whole block in its step, to erase the acknowledged message in place.
+#[test]
+fn a_work_queue_on_a_full_disk_makes_room_only_in_jobs() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","retention":"workqueue","max_bytes":100000"#);
+    watched.bench.consumer("S", "c", r#","mem_storage":true"#);
+    let body = "x".repeat(9_000);
+    (0..10).for_each(|_| assert!(watched.bench.stores("S", &body)));
+    watched.disk.set_tells_room(true);
+    watched.disk.fill_up();
+    watched.tick_after(2);
+    assert!(!watched.bench.stores("S", &body.repeat(10)));
+    for left in (0..10).rev() {
+        watched.bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1");
+        let ack = watched.bench.world.sent.last().map(|(_, reply, ..)| reply.clone());
+        let work = watched.under_lock(|watched| {
+            watched.bench.publish_in("$G", &ack.expect("a delivery"), "", "", "+ACK");
+            watched.bench.publish_in("$G", "S", "", "", &body.repeat(10));
+            watched.settle();
+            watched.tick_after(2);
+        });
+        assert_eq!((work.syncs, work.bytes_read), (0, 0), "{left} left");
+        assert_eq!(watched.messages(), left);
+        watched.disk.fill_up();
+    }
+    let after_power_loss = |disk: &SimDisk| {
+        let disk = Arc::new(disk.fork(1));
+        disk.power_loss();
+        disk.set_capacity(None);
+        let state = Bench::on(disk).api("STREAM.INFO.S", "")["state"].clone();
+        [&state["messages"], &state["last_seq"]].map(Value::as_u64)
+    };
+    // The last record alone tells the last sequence, so it stays until a tombstone fits.
+    assert_eq!(after_power_loss(&watched.disk), [Some(1), Some(10)]);
+    watched.disk.set_capacity(None);
+    assert_eq!(watched.under_lock(|watched| watched.tick_after(2)).syncs, 0);
+    assert_eq!(after_power_loss(&watched.disk), [Some(0), Some(10)]);
+    assert!(watched.bench.stores("S", &body));
+}

@@ -78,7 +78,7 @@ impl Net {
 
     /// Puts a server into lame duck mode, and tells the others as a real one does.
     pub fn drain(&mut self, server: usize) {
-        self.drive_all(server, |member, now, out| member.enter_lame_duck(now, out));
+        self.drive_all(server, |member, now, out| _ = member.enter_lame_duck(now, out));
         let event = format!(r#"{{"name":"s{server}","id":"ID{server}"}}"#);
         self.publish_as_system(
             server,
