@@ -961,7 +961,7 @@ fn a_work_queue_on_a_full_disk_makes_room_only_in_jobs() {
         let ack = watched.bench.world.sent.last().map(|(_, reply, ..)| reply.clone());
         let work = watched.under_lock(|watched| {
             watched.bench.publish_in("$G", &ack.expect("a delivery"), "", "", "+ACK");
-            watched.bench.publish_in("$G", "S", "", "", &body.repeat(10));
+            watched.bench.publish_in("$G", "S", "", "", body.repeat(10));
             watched.settle();
             watched.tick_after(2);
         });
