@@ -2,9 +2,9 @@
 //!
 //! Two probes publish one message a millisecond to memory streams of another account: one on the shard of the
 //! large stream, one on the next shard. A probe that waits misses publishes, and these count with the time that they
-//! would have waited. Each line also has the longest step of any shard. Times are by the wall clock, so they include
-//! waiting for a processor: `spinning`, a thread that only computes, shows what the scheduler alone does. A witness that
-//! only sleeps, and shares nothing with the server, shows how long the machine itself stalled.
+//! would have waited. Each line also has the longest step of any shard, and the most processor time of one. Other times
+//! are by the wall clock, so they include waiting for a processor: `spinning`, a thread that only computes, shows what the scheduler
+//! alone does. A witness that only sleeps, and shares nothing with the server, shows how long the machine itself stalled.
 //!
 //! The arguments `file`, `memory`, `reads`, `ids`, `pending`, `backlog`, `crowd` and `replicated` select groups of scenarios; without any, all run.
 
@@ -15,6 +15,7 @@ use jetstream::api::responses::AccountLimits;
 use jetstream::server::{AccountFacts, shard_of_stream, usage::UNTIERED};
 use nats_server::core::internal::{Outgoing, Wake};
 use nats_server::server::Server;
+use nats_server::services::jetstream::LongestStep;
 use nats_server::services::monitor::jsz::{Asked, JszOptions, jsz};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,7 +38,7 @@ struct Bench<'a> {
 #[derive(Default)]
 struct Figures {
     took: Duration,
-    longest_step: Duration,
+    longest_step: LongestStep,
     longest_stall: Duration,
     /// Of each probe.
     latencies: [Vec<Duration>; 2],
@@ -46,8 +47,9 @@ struct Figures {
 impl Figures {
     fn print(self, name: &str) {
         let Figures { took, longest_step, longest_stall, latencies } = self;
+        let LongestStep { wall, processor } = longest_step;
         print!(
-            "beside/{name}: {took:.0?}, longest step {longest_step:.1?}, witness {longest_stall:.1?}"
+            "beside/{name}: {took:.0?}, longest step {wall:.1?} (processor {processor:.1?}), witness {longest_stall:.1?}"
         );
         for (shard, mut latencies) in ["same", "next"].into_iter().zip(latencies) {
             latencies.sort_unstable();

@@ -4,6 +4,7 @@
 use super::{BURST, Fallible, INTERVAL, LARGE, Publisher, longest_stall, start};
 use crate::support::free_address;
 use nats_server::server::Server;
+use nats_server::services::jetstream::LongestStep;
 use nats_server::services::monitor::healthz::{HealthzOptions, healthz};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +20,9 @@ fn measure(
 ) -> Fallible<()> {
     let take_longest = || {
         let handles = servers.iter().filter_map(|server| server.jetstream());
-        handles.map(|handle| handle.take_longest_step()).collect::<Vec<_>>()
+        handles
+            .map(|handle| handle.take_longest_step())
+            .fold(LongestStep::default(), LongestStep::max)
     };
     take_longest();
     let (began, is_over) = (Instant::now(), AtomicBool::new(false));
@@ -30,9 +33,9 @@ fn measure(
         (outcome, witness.join())
     });
     let (took, stalled) = (began.elapsed(), stalled.map_err(|_| "the witness panicked")?);
-    let longest = take_longest();
+    let LongestStep { wall, processor } = take_longest();
     println!(
-        "beside/replicated/{name}: {took:.0?}, longest steps {longest:.1?}, witness {stalled:.1?}"
+        "beside/replicated/{name}: {took:.0?}, longest step {wall:.1?} (processor {processor:.1?}), witness {stalled:.1?}"
     );
     outcome
 }

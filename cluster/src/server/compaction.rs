@@ -79,7 +79,7 @@ impl Cluster {
                 (copy.operations, copy.encoding) = (0, Some(index));
             } else if let Some(state) = turn.engine.state_of_consumer(copy.consumer, turn.now) {
                 copy.operations = 0;
-                self.install_snapshot(id, index, state.into(), turn);
+                self.install_snapshot(id, index, state, turn);
             }
             return;
         }

@@ -35,6 +35,7 @@ impl Agreement {
         if self.asleep {
             self.clock_offset = self.clock_offset.saturating_add(nanos).min(0);
         }
+        self.encoded = None;
         self.store.shift_pending(nanos);
     }
 }

@@ -15,6 +15,7 @@ use crate::steps;
 use crate::time::Timestamp;
 use crate::types::{ConsumerSequence, StreamSequence};
 use bytes::Bytes;
+use std::sync::{Arc, OnceLock};
 
 /// An operation in a consumer's RAFT log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,6 +48,9 @@ pub enum ConsumerOp {
     Reset(StreamSequence, Bytes),
 }
 
+/// The place for a state that another thread encodes.
+type EncodedState = Arc<OnceLock<Bytes>>;
+
 /// The committed state of a replicated consumer.
 #[derive(Debug)]
 pub(super) struct Agreement {
@@ -57,6 +61,8 @@ pub(super) struct Agreement {
     /// Nanoseconds to add to a time of the leader's clock. Never positive: a leader whose clock is behind cannot be
     /// told from an entry that is applied late.
     pub(super) clock_offset: i64,
+    /// The encoding of `store`'s state, which a task fills in. Every change of the state drops it.
+    pub(super) encoded: Option<EncodedState>,
 }
 
 /// Whether an acknowledgement of all messages up to `last` covers too many for one turn.
@@ -76,7 +82,8 @@ impl Consumer {
         if let Some(state) = state {
             store.force_update(state, Timestamp::ZERO)?;
         }
-        self.agreement = Some(Box::new(Agreement { store, asleep, clock_offset: 0 }));
+        self.agreement =
+            Some(Box::new(Agreement { store, asleep, clock_offset: 0, encoded: None }));
         if asleep {
             return Ok(());
         }
@@ -174,13 +181,24 @@ impl Consumer {
         self.agreement.as_ref().map(|agreement| &agreement.store)
     }
 
+    /// Replaces the encoding of the present committed state, and returns the former one.
+    pub(crate) fn replace_encoded(
+        &mut self,
+        encoded: Option<EncodedState>,
+    ) -> Option<EncodedState> {
+        std::mem::replace(&mut self.agreement.as_mut()?.encoded, encoded)
+    }
+
     /// Takes over the state of a snapshot.
     ///
     /// # Errors
     /// The state is inconsistent.
     pub fn restore_agreement(&mut self, state: ConsumerState) -> StoreResult<()> {
         match &mut self.agreement {
-            Some(agreement) => agreement.store.force_update(state, Timestamp::ZERO),
+            Some(agreement) => {
+                agreement.encoded = None;
+                agreement.store.force_update(state, Timestamp::ZERO)
+            }
             None => Ok(()),
         }
     }
@@ -205,6 +223,7 @@ impl Consumer {
     pub fn apply_agreed(&mut self, op: &ConsumerOp, now: Timestamp) -> Vec<StreamSequence> {
         let (retention, policy) = (self.retention, self.config().ack_policy);
         let Some(agreement) = &mut self.agreement else { return Vec::new() };
+        agreement.encoded = None;
         if let ConsumerOp::Delivered { consumer, timestamp, .. } = op {
             agreement.compare_clocks(*consumer, *timestamp, now);
         }

@@ -240,8 +240,9 @@ impl JetStream {
         leads: bool,
         now: Timestamp,
     ) -> StoreResult<impl FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send + use<>> {
-        let entry = self.streams.consumer(id).ok_or(StoreError::Closed)?;
+        let entry = self.streams.consumer_mut(id).ok_or(StoreError::Closed)?;
         let state = entry.consumer.agreed_state().cloned();
+        let encoded = entry.consumer.replace_encoded(None);
         let (stream, name) = (entry.stream, entry.consumer.name().to_owned());
         let (config, created) = (entry.consumer.config().clone(), entry.consumer.created());
         let mut store = ConsumerStore::in_memory(&name, config)?;
@@ -253,6 +254,7 @@ impl JetStream {
         Ok(move |messages: &mut dyn Store| {
             let mut consumer = found.start(messages, store, &AlwaysInterested)?;
             consumer.replicate(state, !leads)?;
+            consumer.replace_encoded(encoded);
             Ok(consumer)
         })
     }
@@ -445,10 +447,11 @@ impl JetStream {
     }
 
     /// A consumer's committed state, for a snapshot.
-    pub fn state_of_consumer(&self, id: u64, now: Timestamp) -> Option<Vec<u8>> {
-        let consumer = &self.streams.consumer(id)?.consumer;
+    pub fn state_of_consumer(&mut self, id: u64, now: Timestamp) -> Option<Bytes> {
+        let consumer = &mut self.streams.consumer_mut(id)?.consumer;
+        let ready = consumer.replace_encoded(None).and_then(|encoded| encoded.get().cloned());
         // An empty state would be mistaken for one that starts at the first message.
-        consumer.agreed_state().map(|state| codec::encode(state, now))
+        ready.or_else(|| consumer.agreed_state().map(|state| codec::encode(state, now).into()))
     }
 
     /// Starts a task that does what [`JetStream::state_of_consumer`] does, if the state is large. Returns whether it did;

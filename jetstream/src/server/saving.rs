@@ -8,13 +8,13 @@ use super::consumer_replicas::LARGE_STATE;
 use super::consumers::unsubscribe;
 use super::files::open_consumer;
 use super::{Handover, JetStream, Outside, TaskNews};
-use crate::consumer::ConsumerStore;
+use crate::consumer::{ConsumerStore, codec};
 use crate::consumers::{AlwaysInterested, Consumer};
 use crate::disk::DiskJob;
 use crate::error::{StoreError, StoreResult};
 use crate::time::Timestamp;
 use std::collections::VecDeque;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 /// The most tasks of [`JetStream::save_consumer`] for one stream. A state that waited for long would be stale.
 const MOST_SAVING: usize = 2;
@@ -74,10 +74,13 @@ impl JetStream {
         let stream = self.stream_of_consumer(id).ok_or(StoreError::Closed)?;
         let directory = self.consumer_directory(stream).ok_or(StoreError::Closed)?;
         let unit = self.streams.get_mut(&stream).ok_or(StoreError::Closed)?;
-        let consumer = &unit.consumers.get(&id).ok_or(StoreError::Closed)?.consumer;
+        let consumer = &mut unit.consumers.get_mut(&id).ok_or(StoreError::Closed)?.consumer;
         let (name, config) = (consumer.name().to_owned(), consumer.config().clone());
         let (created, state) = (consumer.created(), consumer.agreed_state().cloned());
         let is_large = state.as_ref().is_some_and(|state| state.entries() > LARGE_STATE);
+        // The state of a consumer that gains its replicas will be the first entry of their log.
+        let first_entry = (is_large && former.is_some()).then(|| Arc::new(OnceLock::new()));
+        consumer.replace_encoded(first_entry.clone());
         let storage = unit.stream.config().storage;
         let writes = unit.saving.writes.iter().filter(|(consumer, _)| *consumer == id);
         let writes: Vec<_> = writes.filter_map(|(_, job)| job.upgrade()).collect();
@@ -90,6 +93,9 @@ impl JetStream {
             let mut store = open()?;
             store.update_config(config.clone())?;
             if let Some(state) = state {
+                if let Some(first_entry) = first_entry {
+                    first_entry.get_or_init(|| codec::encode(&state, now).into());
+                }
                 store.force_update(state, now)?;
             }
             if !store.is_in_files() {

@@ -9,6 +9,9 @@ use eventloop::{Egress, HOLD_ABOVE_BYTES, HandOver, Stager};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+/// The largest buffer that is kept for the next message.
+const KEPT_BYTES: usize = SHARE_ABOVE_BYTES * 16;
+
 /// A message that an internal client publishes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Outgoing<'a> {
@@ -114,6 +117,9 @@ impl Publisher {
         tail.extend_from_slice(header);
         tail.extend_from_slice(body);
         tail.extend_from_slice(b"\r\n");
+        // Such a buffer is not kept for the next message, so receivers can share it without another copy.
+        let given = (size > KEPT_BYTES).then(|| Bytes::from(std::mem::take(tail)));
+        let tail = given.as_deref().unwrap_or(tail);
         let payload_crlf = tail.get(payload_start..).unwrap_or_default();
         let message = Message {
             subject,
@@ -126,13 +132,13 @@ impl Publisher {
             payload_crlf,
             tail: Some(tail),
         };
-        let mut shared: Option<Bytes> = None;
+        let mut shared = given.as_ref().map(|given| given.slice(payload_start..));
         let mut share =
             || shared.get_or_insert_with(|| Bytes::copy_from_slice(payload_crlf)).clone();
         self.fanout.trace = self.server.log.trace_enabled();
         let stager = &mut self.stager;
         let delivered = self.fanout.deliver_reply(stager, account, origin, &message, &mut share);
-        if self.tail.capacity() > SHARE_ABOVE_BYTES * 16 {
+        if self.tail.capacity() > KEPT_BYTES {
             self.tail = Vec::new();
         }
         let (batch, elsewhere) = self.fanout.take_traffic();

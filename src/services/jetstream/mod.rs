@@ -14,12 +14,14 @@ mod relocation;
 mod requester;
 mod routing;
 mod settings;
+mod steps;
 mod store_lock;
 pub mod survey;
 mod worker;
 
 pub(crate) use settings::facts;
 pub use settings::{StartError, check as check_options};
+pub use steps::LongestStep;
 
 use crate::base::config::options::jetstream::JetStreamOptions;
 use crate::base::histogram::{Histogram, Snapshot};
@@ -36,6 +38,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
+use steps::StepTimer;
 use store_lock::StoreLock;
 
 /// How long monitoring waits for the worker.
@@ -79,6 +82,7 @@ struct ShardHandle {
     orders: Mail<Order>,
     /// As of its last pass.
     counts: Counts,
+    steps: StepTimer,
 }
 
 /// Which accounts use JetStream, on each shard and on all together.
@@ -94,8 +98,6 @@ pub struct Counts {
     pub api_total: AtomicU64,
     /// Those that were errors.
     pub api_errors: AtomicU64,
-    /// See [`Handle::take_longest_step`]; in nanoseconds.
-    pub longest_step: AtomicU64,
 }
 
 impl Handle {
@@ -110,6 +112,7 @@ impl Handle {
             questions: Mail::new(inbox.clone()),
             orders: Mail::new(inbox.clone()),
             counts: Counts::default(),
+            steps: StepTimer::default(),
         };
         let by_shard = vec![AccountsInUse::default(); inboxes.len()];
         Handle {
@@ -149,11 +152,13 @@ impl Handle {
         self.syncs.snapshot()
     }
 
-    /// The longest time for which a thread has held a shard's lock since the last call, by the wall clock.
-    pub fn take_longest_step(&self) -> Duration {
-        let longest =
-            self.shards.iter().map(|shard| shard.counts.longest_step.swap(0, Ordering::Relaxed));
-        Duration::from_nanos(longest.max().unwrap_or(0))
+    /// The longest time for which a thread has held a shard's lock since the last call. Processor time is measured from the
+    /// first call on.
+    pub fn take_longest_step(&self) -> LongestStep {
+        self.shards
+            .iter()
+            .map(|shard| shard.steps.take())
+            .fold(LongestStep::default(), LongestStep::max)
     }
 
     /// Answers of the API, and how many of them were errors.

@@ -24,6 +24,7 @@ use super::measured::MeasuredDisk;
 use super::requester::Sender;
 use super::routing::ApiRouter;
 use super::settings::{self, StartError, accounts, encryption_name};
+use super::steps::{StepStart, StepTimer};
 use super::store_lock::StoreLock;
 use super::{Counts, Handle, Question};
 use crate::base::histogram::FIRST_NANOS;
@@ -334,11 +335,14 @@ impl WorkerPool {
         while self.inbox.wait_for_deadline() {
             let mut worker = self.worker.lock();
             worker.armed = None;
-            let mut more = worker.pass(&self.inbox, Instant::now());
-            while more && !worker.can_run_job() {
+            let mut more = loop {
+                let locked = worker.steps().start();
+                let more = worker.pass(&self.inbox, locked);
+                if !more || worker.can_run_job() {
+                    break more;
+                }
                 MutexGuard::bump(&mut worker);
-                more = worker.pass(&self.inbox, Instant::now());
-            }
+            };
             more |= worker.can_run_job();
             drop(worker);
             self.inbox.pass_on(more);
@@ -347,7 +351,7 @@ impl WorkerPool {
     }
 
     fn turn<'a>(self: &'a Arc<WorkerPool>, mut worker: MutexGuard<'a, Worker>) {
-        let mut locked = Instant::now();
+        let mut locked = worker.steps().start();
         loop {
             let more = worker.pass(&self.inbox, locked);
             if worker.can_run_job()
@@ -367,16 +371,16 @@ impl WorkerPool {
                     job.run();
                 }
                 worker = self.worker.lock();
-                locked = Instant::now();
+                locked = worker.steps().start();
                 worker.in_jobs -= 1;
                 worker.drive(|engine, time, out| {
-                    out.turn_ends = Some(locked + SLICE / 4);
+                    out.turn_ends = Some(locked.wall + SLICE / 4);
                     engine.finish(job, time, out);
                 });
             } else if more || !self.inbox.leave() {
                 // A thread that comes back from the disk has acknowledgements to send.
                 MutexGuard::bump(&mut worker);
-                locked = Instant::now();
+                locked = worker.steps().start();
             } else {
                 return;
             }
@@ -416,6 +420,10 @@ impl Worker {
         Ok(())
     }
 
+    fn steps(&self) -> &StepTimer {
+        &self.handle.shards[self.shard].steps
+    }
+
     fn next_job(&mut self) -> Option<Work> {
         let time = self.clock.tell(&mut self.engine);
         self.engine.next_job(time)
@@ -429,7 +437,7 @@ impl Worker {
 
     /// Hands in a bounded part of what has come, and carries out a bounded part of what follows. Returns whether
     /// there is more to do that need not wait for anything. The shard is held since `locked`.
-    fn pass(&mut self, inbox: &Arc<Inbox>, locked: Instant) -> bool {
+    fn pass(&mut self, inbox: &Arc<Inbox>, locked: StepStart) -> bool {
         let time = self.hand_in(inbox);
         inbox.take_changed(&mut self.changed);
         let Worker { engine, subscriptions, publisher, changed, .. } = self;
@@ -478,8 +486,7 @@ impl Worker {
             || !self.priority.is_empty()
             || inbox.priority().pending_bytes() > 0
             || (self.is_deferring && !self.engine.is_congested());
-        let held = u64::try_from(locked.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        self.handle.shards[self.shard].counts.longest_step.fetch_max(held, Ordering::Relaxed);
+        self.steps().stop(locked);
         if is_asked || ends || delivers || is_due || has_messages || self.engine.has_uncommitted() {
             return true;
         }
@@ -595,7 +602,7 @@ impl Worker {
         if let Some(accounts) = self.engine.changed_accounts() {
             self.handle.publish_accounts(self.shard, accounts);
         }
-        let Counts { api_total, api_errors, .. } = &self.handle.shards[self.shard].counts;
+        let Counts { api_total, api_errors } = &self.handle.shards[self.shard].counts;
         let (total, errors) = self.engine.api_counts();
         api_total.store(total, Ordering::Relaxed);
         api_errors.store(errors, Ordering::Relaxed);

@@ -336,8 +336,7 @@ impl Cluster {
             return;
         }
         if let Some(state) = turn.engine.state_of_consumer(local, turn.now) {
-            let (entry, time) =
-                (Entry { kind: EntryKind::Snapshot, data: state.into() }, turn.time);
+            let (entry, time) = (Entry { kind: EntryKind::Snapshot, data: state }, turn.time);
             // If the leadership has ended already, the state is proposed with the next one.
             self.groups.call(id, time, turn.out, |raft, effects| {
                 raft.propose(term, [entry], time, effects)

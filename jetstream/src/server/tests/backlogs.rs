@@ -2,7 +2,10 @@
 
 use super::*;
 use crate::clock::WallClock;
+use crate::consumer::codec;
+use crate::consumers::ConsumerOp;
 use crate::steps;
+use crate::types::{ConsumerSequence, StreamSequence};
 
 const MESSAGES: usize = 20_000;
 /// A turn that visited half of the messages would take more.
@@ -218,4 +221,36 @@ fn a_stream_learns_the_filters_of_many_consumers_before_it_takes_a_message() {
     bench.request("$JS.API.CONSUMER.MSG.NEXT.s.c0", "1");
     bench.request(&bench.deliveries()[0], "+ACK");
     assert_eq!(bench.api("STREAM.INFO.s", "")["state"]["messages"], 1);
+}
+
+/// A consumer with everything pending that has just gained its replicas, and leads them.
+fn scaled_up(before_election: impl FnOnce(&mut Bench, u64)) -> (Bench, u64) {
+    let mut bench = Bench::new().with_backlog(IN_MEMORY, EXPLICIT, 2);
+    assert_eq!(bench.pull_all().len(), MESSAGES);
+    let id = bench.engine.consumer_to_reset("$G", b"$JS.API.CONSUMER.RESET.s.c").expect("it runs");
+    while !bench.engine.convert_consumer(id, true, bench.now, &mut bench.world).expect("saved") {
+        bench.settle();
+    }
+    before_election(&mut bench, id);
+    bench.engine.lead_consumer(id, true, bench.now, &mut bench.world).expect("it starts");
+    (bench, id)
+}
+
+#[test]
+fn a_task_encodes_the_first_entry_of_a_consumer_that_gains_replicas() {
+    let (mut bench, id) = scaled_up(|_, _| ());
+    let (taken, state) = steps::of(|| bench.engine.state_of_consumer(id, bench.now));
+    assert!(taken <= MOST_STEPS, "{taken} steps");
+    assert_eq!(codec::decode(&state.expect("a state")).expect("sound").pending.len(), MESSAGES);
+}
+
+#[test]
+fn a_state_that_changes_before_the_election_is_encoded_again() {
+    let (mut bench, id) = scaled_up(|bench, id| {
+        let (consumer, stream) = (ConsumerSequence::new(1), StreamSequence::new(1));
+        let acked = [ConsumerOp::Acked { consumer, stream }];
+        bench.engine.apply_to_consumer(id, &acked, bench.now, &mut bench.world);
+    });
+    let state = bench.engine.state_of_consumer(id, bench.now).expect("a state");
+    assert_eq!(codec::decode(&state).expect("sound").pending.len(), MESSAGES - 1);
 }

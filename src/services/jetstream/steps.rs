@@ -1,0 +1,72 @@
+//! How long threads hold a shard's lock. Benches read that; see ARCHITECTURE.md, "Long work beside a shard".
+
+use nix::time::{ClockId, clock_gettime};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// The longest steps by two clocks. They need not be the same step.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LongestStep {
+    /// By the wall clock, which includes waiting for a processor and for the disk.
+    pub wall: Duration,
+    /// By the processor time of the thread.
+    pub processor: Duration,
+}
+
+impl LongestStep {
+    /// The longer of both, by each clock.
+    #[must_use]
+    pub fn max(self, other: LongestStep) -> LongestStep {
+        LongestStep {
+            wall: self.wall.max(other.wall),
+            processor: self.processor.max(other.processor),
+        }
+    }
+}
+
+/// When a thread took the lock.
+#[derive(Clone, Copy)]
+pub(super) struct StepStart {
+    pub wall: Instant,
+    processor: Option<Duration>,
+}
+
+/// One shard's longest steps, in nanoseconds.
+#[derive(Default)]
+pub(super) struct StepTimer {
+    wall: AtomicU64,
+    processor: AtomicU64,
+    /// Processor time costs a system call, so it is only read once somebody has asked.
+    is_watched: AtomicBool,
+}
+
+fn processor_time() -> Option<Duration> {
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).ok().map(Duration::from)
+}
+
+impl StepTimer {
+    pub fn start(&self) -> StepStart {
+        let processor = self.is_watched.load(Ordering::Relaxed).then(processor_time).flatten();
+        StepStart { wall: Instant::now(), processor }
+    }
+
+    /// Must be called on the thread that called `start`.
+    pub fn stop(&self, start: StepStart) {
+        let note = |longest: &AtomicU64, took: Duration| {
+            longest
+                .fetch_max(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        };
+        note(&self.wall, start.wall.elapsed());
+        if let Some(before) = start.processor
+            && let Some(now) = processor_time()
+        {
+            note(&self.processor, now.saturating_sub(before));
+        }
+    }
+
+    pub fn take(&self) -> LongestStep {
+        self.is_watched.store(true, Ordering::Relaxed);
+        let take = |longest: &AtomicU64| Duration::from_nanos(longest.swap(0, Ordering::Relaxed));
+        LongestStep { wall: take(&self.wall), processor: take(&self.processor) }
+    }
+}
