@@ -305,7 +305,8 @@ fn requests_for_many_streams_are_answered_after_their_last_part() {
         net.assignments().all().filter(|it| it.assignment.target_peers().contains(&leaving)).count()
     };
     let streams = |net: &Net| net.assignments().all().count();
-    let requests: [(_, _, &dyn Fn(&Net) -> usize); 2] =
+    type Count<'a> = &'a dyn Fn(&Net) -> usize;
+    let requests: [(_, _, Count<'_>); 2] =
         [("SERVER.EVACUATE", r#"{"peer":"s3"}"#, &staying), ("ACCOUNT.PURGE.A", "", &streams)];
     for (call, body, left) in requests {
         let (inbox, before) = (net.subscribe_as_system(0, call), left(&net));
