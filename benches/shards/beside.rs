@@ -379,9 +379,9 @@ fn in_memory(
 ) -> Fallible<()> {
     bulk.request("CREATE", &config("memory"))?;
     bench.measure("memory/fill", || bulk.fill(messages))?;
-    // One purge is over after some 200 probes, too few for a 99th percentile.
+    // One purge is over after some 140 probes. With five, two stalls of the machine decided the 99th percentile.
     let (mut purges, mut afterwards) = (Figures::default(), Figures::default());
-    for _ in 0..5 {
+    for _ in 0..20 {
         bench.observe(&mut purges, || bulk.request("PURGE", ""))?;
         // The allocator gives the memory back over ten seconds, of which the next fill takes the rest. A purge within
         // that time competes with it for the second processor.
@@ -391,7 +391,7 @@ fn in_memory(
         })?;
         bulk.fill(messages)?;
     }
-    purges.print("memory/five_purges");
+    purges.print("memory/twenty_purges");
     afterwards.print("memory/after_purges");
     bench.measure("memory/delete", || bulk.request("DELETE", ""))
 }
