@@ -189,16 +189,16 @@ impl Publisher {
 
     /// Sends requests, 16 at a time.
     fn request_all(&mut self, requests: impl Iterator<Item = (String, String)>) -> Fallible<()> {
-        let mut waiting = 0;
+        let mut waiting = 0_usize;
         for (subject, body) in requests {
             self.send(&subject, body.as_bytes())?;
             waiting += 1;
             if waiting == 16 {
-                waiting -= self.receive()?;
+                waiting = waiting.checked_sub(self.receive()?).ok_or("too many answers")?;
             }
         }
         while waiting > 0 {
-            waiting -= self.receive()?;
+            waiting = waiting.checked_sub(self.receive()?).ok_or("too many answers")?;
         }
         Ok(())
     }

@@ -59,7 +59,7 @@ impl Publisher {
         if is_taken { Ok(()) } else { Err(format!("nobody takes {subject}").into()) }
     }
 
-    /// Waits for answers, and counts them.
+    /// Waits for answers, and counts them. A status is none: a consumer's new leader may end a finished pull request.
     fn receive(&mut self) -> Fallible<usize> {
         if self.context.wait(Some(Instant::now() + Duration::from_secs(60))) != Wake::Messages {
             return Err("no answer".into());
@@ -70,7 +70,7 @@ impl Publisher {
             if let Some(answer) = batch.iter().last().filter(|answer| is_error(answer.body)) {
                 return Err(String::from_utf8_lossy(answer.body).into());
             }
-            answers += batch.len();
+            answers += batch.iter().filter(|it| !it.header.starts_with(b"NATS/1.0 409")).count();
             self.context.settle(batch);
         }
         Ok(answers)

@@ -8,7 +8,7 @@
 use super::applying::awaits_blocks;
 use super::repair::{self, Repair};
 use super::streams::Copy;
-use super::{Cluster, Turn};
+use super::{Cluster, Turn, is_over_after};
 use crate::raft::Time;
 use crate::replica::stream::StreamOp;
 use bytes::Bytes;
@@ -266,8 +266,10 @@ impl Cluster {
             failure = restored.map(|restored| repair.restored += restored).err();
             (repair.has_task, left) = (false, 0);
         }
+        let waiting = catch_up.messages.len();
         while left > 0
             && !is_over
+            && !is_over_after(waiting - catch_up.messages.len(), turn.out)
             && let Some(op) = catch_up.messages.front().map(|next| StreamOp::decode(&next.payload))
         {
             if let Ok(StreamOp::Message(agreed)) = &op

@@ -29,6 +29,8 @@ const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
 const REOPEN_AFTER: Time = Time::from_secs(2);
 /// Bytes that are read from a log at once.
 const READ_BYTES: usize = 1 << 20;
+/// Bytes of entries from which on a job encodes their append entry. Copying 10 MB to fresh memory takes about 7 ms.
+pub(super) const LARGE_RECORD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 2 << 20 };
 /// Whom the log is read for when this server wants to know its own entries.
 const SELF: PeerId = PeerId([0; 8]);
 
@@ -65,6 +67,8 @@ struct Group {
     /// Its subject for entries.
     entries_subject: String,
     unapplied: Unapplied,
+    /// A large append entry that a job encodes, and the messages that must not overtake it.
+    unsent: VecDeque<Outgoing>,
     /// Bytes of entries that the next job of the log writes.
     unwritten_bytes: usize,
     /// What it takes to open the log again.
@@ -75,6 +79,32 @@ struct Group {
     has_work: bool,
     /// Another thread has its files.
     is_out: bool,
+}
+
+impl Group {
+    /// Sends a message, unless it is large or waits behind a large one. Returns a record that a job must encode now.
+    fn send_in_order(
+        &mut self,
+        id: u64,
+        message: Outgoing,
+        out: &mut dyn Outside,
+    ) -> Option<Arc<Record>> {
+        let size = |record: &Record| -> usize {
+            record.entry.entries.iter().map(|entry| entry.data.len()).sum()
+        };
+        let large = match &message {
+            _ if !self.unsent.is_empty() => None,
+            Outgoing::AppendEntry { record, .. } if size(record) >= LARGE_RECORD_BYTES => {
+                Some(record.clone())
+            }
+            _ => {
+                send(&self.account, id, self, &message, out);
+                return None;
+            }
+        };
+        self.unsent.push_back(message);
+        large
+    }
 }
 
 /// A group while its log is being opened.
@@ -111,6 +141,8 @@ pub(super) struct Groups {
     /// See [`Groups::gives_way`].
     jobs_ahead: u8,
     openings: VecDeque<Opening>,
+    /// The first of each group's unsent messages, until a job takes it.
+    large_records: VecDeque<(u64, Arc<Record>)>,
     news: VecDeque<(u64, News)>,
     /// Groups with committed entries that were not handed up.
     ready: BTreeSet<u64>,
@@ -157,6 +189,7 @@ impl Groups {
             shared_first: false,
             jobs_ahead: 0,
             openings: VecDeque::new(),
+            large_records: VecDeque::new(),
             news: VecDeque::new(),
             ready: BTreeSet::new(),
             leaving: BTreeMap::new(),
@@ -250,6 +283,7 @@ impl Groups {
             deadline: Time::MAX,
             log_deadline: None,
             unapplied,
+            unsent: VecDeque::new(),
             unwritten_bytes: 0,
             origin: Box::new((config, options)),
             reads: false,
@@ -618,6 +652,7 @@ impl Groups {
         !self.logs.is_empty()
             || !self.lone_jobs.is_empty()
             || !self.openings.is_empty()
+            || !self.large_records.is_empty()
             || !self.removals.is_empty()
     }
 
@@ -640,7 +675,9 @@ impl Groups {
     }
 
     fn lone_work(&mut self) -> Option<GroupWork> {
-        if let Some(opening) = self.openings.pop_front() {
+        if let Some((id, record)) = self.large_records.pop_front() {
+            Some(GroupWork::Encode { id, record, payload_crlf: None })
+        } else if let Some(opening) = self.openings.pop_front() {
             Some(GroupWork::Open(Box::new(opening)))
         } else if let Some(job) = self.lone_jobs.pop_front() {
             Some(GroupWork::Logs(vec![job], self.journal.clone()))
@@ -677,6 +714,9 @@ impl Groups {
             GroupWork::Open(opening) => return self.opened(*opening, now, out),
             GroupWork::Logs(jobs, _) => jobs,
             GroupWork::Remove(_, dir) => return self.removed(&dir),
+            GroupWork::Encode { id, record, payload_crlf } => {
+                return self.send_encoded(id, &record, payload_crlf, out);
+            }
         };
         for (id, job) in jobs {
             let Some(group) = self.groups.get_mut(&id) else {
@@ -700,6 +740,31 @@ impl Groups {
             if self.groups.get(&id).is_some_and(|group| group.log.has_work()) {
                 self.note_work(id);
             }
+        }
+    }
+
+    /// Sends a large append entry, and the messages that have waited for it.
+    fn send_encoded(
+        &mut self,
+        id: u64,
+        record: &Arc<Record>,
+        payload_crlf: Option<Bytes>,
+        out: &mut dyn Outside,
+    ) {
+        let Some(group) = self.groups.get_mut(&id) else { return };
+        // A group that has opened its log again has forgotten its messages.
+        let Some(Outgoing::AppendEntry { to, record: first, reply }) = group.unsent.front() else {
+            return;
+        };
+        if !Arc::ptr_eq(first, record) {
+            return;
+        }
+        if let Some(payload_crlf) = payload_crlf {
+            let to = to.as_ref().map_or(group.entries_subject.as_bytes(), |to| &to.0);
+            out.send_shared(&group.account, ClientId(id), to, &reply.0, &payload_crlf);
+        }
+        for message in std::mem::take(&mut group.unsent).into_iter().skip(1) {
+            self.large_records.extend(group.send_in_order(id, message, out).map(|it| (id, it)));
         }
     }
 
@@ -740,8 +805,8 @@ impl Groups {
                 self.due.insert((deadline, id));
             }
         }
-        for message in &messages {
-            send(&group.account, id, group, message, out);
+        for message in messages {
+            self.large_records.extend(group.send_in_order(id, message, out).map(|it| (id, it)));
         }
         if has_work {
             self.note_work(id);
@@ -836,6 +901,12 @@ pub(super) enum GroupWork {
     Open(Box<Opening>),
     Logs(Vec<(u64, LogJob)>, Arc<Journal>),
     Remove(SharedDisk, PathBuf),
+    /// Makes the payload of a large append entry, as [`Outside::send_shared`] takes it.
+    Encode {
+        id: u64,
+        record: Arc<Record>,
+        payload_crlf: Option<Bytes>,
+    },
 }
 
 impl GroupWork {
@@ -844,6 +915,11 @@ impl GroupWork {
             GroupWork::Open(opening) => opening.run(),
             // What cannot be removed now is removed as an orphan after the next start.
             GroupWork::Remove(disk, dir) => drop(remove_dir_if_exists(disk.as_ref(), dir)),
+            // One that is too long to be written down was not taken into the log either.
+            GroupWork::Encode { record, payload_crlf, .. } => {
+                *payload_crlf =
+                    record.bytes().ok().map(|bytes| [bytes, &b"\r\n"[..]].concat().into());
+            }
             GroupWork::Logs(jobs, journal) => match jobs.as_mut_slice() {
                 [(_, job)] => job.run(),
                 _ => {

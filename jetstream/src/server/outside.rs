@@ -110,6 +110,21 @@ pub trait Outside {
     /// Sends a message in an account. Returns whether it had a receiver.
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool;
 
+    /// Like [`Outside::send`] for a large payload without a header, which the server need not copy. `payload_crlf` must
+    /// end in CR LF, which is not part of the message.
+    fn send_shared(
+        &mut self,
+        account: &str,
+        from: ClientId,
+        subject: &[u8],
+        reply: &[u8],
+        payload_crlf: &Bytes,
+    ) -> bool {
+        payload_crlf.strip_suffix(b"\r\n").is_some_and(|payload| {
+            self.send(account, from, Outgoing { reply, ..Outgoing::plain(subject, payload) })
+        })
+    }
+
     /// Sends a message in the system account, if there is one.
     fn send_system(&mut self, subject: &str, payload: &[u8]);
 

@@ -92,9 +92,14 @@ pub(super) struct IdLog {
 }
 
 impl IdLog {
-    /// Selects a table by hash bits that the tables themselves do not use.
+    /// Selects a table by hash bits that the tables themselves do not use. The last table gets twice the share of the
+    /// first: with equal shares all would double within a few thousand ids, dozens of them in one turn.
     fn table_of(&self, hash: u64) -> usize {
-        (hash >> 40) as usize & self.tables.len().saturating_sub(1)
+        const ONE: u64 = 1 << 16;
+        let even = (hash >> 40) % ONE;
+        // x(4 - x)/3 maps 0..1 to itself, with a slope that falls from 4/3 to 2/3.
+        let skewed = even * (4 * ONE - even) / (3 * ONE);
+        skewed as usize * self.tables.len() / ONE as usize
     }
 
     /// The number of different ids.
@@ -239,6 +244,19 @@ mod tests {
             assert_eq!(log.len(), latest.len());
             assert_eq!(log.oldest(), queue.front().map(|(_, entry)| *entry));
             assert!(latest.iter().all(|(id, entry)| log.latest(id) == Some(*entry)));
+        }
+    }
+
+    #[test]
+    fn the_tables_do_not_grow_at_the_same_time() {
+        let mut log = IdLog::default();
+        let entry = Entry { sequence: StreamSequence::new(1), stored: Timestamp::ZERO };
+        // Tables of equal size would double at about 229,000 ids, and move some 50,000 in one round.
+        for round in 0..125_u64 {
+            let mut ids = round * 2_000..(round + 1) * 2_000;
+            let (moved, ()) =
+                steps::of(|| ids.by_ref().for_each(|id| log.push(&id.to_le_bytes(), entry)));
+            assert!(moved < 20_000, "{moved} in round {round}");
         }
     }
 

@@ -9,7 +9,7 @@ use eventloop::{Egress, HOLD_ABOVE_BYTES, HandOver, Stager};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The largest buffer that is kept for the next message.
+/// The largest payload that is put in the buffer that is kept for the next message.
 const KEPT_BYTES: usize = SHARE_ABOVE_BYTES * 16;
 
 /// A message that an internal client publishes.
@@ -74,7 +74,21 @@ impl Publisher {
     /// Publishes in the client's account to the subscribers of `route`, who see the message's own subject. Returns
     /// whether any subscriber received it.
     pub fn publish_by(&mut self, from: &Client, route: &[u8], message: &Outgoing<'_>) -> bool {
-        self.send(from.account(), &from.origin(), Some(route), message)
+        self.send(from.account(), &from.origin(), Some(route), message, None)
+    }
+
+    /// Like [`Publisher::publish`] for a body without a header, which receivers share instead of copying it. `body_crlf`
+    /// must end in CR LF, which is not part of the message.
+    pub fn publish_shared(
+        &mut self,
+        from: &Client,
+        subject: &[u8],
+        reply: &[u8],
+        body_crlf: &Bytes,
+    ) -> bool {
+        let Some(body) = body_crlf.strip_suffix(b"\r\n") else { return false };
+        let message = Outgoing { subject, reply, header: b"", body };
+        self.send(from.account(), &from.origin(), None, &message, Some(body_crlf))
     }
 
     /// Publishes in any account.
@@ -84,7 +98,7 @@ impl Publisher {
         origin: &Origin<'_>,
         message: &Outgoing<'_>,
     ) -> bool {
-        self.send(account, origin, None, message)
+        self.send(account, origin, None, message, None)
     }
 
     fn send(
@@ -93,6 +107,7 @@ impl Publisher {
         origin: &Origin<'_>,
         route: Option<&[u8]>,
         message: &Outgoing<'_>,
+        given: Option<&Bytes>,
     ) -> bool {
         let Outgoing { subject, reply, header, body } = *message;
         let size = header.len() + body.len();
@@ -100,27 +115,31 @@ impl Publisher {
         let (mut of_size, mut of_header) = (itoa::Buffer::new(), itoa::Buffer::new());
         let size_digits = of_size.format(size);
         let header_digits = if header.is_empty() { "0" } else { of_header.format(header.len()) };
-        let tail = &mut self.tail;
-        tail.clear();
-        tail.reserve(reply.len() + size + 48);
-        if !reply.is_empty() {
-            tail.extend_from_slice(reply);
-            tail.push(b' ');
-        }
-        if !header.is_empty() {
-            tail.extend_from_slice(header_digits.as_bytes());
-            tail.push(b' ');
-        }
-        tail.extend_from_slice(size_digits.as_bytes());
-        tail.extend_from_slice(b"\r\n");
-        let payload_start = tail.len();
-        tail.extend_from_slice(header);
-        tail.extend_from_slice(body);
-        tail.extend_from_slice(b"\r\n");
-        // Such a buffer is not kept for the next message, so receivers can share it without another copy.
-        let given = (size > KEPT_BYTES).then(|| Bytes::from(std::mem::take(tail)));
-        let tail = given.as_deref().unwrap_or(tail);
-        let payload_crlf = tail.get(payload_start..).unwrap_or_default();
+        let large = (given.is_none() && size > KEPT_BYTES)
+            .then(|| Bytes::from([header, body, b"\r\n"].concat()));
+        let given = given.or(large.as_ref());
+        let (tail, payload_crlf) = if let Some(given) = given {
+            (None, &given[..])
+        } else {
+            let tail = &mut self.tail;
+            tail.clear();
+            tail.reserve(reply.len() + size + 48);
+            if !reply.is_empty() {
+                tail.extend_from_slice(reply);
+                tail.push(b' ');
+            }
+            if !header.is_empty() {
+                tail.extend_from_slice(header_digits.as_bytes());
+                tail.push(b' ');
+            }
+            tail.extend_from_slice(size_digits.as_bytes());
+            tail.extend_from_slice(b"\r\n");
+            let payload_start = tail.len();
+            tail.extend_from_slice(header);
+            tail.extend_from_slice(body);
+            tail.extend_from_slice(b"\r\n");
+            (Some(&tail[..]), tail.get(payload_start..).unwrap_or_default())
+        };
         let message = Message {
             subject,
             route,
@@ -130,17 +149,14 @@ impl Publisher {
             header_digits: header_digits.as_bytes(),
             size_digits: size_digits.as_bytes(),
             payload_crlf,
-            tail: Some(tail),
+            tail,
         };
-        let mut shared = given.as_ref().map(|given| given.slice(payload_start..));
+        let mut shared = given.cloned();
         let mut share =
             || shared.get_or_insert_with(|| Bytes::copy_from_slice(payload_crlf)).clone();
         self.fanout.trace = self.server.log.trace_enabled();
         let stager = &mut self.stager;
         let delivered = self.fanout.deliver_reply(stager, account, origin, &message, &mut share);
-        if self.tail.capacity() > KEPT_BYTES {
-            self.tail = Vec::new();
-        }
         let (batch, elsewhere) = self.fanout.take_traffic();
         self.elsewhere.add(&elsewhere);
         match self.traffic.iter_mut().find(|(known, _)| Arc::ptr_eq(known, account)) {

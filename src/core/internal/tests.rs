@@ -149,6 +149,26 @@ fn large_messages_share_the_block_they_arrived_in() {
 }
 
 #[test]
+fn large_messages_of_an_internal_client_arrive_whole_and_a_shared_one_is_not_copied() {
+    let server = server();
+    let (from, to) = (client(&server, Kind::Account), client(&server, Kind::JetStream));
+    to.subscribe(b"orders.new", None, 1).expect("subscribes");
+    let (header, body) = (b"NATS/1.0\r\nA: b\r\n\r\n", "x".repeat(1 << 20));
+    let shared = Bytes::from(format!("{body}\r\n"));
+    let mut publisher = Publisher::new(server);
+    assert!(publisher.publish(&from, &Outgoing { header, ..outgoing("orders.new", &body) }));
+    assert!(publisher.publish_shared(&from, b"orders.new", b"answers", &shared));
+    publisher.hand_over();
+    let mut batches = VecDeque::new();
+    to.inbox().receive(&mut batches, None);
+    let messages: Vec<_> = batches.iter().flat_map(|batch| batch.iter()).collect();
+    let [first, second] = &messages[..] else { panic!("{} messages", messages.len()) };
+    assert!(first.header == header && first.body == body.as_bytes());
+    assert!(second.reply == b"answers" && second.body == body.as_bytes());
+    assert_eq!(second.body.as_ptr(), shared.as_ptr());
+}
+
+#[test]
 fn a_full_inbox_says_so_and_refuses_only_what_cannot_wait() {
     let server = server();
     let to = client(&server, Kind::JetStream);

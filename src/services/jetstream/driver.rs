@@ -11,6 +11,7 @@ use crate::core::internal::{
 use crate::core::server::ServerCore;
 use ::sublist::Matches;
 use ahash::RandomState;
+use bytes::Bytes;
 use jetstream::api::subjects::is_direct;
 use jetstream::config::StreamConfig;
 use jetstream::rate_limit::RateLimit;
@@ -249,6 +250,20 @@ impl Outside for Driver<'_> {
         } else {
             self.publisher.publish_by(client, message.to, &sent)
         }
+    }
+
+    fn send_shared(
+        &mut self,
+        account: &str,
+        from: ClientId,
+        subject: &[u8],
+        reply: &[u8],
+        payload_crlf: &Bytes,
+    ) -> bool {
+        let client = self.subscriptions.client(self.publisher.server(), account, from);
+        client.is_some_and(|client| {
+            self.publisher.publish_shared(client, subject, reply, payload_crlf)
+        })
     }
 
     fn send_system(&mut self, subject: &str, payload: &[u8]) {

@@ -7,6 +7,8 @@ mod topology;
 pub(super) use topology::Profile;
 
 use super::transit::{Pending, Transit};
+use crate::raft::types::AppendEntry;
+use crate::server::groups::LARGE_RECORD_BYTES;
 use crate::server::shards::META_SHARD;
 use crate::server::{Member, Settings, Shared};
 use bytes::Bytes;
@@ -147,12 +149,8 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-impl Outside for Port<'_> {
-    fn is_turn_over(&self) -> bool {
-        self.router.has_short_turns
-    }
-
-    fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
+impl Port<'_> {
+    fn queue(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
         let copy = Bytes::copy_from_slice;
         let incoming = Incoming {
             subject: copy(message.subject),
@@ -169,6 +167,36 @@ impl Outside for Port<'_> {
             message: incoming,
         });
         is_heard
+    }
+}
+
+impl Outside for Port<'_> {
+    fn is_turn_over(&self) -> bool {
+        self.router.has_short_turns
+    }
+
+    fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
+        if ["$NRG.AE.", "$NRG.CR.", "$NRG.R."]
+            .iter()
+            .any(|it| message.to.starts_with(it.as_bytes()))
+        {
+            let entry = AppendEntry::decode(&Bytes::copy_from_slice(message.payload));
+            let size: usize = entry.iter().flat_map(|it| &it.entries).map(|it| it.data.len()).sum();
+            assert!(size < LARGE_RECORD_BYTES, "a step copies an append entry of {size} bytes");
+        }
+        self.queue(account, from, message)
+    }
+
+    fn send_shared(
+        &mut self,
+        account: &str,
+        from: ClientId,
+        subject: &[u8],
+        reply: &[u8],
+        payload_crlf: &Bytes,
+    ) -> bool {
+        let payload = payload_crlf.strip_suffix(b"\r\n").expect("a line end");
+        self.queue(account, from, Outgoing { reply, ..Outgoing::plain(subject, payload) })
     }
 
     fn send_system(&mut self, subject: &str, payload: &[u8]) {
