@@ -31,6 +31,11 @@ const REOPEN_AFTER: Time = Time::from_secs(2);
 const READ_BYTES: usize = 1 << 20;
 /// Bytes of entries from which on a job encodes their append entry. Copying 10 MB to fresh memory takes about 7 ms.
 pub(super) const LARGE_RECORD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 2 << 20 };
+/// How long messages wait for that job before the group's next step sends them. All threads may be waiting for the disk, and
+/// followers that miss heartbeats elect another leader.
+const LONGEST_HOLD: Time = Time::from_millis(100);
+/// The most large append entries of a group that wait for jobs. A catch-up reads them as fast as it can.
+const MOST_HELD_RECORDS: usize = 2;
 /// Whom the log is read for when this server wants to know its own entries.
 const SELF: PeerId = PeerId([0; 8]);
 
@@ -69,6 +74,8 @@ struct Group {
     unapplied: Unapplied,
     /// A large append entry that a job encodes, and the messages that must not overtake it.
     unsent: VecDeque<Outgoing>,
+    /// See [`LONGEST_HOLD`].
+    held_until: Time,
     /// Bytes of entries that the next job of the log writes.
     unwritten_bytes: usize,
     /// What it takes to open the log again.
@@ -87,24 +94,33 @@ impl Group {
         &mut self,
         id: u64,
         message: Outgoing,
+        now: Time,
         out: &mut dyn Outside,
     ) -> Option<Arc<Record>> {
-        let size = |record: &Record| -> usize {
-            record.entry.entries.iter().map(|entry| entry.data.len()).sum()
-        };
-        let large = match &message {
-            _ if !self.unsent.is_empty() => None,
-            Outgoing::AppendEntry { record, .. } if size(record) >= LARGE_RECORD_BYTES => {
-                Some(record.clone())
-            }
-            _ => {
+        let mut to_encode = None;
+        if self.unsent.is_empty() {
+            let Some(record) = large_record(&message) else {
                 send(&self.account, id, self, &message, out);
                 return None;
-            }
-        };
+            };
+            (to_encode, self.held_until) = (Some(record.clone()), now + LONGEST_HOLD);
+        }
         self.unsent.push_back(message);
-        large
+        to_encode
     }
+
+    /// Whether the step must send the held messages itself, because jobs do not keep up.
+    fn holds_too_much(&self, now: Time) -> bool {
+        !self.unsent.is_empty()
+            && (now >= self.held_until
+                || self.unsent.iter().filter_map(large_record).count() > MOST_HELD_RECORDS)
+    }
+}
+
+fn large_record(message: &Outgoing) -> Option<&Arc<Record>> {
+    let Outgoing::AppendEntry { record, .. } = message else { return None };
+    let size: usize = record.entry.entries.iter().map(|entry| entry.data.len()).sum();
+    (size >= LARGE_RECORD_BYTES).then_some(record)
 }
 
 /// A group while its log is being opened.
@@ -284,6 +300,7 @@ impl Groups {
             log_deadline: None,
             unapplied,
             unsent: VecDeque::new(),
+            held_until: now,
             unwritten_bytes: 0,
             origin: Box::new((config, options)),
             reads: false,
@@ -440,6 +457,8 @@ impl Groups {
 
     /// Leaves a group, and removes the directory of its log.
     pub fn leave(&mut self, id: u64, disk: SharedDisk, dir: PathBuf, out: &mut dyn Outside) {
+        // The last one may hand the leadership over.
+        self.send_held(id, out);
         let is_postponed = self.postponed.extract_if(.., |opening| opening.id() == id).count() > 0;
         let is_opening = self.opening.remove(&id).is_some()
             & self.reopening.remove(&id).is_none()
@@ -715,7 +734,7 @@ impl Groups {
             GroupWork::Logs(jobs, _) => jobs,
             GroupWork::Remove(_, dir) => return self.removed(&dir),
             GroupWork::Encode { id, record, payload_crlf } => {
-                return self.send_encoded(id, &record, payload_crlf, out);
+                return self.send_encoded(id, &record, payload_crlf, now, out);
             }
         };
         for (id, job) in jobs {
@@ -749,10 +768,11 @@ impl Groups {
         id: u64,
         record: &Arc<Record>,
         payload_crlf: Option<Bytes>,
+        now: Time,
         out: &mut dyn Outside,
     ) {
         let Some(group) = self.groups.get_mut(&id) else { return };
-        // A group that has opened its log again has forgotten its messages.
+        // A step may have sent it meanwhile.
         let Some(Outgoing::AppendEntry { to, record: first, reply }) = group.unsent.front() else {
             return;
         };
@@ -764,8 +784,18 @@ impl Groups {
             out.send_shared(&group.account, ClientId(id), to, &reply.0, &payload_crlf);
         }
         for message in std::mem::take(&mut group.unsent).into_iter().skip(1) {
-            self.large_records.extend(group.send_in_order(id, message, out).map(|it| (id, it)));
+            self.large_records
+                .extend(group.send_in_order(id, message, now, out).map(|it| (id, it)));
         }
+    }
+
+    /// Sends a group's held messages without waiting for a job.
+    fn send_held(&mut self, id: u64, out: &mut dyn Outside) {
+        let Some(group) = self.groups.get_mut(&id) else { return };
+        for message in std::mem::take(&mut group.unsent) {
+            send(&group.account, id, group, &message, out);
+        }
+        self.large_records.retain(|(other, _)| *other != id);
     }
 
     /// Entries that were not in memory any more.
@@ -806,7 +836,11 @@ impl Groups {
             }
         }
         for message in messages {
-            self.large_records.extend(group.send_in_order(id, message, out).map(|it| (id, it)));
+            self.large_records
+                .extend(group.send_in_order(id, message, now, out).map(|it| (id, it)));
+        }
+        if group.holds_too_much(now) {
+            self.send_held(id, out);
         }
         if has_work {
             self.note_work(id);

@@ -251,7 +251,7 @@ mod tests {
     fn the_tables_do_not_grow_at_the_same_time() {
         let mut log = IdLog::default();
         let entry = Entry { sequence: StreamSequence::new(1), stored: Timestamp::ZERO };
-        // Tables of equal size would double at about 229,000 ids, and move some 50,000 in one round.
+        // Tables of equal size would double at about 229,000 ids, and move some 24,000 in one round.
         for round in 0..125_u64 {
             let mut ids = round * 2_000..(round + 1) * 2_000;
             let (moved, ()) =

@@ -4,6 +4,7 @@ use super::net::Net;
 use super::script::{SECOND, error_code};
 use crate::meta::nodes::peer_id;
 use crate::server::HealthCheck;
+use crate::server::groups::LARGE_RECORD_BYTES;
 use jetstream::api::responses::AccountLimits;
 use jetstream::disk::Disk;
 use serde_json::json;
@@ -357,4 +358,51 @@ fn a_lame_duck_hands_its_groups_over_in_parts() {
     assert!(led(&net, duck) + 2 >= before);
     net.seconds(2);
     assert_eq!((led(&net, duck), (0..3).map(|it| led(&net, it)).sum()), (0, CONSUMERS));
+}
+
+#[test]
+fn a_job_encodes_a_large_append_entry_and_nothing_overtakes_it() {
+    let mut net = Net::with_stream(json!({}));
+    let (leader, copies, shares) = (net.leader_of("S"), net.large_copies(), net.large_shares());
+    let large = "x".repeat(LARGE_RECORD_BYTES);
+    net.saturated = Some(leader);
+    net.publish(leader, "s.a", "", "", &large);
+    net.run_for(Duration::from_millis(10));
+    net.publish(leader, "s.a", "", "", "small");
+    net.run_for(Duration::from_millis(10));
+    net.saturated = None;
+    assert_eq!(net.send("s.a", "", "last")["seq"], 3);
+    assert_eq!(net.content("S").len(), 3);
+    // Followers that had seen the small entry first would have asked for the large one again.
+    assert_eq!((net.large_copies(), net.large_shares()), (copies, shares + 1));
+}
+
+#[test]
+fn a_leader_without_a_free_thread_sends_a_large_entry_with_its_next_heartbeat() {
+    let mut net = Net::with_stream(json!({}));
+    let (leader, before) = (net.leader_of("S"), net.large_copies());
+    net.saturated = Some(leader);
+    net.publish(leader, "s.a", "", "", &"x".repeat(LARGE_RECORD_BYTES));
+    net.run_for(Duration::from_secs(2));
+    assert_eq!(net.large_copies(), before + 1);
+    net.saturated = None;
+    assert_eq!(net.send("s.a", "", "last")["seq"], 2);
+    assert_eq!(net.leader_of("S"), leader);
+}
+
+#[test]
+fn no_more_than_two_large_entries_wait_for_jobs() {
+    let mut net = Net::with_stream(json!({}));
+    let (leader, before) = (net.leader_of("S"), net.large_copies());
+    net.saturated = Some(leader);
+    // Large enough, also when compressed, to be proposed while others are in flight.
+    let large: String =
+        (0..20_000_u64).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_string()).collect();
+    for sent in [0, 0, 3] {
+        net.publish(leader, "s.a", "", "", &large);
+        net.settle_until(|_| false);
+        assert_eq!(net.large_copies(), before + sent);
+    }
+    net.saturated = None;
+    assert_eq!(net.send("s.a", "", "last")["seq"], 4);
 }

@@ -7,7 +7,6 @@ mod topology;
 pub(super) use topology::Profile;
 
 use super::transit::{Pending, Transit};
-use crate::raft::types::AppendEntry;
 use crate::server::groups::LARGE_RECORD_BYTES;
 use crate::server::shards::META_SHARD;
 use crate::server::{Member, Settings, Shared};
@@ -80,6 +79,10 @@ pub(super) struct Sent {
 struct Router {
     /// Every turn is over at once, as on a server that is overloaded.
     has_short_turns: bool,
+    /// Large RAFT messages that steps have sent without a job.
+    large_copies: usize,
+    /// Those that jobs have encoded.
+    large_shares: usize,
     subscriptions: Vec<Subscription>,
     queue: VecDeque<Sent>,
     arrived: BTreeMap<usize, VecDeque<(String, Incoming)>>,
@@ -176,13 +179,8 @@ impl Outside for Port<'_> {
     }
 
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
-        if ["$NRG.AE.", "$NRG.CR.", "$NRG.R."]
-            .iter()
-            .any(|it| message.to.starts_with(it.as_bytes()))
-        {
-            let entry = AppendEntry::decode(&Bytes::copy_from_slice(message.payload));
-            let size: usize = entry.iter().flat_map(|it| &it.entries).map(|it| it.data.len()).sum();
-            assert!(size < LARGE_RECORD_BYTES, "a step copies an append entry of {size} bytes");
+        if message.to.starts_with(b"$NRG.") && message.payload.len() >= LARGE_RECORD_BYTES {
+            self.router.large_copies += 1;
         }
         self.queue(account, from, message)
     }
@@ -196,6 +194,7 @@ impl Outside for Port<'_> {
         payload_crlf: &Bytes,
     ) -> bool {
         let payload = payload_crlf.strip_suffix(b"\r\n").expect("a line end");
+        self.router.large_shares += 1;
         self.queue(account, from, Outgoing { reply, ..Outgoing::plain(subject, payload) })
     }
 
@@ -661,6 +660,16 @@ impl Net {
     /// Does everything there is to do now.
     fn settle(&mut self) {
         self.settle_until(|_| false);
+    }
+
+    /// How many large RAFT messages steps have sent without a job.
+    pub fn large_copies(&self) -> usize {
+        self.router.large_copies
+    }
+
+    /// How many large RAFT messages were sent after a job had encoded them.
+    pub fn large_shares(&self) -> usize {
+        self.router.large_shares
     }
 
     /// From now on every turn is over at once.
