@@ -361,7 +361,7 @@ fn a_lame_duck_hands_its_groups_over_in_parts() {
 }
 
 #[test]
-fn a_job_encodes_a_large_append_entry_and_nothing_overtakes_it() {
+fn a_job_encodes_a_large_append_entry() {
     let mut net = Net::with_stream(json!({}));
     let (leader, copies, shares) = (net.leader_of("S"), net.large_copies(), net.large_shares());
     let large = "x".repeat(LARGE_RECORD_BYTES);
@@ -373,7 +373,6 @@ fn a_job_encodes_a_large_append_entry_and_nothing_overtakes_it() {
     net.saturated = None;
     assert_eq!(net.send("s.a", "", "last")["seq"], 3);
     assert_eq!(net.content("S").len(), 3);
-    // Followers that had seen the small entry first would have asked for the large one again.
     assert_eq!((net.large_copies(), net.large_shares()), (copies, shares + 1));
 }
 
