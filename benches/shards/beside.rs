@@ -193,7 +193,7 @@ impl Publisher {
         for (subject, body) in requests {
             self.send(&subject, body.as_bytes())?;
             waiting += 1;
-            if waiting == 16 {
+            while waiting >= 16 {
                 waiting = waiting.checked_sub(self.receive()?).ok_or("too many answers")?;
             }
         }

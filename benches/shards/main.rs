@@ -78,7 +78,8 @@ impl Publisher {
 
     fn request(&mut self, call: &str, body: &str) -> Fallible<()> {
         self.send(&format!("$JS.API.STREAM.{call}.{}", self.name), body.as_bytes())?;
-        self.receive().map(drop)
+        while self.receive()? == 0 {}
+        Ok(())
     }
 }
 
