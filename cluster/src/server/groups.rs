@@ -154,6 +154,8 @@ pub(super) struct Groups {
     lone_jobs: VecDeque<(u64, LogJob)>,
     /// See [`Groups::next_work`].
     shared_first: bool,
+    /// See [`Groups::lone_work`].
+    openings_first: bool,
     /// See [`Groups::gives_way`].
     jobs_ahead: u8,
     openings: VecDeque<Opening>,
@@ -203,6 +205,7 @@ impl Groups {
             logs: VecDeque::new(),
             lone_jobs: VecDeque::new(),
             shared_first: false,
+            openings_first: false,
             jobs_ahead: 0,
             openings: VecDeque::new(),
             large_records: VecDeque::new(),
@@ -693,10 +696,14 @@ impl Groups {
         self.jobs_ahead == 0
     }
 
+    /// Openings take turns with the jobs of open logs, so that no vote waits until thousands of new groups are open.
     fn lone_work(&mut self) -> Option<GroupWork> {
+        self.openings_first = !self.openings_first;
         if let Some((id, record)) = self.large_records.pop_front() {
             Some(GroupWork::Encode { id, record, payload_crlf: None })
-        } else if let Some(opening) = self.openings.pop_front() {
+        } else if (self.openings_first || self.lone_jobs.is_empty())
+            && let Some(opening) = self.openings.pop_front()
+        {
             Some(GroupWork::Open(Box::new(opening)))
         } else if let Some(job) = self.lone_jobs.pop_front() {
             Some(GroupWork::Logs(vec![job], self.journal.clone()))

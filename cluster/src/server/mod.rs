@@ -483,6 +483,7 @@ impl Cluster {
                 self.groups.applied(id, turn.time, turn.out);
                 self.compact_if_long(id, turn);
             }
+            self.forget_sent_replies(id, turn.engine);
         }
         self.follow_assignments(turn);
     }

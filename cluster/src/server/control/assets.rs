@@ -80,6 +80,8 @@ pub(super) struct Replicated {
     prefers_other: bool,
     pub has_had_leader: bool,
     replies: Vec<Reply>,
+    /// Another server leads, and is expected to send `replies`. With the last entry that was applied before it led.
+    left_to_leader: Option<Index>,
 }
 
 /// A group without a known leader.
@@ -187,6 +189,7 @@ impl Cluster {
                 .is_some_and(|peer| peer != self.own && self.nodes.is_online(peer)),
             has_had_leader: false,
             replies: Vec::new(),
+            left_to_leader: None,
         };
         assets.groups.insert(id, replicated);
         let next_report = turn.time + QUORUM_LOST_AFTER;
@@ -238,6 +241,7 @@ impl Cluster {
                 group.replies.remove(0);
             }
             group.replies.push(reply);
+            group.left_to_leader = None;
             assets.replying.extend(group.leads.map(|_| id));
         }
     }
@@ -265,6 +269,17 @@ impl Cluster {
         }
     }
 
+    /// Forgets the replies that another server has sent. A leader answers when its first entry is committed, and for
+    /// a consumer its start. If it falls before that, its successor must answer.
+    pub(crate) fn forget_sent_replies(&mut self, id: u64, engine: &JetStream) {
+        let Some(group) = self.control.assets.groups.get_mut(&id) else { return };
+        if group.left_to_leader.is_some_and(|before| self.groups.handed_over(id) > before)
+            && (group.asset.consumer.is_none() || engine.knows_consumer(group.local))
+        {
+            (group.replies, group.left_to_leader) = (Vec::new(), None);
+        }
+    }
+
     fn send_reply(&mut self, asset: &Asset, local: u64, reply: &Reply, turn: &mut Turn<'_>) {
         if !self.awaits_confirmation(asset, local, reply, turn) {
             self.announce(asset, local, reply, turn);
@@ -287,6 +302,8 @@ impl Cluster {
 
     /// Follows the leadership of an asset's group.
     pub(crate) fn asset_news(&mut self, id: u64, news: &News, turn: &mut Turn<'_>) {
+        // A task may have restored the consumer since its last entry.
+        self.forget_sent_replies(id, turn.engine);
         let (assets, time) = (&mut self.control.assets, turn.time);
         let Some(group) = assets.groups.get_mut(&id) else { return };
         match news {
@@ -315,11 +332,11 @@ impl Cluster {
             News::Leader(Some(leader)) => {
                 group.has_had_leader = true;
                 assets.leaderless.remove(&id);
-                if *leader != self.own {
-                    group.replies.clear();
-                }
+                let is_left = *leader != self.own && !group.replies.is_empty();
+                group.left_to_leader = is_left.then(|| self.groups.handed_over(id));
             }
             News::Leader(None) => {
+                group.left_to_leader = None;
                 let next_report = time + QUORUM_LOST_AFTER;
                 assets.leaderless.entry(id).or_insert(Leaderless { since: time, next_report });
             }

@@ -405,3 +405,84 @@ fn no_more_than_two_large_entries_wait_for_jobs() {
     net.saturated = None;
     assert_eq!(net.send("s.a", "", "last")["seq"], 4);
 }
+
+/// Followers would see a gap, and ask for a catch-up.
+#[test]
+fn no_message_of_a_group_overtakes_its_large_entry() {
+    let mut net = Net::with_stream(json!({}));
+    let leader = net.leader_of("S");
+    let entries =
+        net.subscribe_as_system(0, &format!("$NRG.AE.{}", net.assignment("S").group.name));
+    net.saturated = Some(leader);
+    net.publish(leader, "s.a", "", "", &"x".repeat(LARGE_RECORD_BYTES));
+    net.run_for(Duration::from_millis(10));
+    net.inside(leader, "S", |cluster, turn| {
+        let id = *cluster.copies.keys().next().expect("the stream's group");
+        cluster.groups.step_down(id, None, turn.time, turn.out);
+    });
+    net.run_for(Duration::from_millis(10));
+    assert_eq!(net.take(entries).len(), 0);
+    net.saturated = None;
+    net.member(leader);
+    net.run_for(Duration::from_millis(10));
+    let sent = net.take(entries);
+    let is_large: Vec<_> = sent.iter().map(|it| it.payload.len() >= LARGE_RECORD_BYTES).collect();
+    assert!(is_large.starts_with(&[true, false]), "{is_large:?}");
+}
+
+#[test]
+fn a_server_that_leaves_a_group_sends_the_messages_it_holds() {
+    let mut net = Net::with_stream(json!({}));
+    let (leader, before) = (net.leader_of("S"), net.large_copies());
+    net.saturated = Some(leader);
+    net.publish(leader, "s.a", "", "", &"x".repeat(LARGE_RECORD_BYTES));
+    net.run_for(Duration::from_millis(10));
+    assert_eq!(net.large_copies(), before);
+    net.publish(leader, "$JS.API.STREAM.DELETE.S", "deleted", "", "");
+    net.run_for(Duration::from_millis(10));
+    assert_eq!(net.large_copies(), before + 1);
+}
+
+#[test]
+fn a_replica_stores_what_it_catches_up_on_in_parts() {
+    const MESSAGES: u64 = 500;
+    let mut net = Net::with_stream(json!({}));
+    let absent = net.follower("S");
+    net.take_down(absent);
+    assert_eq!(net.send_all(&[("s.a", "", "x"); MESSAGES as usize]).len() as u64, MESSAGES);
+    net.compact_logs();
+    let stored = |net: &Net| {
+        let shard = net.running(absent);
+        let state = shard.hosted("A", "S").and_then(|id| shard.state_of_stream(id));
+        state.map_or(0, |state| state.messages)
+    };
+    net.start(absent);
+    net.shorten_turns();
+    net.run_until(|net| stored(net) > 0);
+    assert!(stored(&net) < MESSAGES, "{}", stored(&net));
+    assert_eq!(net.content("S").len() as u64, MESSAGES);
+}
+
+/// A vote is written by a job of its own. Those waited until all logs were open: 23 s behind 5,000 new consumers.
+#[test]
+fn a_group_elects_a_leader_while_the_logs_of_others_are_opened() {
+    let mut net = Net::with_stream(json!({}));
+    let (leader, slow) = (net.leader("S"), net.follower("S"));
+    net.saturated = Some(slow);
+    let requests: Vec<_> = (0..CONSUMERS)
+        .map(|number| {
+            let config = json!({ "durable_name": format!("c{number}") });
+            (
+                format!("CONSUMER.CREATE.S.c{number}"),
+                json!({ "stream_name": "S", "config": config }),
+            )
+        })
+        .collect();
+    net.call_at_once(&requests);
+    net.kill(leader, false);
+    for _ in 0..CONSUMERS / 2 {
+        net.run_one_job(slow);
+        net.run_for(Duration::from_millis(200));
+    }
+    assert!(net.elected("S").is_some(), "{}", net.log());
+}

@@ -679,41 +679,60 @@ impl Net {
 
     /// Like [`Net::settle`], but stops between two rounds of passes once `is_so`.
     pub fn settle_until(&mut self, is_so: impl Fn(&Net) -> bool) {
-        while !is_so(self) {
-            let mut idle = true;
-            while let Some(sent) = self.router.queue.pop_front() {
-                idle = false;
-                for (server, to) in self.router.receivers(&sent) {
-                    // Each account has its connection, and RAFT's inboxes may be on another one than its subjects.
-                    let kind = if sent.account == SYSTEM {
-                        1 + sent.to.starts_with("$NRG.CR") as usize
-                    } else {
-                        0
-                    };
-                    let ends = (sent.server, server);
-                    if let Some((to, sent)) =
-                        self.router.transit.send(ends, kind, (to, sent.clone()), self.now)
-                    {
-                        self.arrive(server, to, sent);
-                    }
-                }
-            }
-            while let Some((server, pending)) = self.router.transit.take_due(self.now) {
-                idle = false;
-                self.advance(server, pending);
-            }
-            self.tell_interest();
-            for (server, shard) in self.woken.clone() {
-                if self.pass(server, shard) {
-                    idle = false;
-                } else {
-                    self.woken.remove(&(server, shard));
-                }
-            }
-            if idle && self.router.queue.is_empty() {
+        while !is_so(self) && self.run_round() {}
+    }
+
+    /// Like [`Net::settle_until`], but lets time go on, for a minute at most.
+    pub fn run_until(&mut self, is_so: impl Fn(&Net) -> bool) {
+        for _ in 0..60_000 {
+            self.settle_until(&is_so);
+            if is_so(self) {
                 return;
             }
+            self.now = self.now.saturating_add(Duration::from_millis(1));
+            self.tick();
         }
+        panic!("waited in vain\n{}", self.log());
+    }
+
+    /// Delivers what was sent, and gives each shard a pass. Returns whether there was anything to do.
+    pub fn run_round(&mut self) -> bool {
+        let mut is_busy = self.deliver_queued();
+        while let Some((server, pending)) = self.router.transit.take_due(self.now) {
+            is_busy = true;
+            self.advance(server, pending);
+        }
+        self.tell_interest();
+        for (server, shard) in self.woken.clone() {
+            if self.pass(server, shard) {
+                is_busy = true;
+            } else {
+                self.woken.remove(&(server, shard));
+            }
+        }
+        is_busy || !self.router.queue.is_empty()
+    }
+
+    /// Delivers what was sent. Returns whether there was anything.
+    pub fn deliver_queued(&mut self) -> bool {
+        let has_any = !self.router.queue.is_empty();
+        while let Some(sent) = self.router.queue.pop_front() {
+            for (server, to) in self.router.receivers(&sent) {
+                // Each account has its connection, and RAFT's inboxes may be on another one than its subjects.
+                let kind = if sent.account == SYSTEM {
+                    1 + sent.to.starts_with("$NRG.CR") as usize
+                } else {
+                    0
+                };
+                let ends = (sent.server, server);
+                if let Some((to, sent)) =
+                    self.router.transit.send(ends, kind, (to, sent.clone()), self.now)
+                {
+                    self.arrive(server, to, sent);
+                }
+            }
+        }
+        has_any
     }
 
     /// Lets a shard do what follows from its input. Returns whether there was anything.

@@ -3,6 +3,7 @@
 use super::net::Net;
 use super::script::{error_code, text};
 use crate::meta::assignment::StreamAssignment;
+use crate::meta::convergence::Asset;
 use jetstream::server::Incoming;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -185,6 +186,21 @@ impl Net {
     pub fn leader(&mut self, asset: &str) -> usize {
         let info = self.info(asset);
         number_of(&info["cluster"]["leader"]).unwrap_or_else(|| panic!("no leader in {info}"))
+    }
+
+    /// The server that has won the election of an asset's group, even if it has not taken up its work yet.
+    pub fn elected(&self, asset: &str) -> Option<usize> {
+        let (stream, consumer) = asset
+            .split_once('.')
+            .map_or((asset, None), |(stream, name)| (stream, Some(name.into())));
+        let asset = Asset { account: "A".into(), stream: stream.into(), consumer };
+        (0..self.servers()).filter(|server| self.runs(*server)).find(|server| {
+            let member = &self.shards(*server)[self.holder(*server, stream)];
+            member.cluster.as_deref().is_some_and(|cluster| {
+                let raft = cluster.group_of(&asset, member).and_then(|id| cluster.groups.raft(id));
+                raft.is_some_and(|raft| raft.leader() == Some(cluster.own))
+            })
+        })
     }
 
     /// A peer of an asset that does not lead it.

@@ -1,6 +1,7 @@
 //! Requests that arrive at the worst moment, or in the worst form.
 
 use super::net::Net;
+use super::script::error_code;
 use crate::meta::op::Op;
 use crate::raft::types::EntryKind;
 use jetstream::disk::Disk;
@@ -141,4 +142,48 @@ fn a_replica_that_could_not_be_created_is_tried_again() {
     net.disk(full).remove_file(&dir).expect("the file");
     net.converge();
     assert_eq!((net.hosts("S").len(), net.content("S").len()), (3, 3));
+}
+
+/// Followers dropped the reply when they first heard of a leader, which had not answered yet.
+#[test]
+fn a_creation_is_answered_whenever_its_first_leader_falls() {
+    let consumer = json!({ "stream_name": "S", "config": { "durable_name": "c" } });
+    let stream = json!({ "name": "S", "num_replicas": 3 });
+    for (asset, call, request) in
+        [("S", "STREAM.CREATE.S", stream), ("S.c", "CONSUMER.CREATE.S.c", consumer)]
+    {
+        for rounds in 0.. {
+            let mut net = if asset == "S" { Net::new(3) } else { Net::with_stream(json!({})) };
+            let inbox = net.subscribe(0, "created");
+            net.publish(0, &format!("$JS.API.{call}"), "created", "", &request.to_string());
+            net.run_until(|net| net.elected(asset).is_some());
+            let leader = net.elected(asset).expect("a leader");
+            (0..rounds).for_each(|_| _ = net.run_round());
+            net.deliver_queued();
+            if !net.take(inbox).is_empty() {
+                assert!(rounds > 0, "{call} was answered before its leader could fall");
+                break;
+            }
+            net.kill(leader, false);
+            net.seconds(15);
+            let answers: Vec<_> = net.take_json(inbox).iter().map(error_code).collect();
+            assert_eq!(answers, [0], "{call} after {rounds} rounds");
+        }
+    }
+}
+
+#[test]
+fn later_leaders_do_not_answer_a_creation_again() {
+    let mut net = Net::new(3);
+    let inbox = net.subscribe(0, "created");
+    let stream = json!({ "name": "S", "num_replicas": 3 });
+    let consumer = json!({ "stream_name": "S", "config": { "durable_name": "c" } });
+    for (asset, call, request) in
+        [("S", "STREAM.CREATE.S", stream), ("S.c", "CONSUMER.CREATE.S.c", consumer)]
+    {
+        net.publish(0, &format!("$JS.API.{call}"), "created", "", &request.to_string());
+        net.seconds(1);
+        (0..3).for_each(|server| net.make_leader(asset, server));
+        assert_eq!(net.take(inbox).len(), 1, "{asset}");
+    }
 }
