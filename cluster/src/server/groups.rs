@@ -36,6 +36,9 @@ pub(super) const LARGE_RECORD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 2 
 const LONGEST_HOLD: Time = Time::from_millis(100);
 /// The most large append entries of a group that wait for jobs. A catch-up reads them as fast as it can.
 const MOST_HELD_RECORDS: usize = 2;
+/// How many jobs of open logs go ahead of each opening. A new group soon needs several such jobs for its election. If logs
+/// were opened faster than those are done, the votes of all groups would wait behind thousands of them.
+const LONE_JOBS_PER_OPENING: u8 = 15;
 /// Whom the log is read for when this server wants to know its own entries.
 const SELF: PeerId = PeerId([0; 8]);
 
@@ -154,8 +157,8 @@ pub(super) struct Groups {
     lone_jobs: VecDeque<(u64, LogJob)>,
     /// See [`Groups::next_work`].
     shared_first: bool,
-    /// See [`Groups::lone_work`].
-    openings_first: bool,
+    /// See [`LONE_JOBS_PER_OPENING`].
+    lone_turn: u8,
     /// See [`Groups::gives_way`].
     jobs_ahead: u8,
     openings: VecDeque<Opening>,
@@ -205,7 +208,7 @@ impl Groups {
             logs: VecDeque::new(),
             lone_jobs: VecDeque::new(),
             shared_first: false,
-            openings_first: false,
+            lone_turn: 0,
             jobs_ahead: 0,
             openings: VecDeque::new(),
             large_records: VecDeque::new(),
@@ -696,12 +699,11 @@ impl Groups {
         self.jobs_ahead == 0
     }
 
-    /// Openings take turns with the jobs of open logs, so that no vote waits until thousands of new groups are open.
     fn lone_work(&mut self) -> Option<GroupWork> {
-        self.openings_first = !self.openings_first;
+        self.lone_turn = (self.lone_turn + 1) % (LONE_JOBS_PER_OPENING + 1);
         if let Some((id, record)) = self.large_records.pop_front() {
             Some(GroupWork::Encode { id, record, payload_crlf: None })
-        } else if (self.openings_first || self.lone_jobs.is_empty())
+        } else if (self.lone_turn == 0 || self.lone_jobs.is_empty())
             && let Some(opening) = self.openings.pop_front()
         {
             Some(GroupWork::Open(Box::new(opening)))

@@ -463,7 +463,7 @@ fn a_replica_stores_what_it_catches_up_on_in_parts() {
     assert_eq!(net.content("S").len() as u64, MESSAGES);
 }
 
-/// A vote is written by a job of its own. Those waited until all logs were open: 23 s behind 5,000 new consumers.
+/// A vote is written by a job of its own. Those waited until all logs were open: 40 s behind 5,000 new consumers.
 #[test]
 fn a_group_elects_a_leader_while_the_logs_of_others_are_opened() {
     let mut net = Net::with_stream(json!({}));
