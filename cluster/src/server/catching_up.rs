@@ -464,7 +464,11 @@ impl Cluster {
                 continue;
             }
             let until = served.under_way + share.min(window / 2);
-            while served.next <= served.last && served.under_way <= until {
+            let mut sent = 0;
+            while served.next <= served.last
+                && served.under_way <= until
+                && !is_over_after(sent, turn.out)
+            {
                 let next = Access::Read(served.next);
                 if turn.engine.awaits_prefetch(copy.stream, next, turn.now, turn.out) {
                     break;
@@ -485,6 +489,7 @@ impl Cluster {
                     Outgoing { reply: reply.as_bytes(), ..Outgoing::plain(&served.inbox, &entry) };
                 turn.out.send(system, ClientId::API, message);
                 served.under_way += size;
+                sent += 1;
             }
             if served.next > served.last {
                 turn.out.send(system, ClientId::API, Outgoing::plain(&served.inbox, b""));

@@ -444,23 +444,31 @@ fn a_server_that_leaves_a_group_sends_the_messages_it_holds() {
 }
 
 #[test]
-fn a_replica_stores_what_it_catches_up_on_in_parts() {
-    const MESSAGES: u64 = 500;
-    let mut net = Net::with_stream(json!({}));
-    let absent = net.follower("S");
-    net.take_down(absent);
-    assert_eq!(net.send_all(&[("s.a", "", "x"); MESSAGES as usize]).len() as u64, MESSAGES);
-    net.compact_logs();
-    let stored = |net: &Net| {
-        let shard = net.running(absent);
+fn a_catch_up_is_sent_and_stored_in_parts() {
+    const MESSAGES: usize = 500;
+    for shortens_sender in [false, true] {
+        let mut net = Net::with_stream(json!({}));
+        let absent = net.follower("S");
+        net.take_down(absent);
+        assert_eq!(net.send_all(&[("s.a", "", "x"); MESSAGES]).len(), MESSAGES);
+        net.discard_log(Some("S"));
+        let (leader, sent) = (net.leader("S"), net.subscribe_as_system(absent, "$JSC.R.>"));
+        net.start(absent);
+        if shortens_sender {
+            net.shorten_turns();
+        }
+        net.run_until(|net| {
+            net.running(leader).cluster.as_ref().is_some_and(|it| !it.replication.served.is_empty())
+        });
+        net.shorten_turns();
+        net.run_round();
+        let (sent, shard) = (net.take(sent).len(), net.running(absent));
         let state = shard.hosted("A", "S").and_then(|id| shard.state_of_stream(id));
-        state.map_or(0, |state| state.messages)
-    };
-    net.start(absent);
-    net.shorten_turns();
-    net.run_until(|net| stored(net) > 0);
-    assert!(stored(&net) < MESSAGES, "{}", stored(&net));
-    assert_eq!(net.content("S").len() as u64, MESSAGES);
+        let stored = state.expect("it runs").messages as usize;
+        assert_eq!(sent < MESSAGES, shortens_sender, "{sent} were sent");
+        assert!((1..MESSAGES).contains(&stored), "{stored} were stored");
+        assert_eq!(net.content("S").len(), MESSAGES);
+    }
 }
 
 /// A vote is written by a job of its own. Those waited until all logs were open: 40 s behind 5,000 new consumers.
