@@ -302,6 +302,11 @@ impl Raft {
         self.log.start()
     }
 
+    /// Whether an entry was appended in the current term. False for one before [`Raft::log_start`] or after the last.
+    pub fn is_of_current_term(&self, index: Index) -> bool {
+        self.log.term_at(index) == Some(self.hard_state.term)
+    }
+
     /// The last entry known to be committed, and the last one applied.
     pub fn progress(&self) -> (Index, Index) {
         (self.commit, self.applied)

@@ -188,6 +188,7 @@ impl Cluster {
                     {
                         self.adopt_state(number, state, turn);
                         self.groups.applied(number, turn.time, turn.out);
+                        self.forget_sent_replies(number, turn.engine);
                     }
                 }
                 TaskNews::NotLed(id, error) => {

@@ -5,8 +5,8 @@ use super::hosting::Files;
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
-use crate::raft::Time;
 use crate::raft::types::{Entry, EntryKind, Index, Term};
+use crate::raft::{Raft, Time};
 use crate::server::groups::News;
 use crate::server::requests::RequestInfo;
 use crate::server::{Cluster, Turn};
@@ -80,8 +80,8 @@ pub(super) struct Replicated {
     prefers_other: bool,
     pub has_had_leader: bool,
     replies: Vec<Reply>,
-    /// Another server leads, and is expected to send `replies`. With the last entry that was applied before it led.
-    left_to_leader: Option<Index>,
+    /// Another leader was heard of since the last reply was added. It is expected to send `replies`.
+    is_left_to_leader: bool,
 }
 
 /// A group without a known leader.
@@ -189,7 +189,7 @@ impl Cluster {
                 .is_some_and(|peer| peer != self.own && self.nodes.is_online(peer)),
             has_had_leader: false,
             replies: Vec::new(),
-            left_to_leader: None,
+            is_left_to_leader: false,
         };
         assets.groups.insert(id, replicated);
         let next_report = turn.time + QUORUM_LOST_AFTER;
@@ -241,7 +241,7 @@ impl Cluster {
                 group.replies.remove(0);
             }
             group.replies.push(reply);
-            group.left_to_leader = None;
+            group.is_left_to_leader = false;
             assets.replying.extend(group.leads.map(|_| id));
         }
     }
@@ -269,14 +269,20 @@ impl Cluster {
         }
     }
 
-    /// Forgets the replies that another server has sent. A leader answers when its first entry is committed, and for
-    /// a consumer its start. If it falls before that, its successor must answer.
+    /// Forgets the replies that are left to another server, once that can send them: an entry of its term is committed,
+    /// and a consumer's start. If it falls before that, its successor answers. If it falls while it still counts a
+    /// consumer's messages or awaits a confirmation, nobody does, and the client must ask again.
     pub(crate) fn forget_sent_replies(&mut self, id: u64, engine: &JetStream) {
         let Some(group) = self.control.assets.groups.get_mut(&id) else { return };
-        if group.left_to_leader.is_some_and(|before| self.groups.handed_over(id) > before)
+        let is_led_by_other = |raft: &Raft| {
+            raft.leader().is_some_and(|leader| leader != self.own)
+                && raft.is_of_current_term(self.groups.handed_over(id))
+        };
+        if group.is_left_to_leader
+            && self.groups.raft(id).is_some_and(is_led_by_other)
             && (group.asset.consumer.is_none() || engine.knows_consumer(group.local))
         {
-            (group.replies, group.left_to_leader) = (Vec::new(), None);
+            (group.replies, group.is_left_to_leader) = (Vec::new(), false);
         }
     }
 
@@ -302,8 +308,6 @@ impl Cluster {
 
     /// Follows the leadership of an asset's group.
     pub(crate) fn asset_news(&mut self, id: u64, news: &News, turn: &mut Turn<'_>) {
-        // A task may have restored the consumer since its last entry.
-        self.forget_sent_replies(id, turn.engine);
         let (assets, time) = (&mut self.control.assets, turn.time);
         let Some(group) = assets.groups.get_mut(&id) else { return };
         match news {
@@ -332,11 +336,10 @@ impl Cluster {
             News::Leader(Some(leader)) => {
                 group.has_had_leader = true;
                 assets.leaderless.remove(&id);
-                let is_left = *leader != self.own && !group.replies.is_empty();
-                group.left_to_leader = is_left.then(|| self.groups.handed_over(id));
+                group.is_left_to_leader = *leader != self.own;
+                self.forget_sent_replies(id, turn.engine);
             }
             News::Leader(None) => {
-                group.left_to_leader = None;
                 let next_report = time + QUORUM_LOST_AFTER;
                 assets.leaderless.entry(id).or_insert(Leaderless { since: time, next_report });
             }

@@ -187,3 +187,22 @@ fn later_leaders_do_not_answer_a_creation_again() {
         assert_eq!(net.take(inbox).len(), 1, "{asset}");
     }
 }
+
+/// No entry follows when a follower finds its old leader again, so none can show that the leader has answered.
+#[test]
+fn a_follower_that_missed_its_leader_during_an_update_does_not_answer_it_later() {
+    let mut net = Net::with_stream(json!({}));
+    let (follower, stream) = (net.follower("S"), net.assignment("S"));
+    net.take_down(follower);
+    net.drop_messages(&stream.group.name, Some(follower));
+    net.start(follower);
+    net.seconds(2);
+    let inbox = net.subscribe(0, "updated");
+    let config = json!(stream.stream.config).to_string();
+    net.publish(0, "$JS.API.STREAM.UPDATE.S", "updated", "", &config);
+    net.run_for(Duration::from_millis(100));
+    net.drop_nothing();
+    net.seconds(2);
+    net.make_leader("S", follower);
+    assert_eq!(net.take(inbox).len(), 1);
+}
