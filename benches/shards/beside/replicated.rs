@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use sublist::Subscription;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Ends a run that hangs. Scaling 5,000 consumers up takes 110 s on two processors.
+const PATIENCE: Duration = Duration::from_secs(600);
 
 fn measure(
     servers: &[Arc<Server>],
