@@ -274,12 +274,12 @@ impl Cluster {
     /// consumer's messages or awaits a confirmation, nobody does, and the client must ask again.
     pub(crate) fn forget_sent_replies(&mut self, id: u64, engine: &JetStream) {
         let Some(group) = self.control.assets.groups.get_mut(&id) else { return };
-        let is_led_by_other = |raft: &Raft| {
+        let other_has_committed = |raft: &Raft| {
             raft.leader().is_some_and(|leader| leader != self.own)
                 && raft.is_of_current_term(self.groups.handed_over(id))
         };
         if group.is_left_to_leader
-            && self.groups.raft(id).is_some_and(is_led_by_other)
+            && self.groups.raft(id).is_some_and(other_has_committed)
             && (group.asset.consumer.is_none() || engine.knows_consumer(group.local))
         {
             (group.replies, group.is_left_to_leader) = (Vec::new(), false);

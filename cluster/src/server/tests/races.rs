@@ -144,18 +144,21 @@ fn a_replica_that_could_not_be_created_is_tried_again() {
     assert_eq!((net.hosts("S").len(), net.content("S").len()), (3, 3));
 }
 
+/// A replicated stream and its consumer, each with the subject and the body of the request that creates it.
+const CREATIONS: [(&str, &str, &str); 2] = [
+    ("S", "$JS.API.STREAM.CREATE.S", r#"{"name":"S","num_replicas":3}"#),
+    ("S.c", "$JS.API.CONSUMER.CREATE.S.c", r#"{"stream_name":"S","config":{"durable_name":"c"}}"#),
+];
+
 /// Followers dropped the reply when they first heard of a leader, which had not answered yet.
 #[test]
 fn a_creation_is_answered_whenever_its_first_leader_falls() {
-    let consumer = json!({ "stream_name": "S", "config": { "durable_name": "c" } });
-    let stream = json!({ "name": "S", "num_replicas": 3 });
-    for (asset, call, request) in
-        [("S", "STREAM.CREATE.S", stream), ("S.c", "CONSUMER.CREATE.S.c", consumer)]
-    {
+    for (asset, call, request) in CREATIONS {
         for rounds in 0.. {
+            assert!(rounds < 20, "the first leader never answers {call}");
             let mut net = if asset == "S" { Net::new(3) } else { Net::with_stream(json!({})) };
             let inbox = net.subscribe(0, "created");
-            net.publish(0, &format!("$JS.API.{call}"), "created", "", &request.to_string());
+            net.publish(0, call, "created", "", request);
             net.run_until(|net| net.elected(asset).is_some());
             let leader = net.elected(asset).expect("a leader");
             (0..rounds).for_each(|_| _ = net.run_round());
@@ -176,12 +179,8 @@ fn a_creation_is_answered_whenever_its_first_leader_falls() {
 fn later_leaders_do_not_answer_a_creation_again() {
     let mut net = Net::new(3);
     let inbox = net.subscribe(0, "created");
-    let stream = json!({ "name": "S", "num_replicas": 3 });
-    let consumer = json!({ "stream_name": "S", "config": { "durable_name": "c" } });
-    for (asset, call, request) in
-        [("S", "STREAM.CREATE.S", stream), ("S.c", "CONSUMER.CREATE.S.c", consumer)]
-    {
-        net.publish(0, &format!("$JS.API.{call}"), "created", "", &request.to_string());
+    for (asset, call, request) in CREATIONS {
+        net.publish(0, call, "created", "", request);
         net.seconds(1);
         (0..3).for_each(|server| net.make_leader(asset, server));
         assert_eq!(net.take(inbox).len(), 1, "{asset}");
