@@ -75,8 +75,7 @@ fn deliver(setup: &Setup, fanout: &mut Fanout, stager: &mut Stager, payload_crlf
             reply: b"",
             far_reply: None,
             header_len: 0,
-            header_digits: b"",
-            size_digits: digits.as_bytes(),
+            digits: None,
             payload_crlf,
             tail: Some(&tail),
         };

@@ -30,7 +30,6 @@ fn hand_over(c: &mut Criterion) {
     for (batch, size) in [(500, 128), (50, 128), (1, 128), (50, 1024)] {
         let mut payload = vec![b'x'; size];
         payload.extend_from_slice(b"\r\n");
-        let digits = size.to_string();
         let (mut fanout, mut stager) = (Fanout::new(7, false), Stager::new(None));
         let mut batches = VecDeque::new();
         let mut round = || {
@@ -40,8 +39,7 @@ fn hand_over(c: &mut Criterion) {
                     route: None,
                     reply: b"_INBOX.abcdefghijklm.1",
                     header_len: 0,
-                    header_digits: b"",
-                    size_digits: digits.as_bytes(),
+                    digits: None,
                     payload_crlf: &payload,
                     tail: None,
                     far_reply: None,

@@ -35,6 +35,15 @@ pub const fn is_separator(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
 }
 
+/// Whether `bytes` can stand in a control line without splitting or ending it: they contain no
+/// [separator](is_separator).
+#[inline]
+#[must_use]
+pub fn has_no_separator(bytes: &[u8]) -> bool {
+    // Control bytes are rare, so the fast search decides nearly always.
+    word_end(bytes, 0).is_none() || !bytes.iter().any(|byte| is_separator(*byte))
+}
+
 /// The control line limit, in bytes, of a connection that is not a client.
 #[must_use]
 pub const fn link_control_line_limit(max_control_line: u32) -> u64 {

@@ -6,8 +6,9 @@
 //! byte by byte, and must come to the same.
 
 use parser::encode;
-use parser::link::encode::{InterestLine, connect_line, info_line, message_head, reply_and_queues};
+use parser::link::encode::{InterestLine, MAX_LINE_BYTES, MessageLine, connect_line, info_line};
 use parser::link::{Info, LeafConnect, LinkKind, Op, ParseError, Parser, PeerConnect, Rules};
+use proptest::prelude::*;
 
 const MAX_CONTROL_LINE: u64 = 65_536;
 
@@ -226,17 +227,8 @@ fn again(op: &Op<'_>, rules: &Rules, out: &mut Vec<u8>) {
             }
         }
         Op::Message(m) => {
-            let mut verb = *b"____ ";
-            verb[..4].copy_from_slice(m.verb.as_bytes());
-            message_head(out, &verb, m.origin, m.account, m.subject);
             let queues: Vec<&[u8]> = m.queues.iter().collect();
-            reply_and_queues(out, m.reply, &queues);
-            if !m.header_digits.is_empty() {
-                out.extend_from_slice(m.header_digits);
-                out.push(b' ');
-            }
-            out.extend_from_slice(m.size_digits);
-            out.extend_from_slice(b"\r\n");
+            line_of(m, &queues, rules).check(MAX_LINE_BYTES).expect("it was read").write(out);
             out.extend_from_slice(m.payload_crlf);
         }
         Op::Connect(json) if rules.kind == LinkKind::Leaf => {
@@ -287,5 +279,99 @@ fn what_reference_servers_said_is_read_and_written_alike() {
             again(&op, &rules, &mut written);
         }
         assert_eq!(text(&written), text(bytes), "{name}");
+    }
+}
+
+fn line_of<'a>(
+    m: &parser::link::Message<'a>,
+    queues: &'a [&'a [u8]],
+    rules: &Rules,
+) -> MessageLine<'a> {
+    MessageLine {
+        leaf: rules.kind == LinkKind::Leaf,
+        origin: m.origin,
+        account: m.account,
+        subject: m.subject,
+        reply: m.reply,
+        queues,
+        header_len: m.header_len as usize,
+        size: m.payload.len(),
+    }
+}
+
+/// Mostly valid fields, also such that look like markers or sizes; some with separators; some long.
+fn field() -> impl Strategy<Value = Vec<u8>> {
+    let of = |bytes: &'static [u8], len| prop::collection::vec(prop::sample::select(bytes), len);
+    prop_oneof![
+        12 => of(b"a.1+|\0\xff", 1..20),
+        2 => of(b"1+|", 0..2),
+        1 => of(b"aaaaaaaaaaaa \t\r\n", 0..20),
+        1 => (MAX_LINE_BYTES - 120..MAX_LINE_BYTES + 2).prop_map(|len| vec![b'a'; len]),
+    ]
+}
+
+/// The rules of a link whose lines have these fields.
+fn rules_for(origin: &[u8], account: &[u8]) -> Rules {
+    let leaf = origin.is_empty() && account.is_empty();
+    Rules {
+        one_account: account.is_empty(),
+        ..rules(if leaf { LinkKind::Leaf } else { LinkKind::Route })
+    }
+}
+
+fn only_command<'a>(bytes: &'a [u8], rules: &Rules) -> Op<'a> {
+    let mut pos = 0;
+    let op = Parser::new().next(bytes, &mut pos, rules).expect("valid").expect("complete");
+    assert_eq!(pos, bytes.len());
+    op
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { max_global_rejects: 10_000, ..ProptestConfig::with_cases(1000) })]
+
+    #[test]
+    fn an_encoded_message_is_one_command_with_the_same_fields(
+        [origin, account, reply] in prop::array::uniform3(prop_oneof![Just(Vec::new()), field()]),
+        subject in field(),
+        queues in prop::collection::vec(field(), 0..3),
+        (header_len, size) in (0..3_usize, 0..12_usize),
+    ) {
+        let rules = rules_for(&origin, &account);
+        let queues: Vec<&[u8]> = queues.iter().map(Vec::as_slice).collect();
+        let (origin, account, subject, reply) = (&*origin, &*account, &*subject, &*reply);
+        let leaf = rules.kind == LinkKind::Leaf;
+        let line =
+            MessageLine { leaf, origin, account, subject, reply, queues: &queues, header_len, size };
+        let checked = line.check(MAX_LINE_BYTES);
+        prop_assume!(checked.is_ok());
+        let mut out = Vec::new();
+        checked.unwrap().write(&mut out);
+        out.extend(vec![b'\n'; size].iter().chain(b"\r\n"));
+        let Op::Message(read) = only_command(&out, &rules) else { panic!("no message") };
+        let read_queues: Vec<&[u8]> = read.queues.iter().collect();
+        prop_assert_eq!(line_of(&read, &read_queues, &rules), line);
+    }
+
+    #[test]
+    fn encoded_interest_is_one_command_with_the_same_fields_or_nothing(
+        [origin, account] in prop::array::uniform2(prop_oneof![Just(Vec::new()), field()]),
+        subject in field(),
+        queue in prop::option::of(field()),
+        weight in prop::option::of(any::<u32>()),
+    ) {
+        let queue = queue.as_deref();
+        let line = InterestLine { origin: &origin, account: &account, subject: &subject, queue };
+        let mut out = Vec::new();
+        match weight {
+            Some(weight) => line.subscribe(&mut out, !origin.is_empty(), weight),
+            None => line.unsubscribe(&mut out, !origin.is_empty()),
+        }
+        prop_assert_eq!(out.is_empty(), line.check(MAX_LINE_BYTES).is_err());
+        if !out.is_empty() {
+            let op = only_command(&out, &rules_for(&origin, &account));
+            let (Op::Subscribe(read) | Op::Unsubscribe(read)) = op else { panic!("no interest") };
+            let parser::link::Interest { origin, account, subject, queue, .. } = read;
+            prop_assert_eq!(InterestLine { origin, account, subject, queue }, line);
+        }
     }
 }

@@ -29,6 +29,7 @@ use cluster::links::forwarding::{Served, Side, Source, serve_group, takes};
 use encoding::stage_message;
 use eventloop::Stager;
 use links::{ForwardedTraffic, LinkTargets, add_link, member, target};
+use parser::encode::decimal;
 use std::sync::Arc;
 
 /// Payloads above this are staged as slices of the read block instead of being copied.
@@ -130,17 +131,59 @@ pub struct Message<'a> {
     pub far_reply: Option<&'a [u8]>,
     /// Bytes of headers at the start of the payload.
     pub header_len: usize,
-    /// Digits of the header length, as written by the publisher.
-    pub header_digits: &'a [u8],
-    /// Digits of the total length, as written by the publisher.
-    pub size_digits: &'a [u8],
+    /// The sizes as the publisher wrote them, which clients get unchanged. Without them, the sizes
+    /// are written from `header_len` and the payload.
+    pub digits: Option<SizeDigits<'a>>,
     /// Headers, body, CR LF.
     pub payload_crlf: &'a [u8],
     /// `[reply ][header digits ]digits CRLF payload CRLF` in one piece, when the input has it so.
     pub tail: Option<&'a [u8]>,
 }
 
+/// The size fields of a parsed control line.
+#[derive(Clone, Copy, Debug)]
+pub struct SizeDigits<'a> {
+    header: &'a [u8],
+    total: &'a [u8],
+}
+
+impl<'a> From<&parser::client::Pub<'a>> for SizeDigits<'a> {
+    fn from(parsed: &parser::client::Pub<'a>) -> Self {
+        SizeDigits { header: parsed.hdr_digits, total: parsed.size_digits }
+    }
+}
+
+impl<'a> From<&parser::link::Message<'a>> for SizeDigits<'a> {
+    fn from(parsed: &parser::link::Message<'a>) -> Self {
+        SizeDigits { header: parsed.header_digits, total: parsed.size_digits }
+    }
+}
+
 impl<'a> Message<'a> {
+    /// Appends the size fields of `HMSG`, or without `with_headers` the one of `MSG`.
+    #[inline]
+    pub fn write_sizes(&self, out: &mut Vec<u8>, with_headers: bool) {
+        match (self.digits, with_headers) {
+            (Some(SizeDigits { header, total }), true) => {
+                out.extend_from_slice(header);
+                out.push(b' ');
+                out.extend_from_slice(total);
+            }
+            (None, true) => {
+                decimal(out, self.header_len as u64);
+                out.push(b' ');
+                decimal(out, self.len() as u64);
+            }
+            (Some(digits), false) if self.header_len == 0 => out.extend_from_slice(digits.total),
+            (_, false) => decimal(out, (self.len() - self.header_len) as u64),
+        }
+    }
+
+    /// The header block, or empty.
+    pub fn header(&self) -> &'a [u8] {
+        self.payload_crlf.get(..self.header_len).unwrap_or_default()
+    }
+
     /// The subject used for matching.
     #[inline]
     pub fn routed_by(&self) -> &'a [u8] {
@@ -165,8 +208,7 @@ impl<'a> Message<'a> {
             reply: b"",
             far_reply: None,
             header_len: 0,
-            header_digits: b"",
-            size_digits: b"",
+            digits: None,
             payload_crlf,
             tail: None,
         }

@@ -12,6 +12,10 @@ pub const PARTIAL_WILDCARD: u8 = b'*';
 /// The wildcard for one or more trailing tokens, when it is the last token.
 pub const FULL_WILDCARD: u8 = b'>';
 
+/// The longest subject that a stream stores or listens on, or that an MQTT client subscribes to, in
+/// bytes. It is half of a line between servers, which also has a reply subject and queue names.
+pub const MAX_SUBJECT_BYTES: usize = 32 * 1024;
+
 const PARTIAL_TOKEN: &[u8] = b"*";
 const FULL_TOKEN: &[u8] = b">";
 

@@ -13,6 +13,8 @@ use crate::headers;
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use bytes::Bytes;
+use parser::line::has_no_separator;
+use sublist::subject::MAX_SUBJECT_BYTES;
 
 /// A message that may be stored: its subject is the transformed one, its header and payload are
 /// those to store. A replicated stream proposes it, others apply it at once.
@@ -97,7 +99,14 @@ impl Stream {
         Ok(proposal)
     }
 
-    fn check_record(&self, proposal: &Proposal) -> Result<(), ApiError> {
+    /// Checks that a message can be stored, and delivered again through any server.
+    pub(super) fn check_record(&self, proposal: &Proposal) -> Result<(), ApiError> {
+        if proposal.subject.len() > MAX_SUBJECT_BYTES {
+            return Err(ErrorKind::StreamStoreFailed.with("subject is too long"));
+        }
+        if !has_no_separator(&proposal.subject) {
+            return Err(ErrorKind::StreamStoreFailed.with("subject contains white space"));
+        }
         if rules::is_too_large(&self.config, self.stored_size(proposal)) {
             return Err(ErrorKind::StreamStoreFailed.with(StoreError::MessageTooLarge));
         }

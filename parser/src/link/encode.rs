@@ -1,8 +1,67 @@
-//! Building the lines sent to other servers. Everything is appended to the caller's buffer; empty fields are left out,
-//! and all arguments must be valid in a control line.
+//! Building the lines sent to other servers. Everything is appended to the caller's buffer.
+//!
+//! Invariant: whatever the fields of a message or of interest contain, this module writes exactly
+//! one command that the peer accepts, or nothing. A link carries all accounts, so a line that one
+//! of them could split or overfill would reach or disconnect the others.
 
 use crate::encode::decimal;
+use crate::line::has_no_separator;
 use bytes::BufMut;
+use std::fmt;
+
+/// The longest line that a peer with the default `max_control_line` accepts, in bytes.
+pub const MAX_LINE_BYTES: usize = 64 * 1024;
+/// The part of a line that is kept for sizes or a weight, a reply marker, and their blanks.
+const RESERVED_BYTES: usize = 24;
+/// The largest size that has nine digits, which is what peers read.
+const MAX_NUMBER: u32 = 999_999_999;
+
+/// Why a message or an interest cannot be sent on a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EncodeError {
+    /// A subject or name is empty, or contains a blank or a line end.
+    InvalidField,
+    /// The peer would refuse the line for its length.
+    LineTooLong,
+    /// The peer would refuse the size of the payload.
+    PayloadTooLarge,
+}
+
+impl fmt::Display for EncodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::InvalidField => "a subject or name is empty or contains white space",
+            Self::LineTooLong => "its subjects and queue names are too long for a link",
+            Self::PayloadTooLarge => "it is larger than the other server accepts",
+        })
+    }
+}
+
+impl std::error::Error for EncodeError {}
+
+/// Checks the fields of one line. Only those in `optional` may be empty, and are then left out.
+#[inline(always)]
+fn check_fields<const N: usize>(
+    subject: &[u8],
+    optional: [&[u8]; N],
+    queues: &[&[u8]],
+    max_line: usize,
+) -> Result<(), EncodeError> {
+    let mut is_valid = !subject.is_empty() && has_no_separator(subject);
+    let mut length = RESERVED_BYTES + N + subject.len();
+    for field in optional {
+        is_valid &= field.is_empty() || has_no_separator(field);
+        length += field.len();
+    }
+    for queue in queues {
+        is_valid &= !queue.is_empty() && has_no_separator(queue);
+        length += queue.len() + 1;
+    }
+    if !is_valid {
+        return Err(EncodeError::InvalidField);
+    }
+    if length > max_line { Err(EncodeError::LineTooLong) } else { Ok(()) }
+}
 
 /// The fields of `RS+`, `RS-`, `LS+` and `LS-`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -18,66 +77,126 @@ pub struct InterestLine<'a> {
 }
 
 impl InterestLine<'_> {
-    /// Appends `RS+` or `LS+`; `weight` counts for queue groups only.
+    /// Checks that a peer which reads lines of up to `max_line` bytes would accept this interest.
+    ///
+    /// # Errors
+    /// A field is invalid, or the line too long.
+    pub fn check(&self, max_line: usize) -> Result<(), EncodeError> {
+        check_fields(self.subject, [self.origin, self.account], self.queue.as_slice(), max_line)
+    }
+
+    /// Appends `RS+` or `LS+`; `weight` counts for queue groups only. Appends nothing if
+    /// [`InterestLine::check`] fails for [`MAX_LINE_BYTES`].
     pub fn subscribe(&self, out: &mut impl BufMut, leaf: bool, weight: u32) {
-        out.put_slice(if leaf { b"LS+" } else { b"RS+" });
-        self.fields(out);
-        if self.queue.is_some() {
-            out.put_u8(b' ');
-            decimal(out, weight.into());
-        }
-        out.put_slice(b"\r\n");
+        self.write(out, if leaf { b"LS+" } else { b"RS+" }, self.queue.map(|_| weight));
     }
 
-    /// Appends `RS-` or `LS-`.
+    /// Appends `RS-` or `LS-`, under the same condition.
     pub fn unsubscribe(&self, out: &mut impl BufMut, leaf: bool) {
-        out.put_slice(if leaf { b"LS-" } else { b"RS-" });
-        self.fields(out);
-        out.put_slice(b"\r\n");
+        self.write(out, if leaf { b"LS-" } else { b"RS-" }, None);
     }
 
-    fn fields(&self, out: &mut impl BufMut) {
+    fn write(&self, out: &mut impl BufMut, verb: &[u8], weight: Option<u32>) {
+        if self.check(MAX_LINE_BYTES).is_err() {
+            return;
+        }
+        out.put_slice(verb);
         for field in [self.origin, self.account, self.subject, self.queue.unwrap_or_default()] {
             if !field.is_empty() {
                 out.put_u8(b' ');
                 out.put_slice(field);
             }
         }
+        if let Some(weight) = weight {
+            out.put_u8(b' ');
+            // The weights that leafnodes claim add up.
+            decimal(out, weight.min(MAX_NUMBER).into());
+        }
+        out.put_slice(b"\r\n");
     }
 }
 
-/// Appends `verb`, which includes its blank, and a message's origin, account and subject, each followed by a blank.
-#[inline]
-pub fn message_head(
-    out: &mut Vec<u8>,
-    verb: &[u8; 5],
-    origin: &[u8],
-    account: &[u8],
-    subject: &[u8],
-) {
-    out.extend_from_slice(verb);
-    for field in [origin, account, subject] {
-        if !field.is_empty() {
-            out.extend_from_slice(field);
-            out.push(b' ');
+/// The fields of `RMSG`, `HMSG` and `LMSG`. Only a [`CheckedLine`] can be written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MessageLine<'a> {
+    /// The line is for a leafnode connection.
+    pub leaf: bool,
+    /// The leaf cluster that the message comes from, where a route is to name it.
+    pub origin: &'a [u8],
+    /// The account, where the connection does not imply it.
+    pub account: &'a [u8],
+    /// The subject.
+    pub subject: &'a [u8],
+    /// The reply subject, or empty.
+    pub reply: &'a [u8],
+    /// The queue groups that are to get the message.
+    pub queues: &'a [&'a [u8]],
+    /// Bytes of headers.
+    pub header_len: usize,
+    /// Bytes of headers and body.
+    pub size: usize,
+}
+
+impl MessageLine<'_> {
+    /// Checks that a peer which reads lines of up to `max_line` bytes would accept this one.
+    ///
+    /// # Errors
+    /// See [`EncodeError`].
+    #[inline(always)]
+    pub fn check(&self, max_line: usize) -> Result<CheckedLine<'_>, EncodeError> {
+        check_fields(self.subject, [self.origin, self.account, self.reply], self.queues, max_line)?;
+        if self.size > MAX_NUMBER as usize || self.header_len > self.size {
+            return Err(EncodeError::PayloadTooLarge);
         }
+        Ok(CheckedLine(self))
     }
 }
 
-/// Appends a message's reply and queue groups, each followed by a blank.
-#[inline]
-pub fn reply_and_queues(out: &mut Vec<u8>, reply: &[u8], queues: &[&[u8]]) {
-    let marker: &[u8] = match (queues.is_empty(), reply.is_empty()) {
-        (true, _) => b"",
-        (false, true) => b"| ",
-        (false, false) => b"+ ",
-    };
-    out.extend_from_slice(marker);
-    for field in std::iter::once(&reply).chain(queues) {
-        if !field.is_empty() {
-            out.extend_from_slice(field);
+/// A [`MessageLine`] that the peer will read as one command with the same fields.
+#[derive(Clone, Copy, Debug)]
+pub struct CheckedLine<'a>(&'a MessageLine<'a>);
+
+impl CheckedLine<'_> {
+    /// Appends the whole line with its line end. The payload must follow.
+    #[inline]
+    pub fn write(self, out: &mut Vec<u8>) {
+        let MessageLine { origin, reply, queues, header_len, size, .. } = *self.0;
+        self.write_head(out);
+        if !queues.is_empty() {
+            out.extend_from_slice(if reply.is_empty() { b"| " } else { b"+ " });
+        }
+        put_field(out, reply);
+        queues.iter().for_each(|queue| put_field(out, queue));
+        if header_len > 0 || !origin.is_empty() {
+            decimal(out, header_len as u64);
             out.push(b' ');
         }
+        decimal(out, size as u64);
+        out.extend_from_slice(b"\r\n");
+    }
+
+    /// Appends the line up to the blank after the subject, for a caller that has the rest of the
+    /// message in one piece: see [`crate::line::tail`].
+    #[inline(always)]
+    pub fn write_head(self, out: &mut Vec<u8>) {
+        let MessageLine { leaf, origin, account, subject, header_len, .. } = *self.0;
+        out.extend_from_slice(match (origin.is_empty(), header_len > 0, leaf) {
+            (false, ..) | (_, false, true) => b"LMSG ",
+            (_, true, _) => b"HMSG ",
+            (_, false, false) => b"RMSG ",
+        });
+        put_field(out, origin);
+        put_field(out, account);
+        put_field(out, subject);
+    }
+}
+
+/// Appends a field and a blank, unless the field is empty.
+#[inline(always)]
+fn put_field(out: &mut Vec<u8>, field: &[u8]) {
+    if !field.is_empty() {
+        out.extend_from_slice(field);
+        out.push(b' ');
     }
 }
 

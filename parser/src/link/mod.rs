@@ -63,7 +63,7 @@ pub struct Rules {
     pub origin_in_unsubscribe: bool,
     /// Longest argument in bytes: see [`crate::line::link_control_line_limit`].
     pub max_control_line: u64,
-    /// Largest payload in bytes, headers included; -1 is unlimited.
+    /// Largest payload in bytes, as [`counted_size`] counts it; -1 is unlimited.
     pub max_payload: i64,
     /// The peer must send CONNECT before anything else.
     pub connect_pending: bool,
@@ -85,6 +85,23 @@ impl Rules {
             info_before_connect: false,
         }
     }
+}
+
+/// The header bytes that a message may have on top of a link's payload limit: those of a stored
+/// message (64 KiB), and as many for the fields that its delivery adds.
+const MAX_UNCOUNTED_HEADER_BYTES: usize = 128 * 1024;
+
+/// The bytes of a message that count against a link's payload limit.
+///
+/// Sources, direct gets and service imports add header fields to a message that was within the limit
+/// when it was published, so a header block with fields does not count.
+#[inline]
+#[must_use]
+pub fn counted_size(header_len: usize, size: usize) -> usize {
+    if header_len <= crate::headers::EMPTY.len() {
+        return size;
+    }
+    size.saturating_sub(header_len.min(MAX_UNCOUNTED_HEADER_BYTES))
 }
 
 /// A command, borrowed from the buffer it was parsed from.
@@ -308,7 +325,9 @@ impl Parser {
         rules: &Rules,
     ) -> Result<Option<Op<'a>>, ParseError> {
         let (mut message, size) = message(arg, form, rules)?;
-        if rules.max_payload != UNLIMITED_PAYLOAD && i64::from(size) > rules.max_payload {
+        if rules.max_payload != UNLIMITED_PAYLOAD
+            && counted_size(message.header_len as usize, size as usize) as i64 > rules.max_payload
+        {
             return Err(ParseError::MaxPayload { size, limit: rules.max_payload });
         }
         let payload_start = *pos + line_end;

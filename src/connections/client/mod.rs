@@ -848,8 +848,7 @@ impl Client {
             reply: p.reply,
             far_reply: None,
             header_len: p.header_len as usize,
-            header_digits: p.hdr_digits,
-            size_digits: p.size_digits,
+            digits: Some(p.into()),
             payload_crlf: p.payload_crlf,
             tail: tail(input.bytes(), p),
         };

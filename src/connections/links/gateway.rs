@@ -24,6 +24,7 @@ use crate::connections::server::ServerConnections;
 use crate::core::account::TrafficBatch;
 use crate::core::auth::login::Login;
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
+use crate::core::peers::LinkLimits;
 use crate::core::peers::filter::{self, Filter};
 use crate::core::peers::link::{Link, Shown};
 use cluster::links::Reason;
@@ -194,6 +195,7 @@ impl Gateway {
     fn new_link(&self, io: &Io<'_>, info: &Info) -> Arc<Link> {
         let common = &self.common;
         Arc::new(Link {
+            limits: LinkLimits::new(&self.common.server),
             kind: Kind::Gateway,
             id: common.id,
             reactor: common.reactor,
@@ -594,8 +596,7 @@ impl Gateway {
             reply,
             far_reply,
             header_len: message.header_len as usize,
-            header_digits: message.header_digits,
-            size_digits: message.size_digits,
+            digits: Some(message.into()),
             payload_crlf: message.payload_crlf,
             tail: if plain { tail_of(input.bytes(), message) } else { None },
         };

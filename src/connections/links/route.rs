@@ -25,6 +25,7 @@ use crate::connections::server::ServerConnections;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::auth::login::Login;
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
+use crate::core::peers::LinkLimits;
 use crate::core::peers::filter::{self, Filter};
 use crate::core::peers::link::{Link, Shown};
 use cluster::links::compression::Mode;
@@ -206,6 +207,7 @@ impl Route {
         }
         let common = &mut self.common;
         let link = Arc::new(Link {
+            limits: LinkLimits::new(&self.common.server),
             kind: Kind::Router,
             id: common.id,
             reactor: common.reactor,
@@ -490,8 +492,7 @@ impl Route {
             reply,
             far_reply,
             header_len: message.header_len as usize,
-            header_digits: message.header_digits,
-            size_digits: message.size_digits,
+            digits: Some(message.into()),
             payload_crlf: message.payload_crlf,
             tail,
         };

@@ -14,12 +14,14 @@ use crate::connections::server::ServerConnections;
 use crate::connections::worker::Message;
 use crate::core::account::Account;
 use crate::core::account::interest::Follower;
+use crate::core::peers::LinkLimits;
 use crate::core::subscription::Subscription;
 use ::sublist::Subscription as _;
 use ::sublist::tally::Change;
 use cluster::links::interest::Subscribed;
 use eventloop::{Egress, Io};
 use parking_lot::Mutex;
+use parser::link::encode::InterestLine;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
@@ -79,6 +81,7 @@ impl News {
 /// Tracks which interest one connection has yet to send.
 pub struct Telling {
     news: Arc<News>,
+    limits: LinkLimits,
     followed: HashMap<u32, (Arc<Account>, Follower)>,
     /// Accounts that were not read to the end.
     unread: Vec<u32>,
@@ -96,6 +99,7 @@ impl Telling {
         let news = News { accounts: Mutex::default(), server: server.clone(), reactor, egress };
         Telling {
             news: Arc::new(news),
+            limits: LinkLimits::new(server),
             followed: HashMap::new(),
             unread: Vec::new(),
             repeated: HashSet::new(),
@@ -191,7 +195,13 @@ impl Telling {
             if let Some((account, follower)) = self.followed.get(&id) {
                 let again = self.repeated.contains(&id);
                 let is_update = !self.initial.contains(&id);
-                let say = |change: Change<'_, _>| {
+                let say = |change: Change<'_, Arc<Subscription>>| {
+                    let Subscribed { subject, queue, origin } = subscribed(change.like);
+                    let line =
+                        InterestLine { origin, account: account.name.as_bytes(), subject, queue };
+                    if !self.limits.accepts_interest(&account.name, &line) {
+                        return false;
+                    }
                     let (start, twice) = (out.len(), is_update && is_new_group(&change));
                     let is_known = say(&mut out, account, change, again);
                     if twice {

@@ -244,15 +244,7 @@ fn emit(
     header_len: usize,
 ) -> bool {
     let payload_crlf = &tools.message[..];
-    let size = Decimal::new(payload_crlf.len().saturating_sub(2) as u64);
-    let header = Decimal::new(header_len as u64);
-    let message = Message {
-        reply,
-        header_len,
-        header_digits: header.as_bytes(),
-        size_digits: size.as_bytes(),
-        ..Message::plain(subject, payload_crlf)
-    };
+    let message = Message { reply, header_len, ..Message::plain(subject, payload_crlf) };
     let mut shared: Option<Bytes> = None;
     let mut share = || shared.get_or_insert_with(|| Bytes::copy_from_slice(payload_crlf)).clone();
     tools.fanout.deliver(io.stager, account, origin, &message, &mut share).any

@@ -6,6 +6,7 @@
 use super::names::{DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, level_above};
 use crate::base::json;
 use jetstream::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use parser::line::has_no_separator;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 
@@ -194,6 +195,16 @@ impl Record {
             serde_json::from_slice(json).map_err(|error| error.to_string())?;
         let mut record = record.unwrap_or_default();
         record.subs.values_mut().for_each(|qos| *qos = (*qos).min(2));
+        // Any client that may publish to `$MQTT.sess.>` can write a record. A filter that is only
+        // too long may be a Go server's, and works without leaving this server.
+        let shared =
+            record.mqtt5.shared_subscriptions().flat_map(|(group, filter, _)| [group, filter]);
+        let consumers = record.cons.values().chain(&record.pubrel);
+        let consumers = consumers.flat_map(|it| [&*it.durable_name, &*it.deliver_subject]);
+        let names = record.subs.keys().map(String::as_str).chain(shared).chain(consumers);
+        if !names.map(str::as_bytes).all(has_no_separator) {
+            return Err("a subject contains white space".to_owned());
+        }
         Ok(record)
     }
 
@@ -250,7 +261,9 @@ mod tests {
         let record = record.unwrap();
         assert_eq!((record.subs["x"], record.cons.len()), (2, 0));
         assert_eq!(read(r#"{"subs":null,"cons":null,"id":null}"#).unwrap(), Record::default());
-        for bad in ["", "[]", "{", r#"{"subs":5}"#, r#"{"cons":{"a":1}}"#] {
+        for bad in
+            ["", "[]", "{", r#"{"subs":5}"#, r#"{"subs":{"a\r\nb":0}}"#, r#"{"cons":{"a":1}}"#]
+        {
             assert!(read(bad).is_err(), "{bad}");
         }
     }

@@ -13,6 +13,7 @@ use super::retained::Retained;
 use super::sessions::{Consumer, Granted, Restored, Subscribe as Wish, Wanted, Work};
 use super::trace;
 use crate::core::subscription::{Destination, Subscription};
+use ::sublist::subject::MAX_SUBJECT_BYTES;
 use ahash::RandomState;
 use eventloop::{HOLD_ABOVE_BYTES, Io};
 use parser::mqtt::encode::subscription_ack;
@@ -89,6 +90,9 @@ impl Parsed {
             Some(_) => return Err(invalid("invalid shared subscription")),
         };
         let subject = filter_to_subject(topic)?.into_owned();
+        if subject.len() + group.as_ref().map_or(0, String::len) > MAX_SUBJECT_BYTES {
+            return Err(invalid("topic filter is too long"));
+        }
         Ok(Parsed { subject, group })
     }
 

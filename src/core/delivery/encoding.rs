@@ -4,7 +4,6 @@ use super::{Message, SHARE_ABOVE_BYTES, Share};
 use crate::core::peers::{ClientShared, Traits};
 use crate::core::subscription::Subscription;
 use eventloop::Stager;
-use parser::encode::Decimal;
 
 /// A request with a longer reply subject asks for the round-trip time of a client that has none:
 /// services are measured with it (spec 01 §9.3).
@@ -55,18 +54,8 @@ pub(super) fn stage_message(
             out.extend_from_slice(message.reply);
             out.push(b' ');
         }
-        let skip = if with_headers {
-            out.extend_from_slice(message.header_digits);
-            out.push(b' ');
-            out.extend_from_slice(message.size_digits);
-            0
-        } else if message.header_len > 0 {
-            out.extend_from_slice(Decimal::new(size as u64).as_bytes());
-            message.header_len
-        } else {
-            out.extend_from_slice(message.size_digits);
-            0
-        };
+        message.write_sizes(out, with_headers);
+        let skip = if with_headers { 0 } else { message.header_len };
         out.extend_from_slice(b"\r\n");
         if large {
             stage.append_shared(share().slice(skip..), pool);

@@ -2,14 +2,11 @@
 
 use super::Message;
 use bytes::Bytes;
-use parser::encode::Decimal;
 
-/// Headers, body and line end in one buffer, with their sizes as protocol digits.
+/// Headers, body and line end in one buffer.
 pub struct OwnedMessage {
     payload_crlf: Bytes,
     header_len: usize,
-    header_digits: Decimal,
-    size_digits: Decimal,
 }
 
 impl OwnedMessage {
@@ -24,13 +21,7 @@ impl OwnedMessage {
     }
 
     fn of(header: &[u8], payload_crlf: Bytes) -> OwnedMessage {
-        let size = payload_crlf.len().saturating_sub(2);
-        OwnedMessage {
-            header_len: header.len(),
-            header_digits: Decimal::new(header.len() as u64),
-            size_digits: Decimal::new(size as u64),
-            payload_crlf,
-        }
+        OwnedMessage { header_len: header.len(), payload_crlf }
     }
 
     /// The message under that subject.
@@ -41,8 +32,7 @@ impl OwnedMessage {
             reply,
             far_reply: None,
             header_len: self.header_len,
-            header_digits: self.header_digits.as_bytes(),
-            size_digits: self.size_digits.as_bytes(),
+            digits: None,
             payload_crlf: &self.payload_crlf,
             tail: None,
         }

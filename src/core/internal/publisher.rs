@@ -1,13 +1,15 @@
 //! The delivery context of a thread that is not a reactor.
 
 use super::client::Client;
+use crate::base::logging::Level;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::delivery::{Fanout, Message, Origin, SHARE_ABOVE_BYTES};
 use crate::core::server::ServerCore;
 use bytes::Bytes;
 use eventloop::{Egress, HOLD_ABOVE_BYTES, HandOver, Stager};
+use parser::line::has_no_separator;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 /// The largest payload that is put in the buffer that is kept for the next message.
 const KEPT_BYTES: usize = SHARE_ABOVE_BYTES * 16;
@@ -110,6 +112,12 @@ impl Publisher {
         given: Option<&Bytes>,
     ) -> bool {
         let Outgoing { subject, reply, header, body } = *message;
+        // These come from requests, files and other servers' replies, not from a control line, and
+        // a subscriber may be in another account.
+        if ![subject, reply, route.unwrap_or_default()].into_iter().all(has_no_separator) {
+            self.warn_of_white_space(account);
+            return false;
+        }
         let size = header.len() + body.len();
         // Written in place: moving freshly written digits stalls the processor.
         let (mut of_size, mut of_header) = (itoa::Buffer::new(), itoa::Buffer::new());
@@ -146,8 +154,7 @@ impl Publisher {
             reply,
             far_reply: None,
             header_len: header.len(),
-            header_digits: header_digits.as_bytes(),
-            size_digits: size_digits.as_bytes(),
+            digits: None,
             payload_crlf,
             tail,
         };
@@ -167,6 +174,13 @@ impl Publisher {
             self.hand_over();
         }
         delivered.any
+    }
+
+    #[cold]
+    fn warn_of_white_space(&self, account: &Account) {
+        let name = &account.name;
+        let text = format!("Message in account {name:?} not sent: a subject contains white space");
+        self.server.log.limited(Level::Warn, Instant::now(), format_args!("{text}"));
     }
 
     /// Whether any subscription matches that subject.

@@ -27,15 +27,13 @@ fn outgoing<'a>(subject: &'a str, body: &'a str) -> Outgoing<'a> {
 
 /// Publishes as an application would, staged with others of its read batch.
 fn publish(fanout: &mut Fanout, stager: &mut Stager, account: &Account, body: &Bytes) -> bool {
-    let digits = (body.len() - 2).to_string();
     let message = Message {
         subject: b"orders.new",
         route: None,
         reply: b"answers",
         far_reply: None,
         header_len: 0,
-        header_digits: b"",
-        size_digits: digits.as_bytes(),
+        digits: None,
         payload_crlf: body,
         tail: None,
     };

@@ -697,15 +697,7 @@ impl ClientShared {
             line.extend_from_slice(message.reply);
             line.push(b' ');
         }
-        if with_headers {
-            line.extend_from_slice(message.header_digits);
-            line.push(b' ');
-        }
-        if skip > 0 {
-            line.extend_from_slice(body.len().to_string().as_bytes());
-        } else {
-            line.extend_from_slice(message.size_digits);
-        }
+        message.write_sizes(&mut line, with_headers);
         let verb = if with_headers { "HMSG" } else { "MSG" };
         self.trace_op(Direction::Outbound, verb, Some(&line));
         self.trace_payload(

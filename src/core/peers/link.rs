@@ -7,13 +7,12 @@ use crate::core::account::Account;
 use crate::core::auth::screen;
 use crate::core::delivery::OwnedMessage;
 use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
-use crate::core::peers::ClientShared;
+use crate::core::peers::{ClientShared, LinkLimits};
 use cluster::links::forwarding::Side;
 use eventloop::{Egress, Stager};
 use parking_lot::Mutex;
-use parser::encode::Decimal;
 use parser::headers;
-use parser::link::encode::{message_head, reply_and_queues};
+use parser::link::encode::MessageLine;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -117,10 +116,6 @@ impl Shown {
     }
 }
 
-/// Peers end a connection over lines of more than 64 KiB, unless they are configured otherwise. Topics of MQTT
-/// become subjects of up to 128 KiB: such a message does not go out.
-const MAX_SUBJECT_BYTES: usize = 64 * 1024 - 1024;
-
 /// A registered route, gateway or leafnode connection. Only its filter and its monitoring details change while it
 /// is in use.
 pub struct Link {
@@ -146,6 +141,8 @@ pub struct Link {
     pub cluster: Box<[u8]>,
     /// The rules for which messages may be sent.
     pub filter: Filter,
+    /// The lines and payloads that the peer accepts.
+    pub limits: LinkLimits,
     /// The hash that identifies the route's server, or the gateway's cluster, in `_GR_.` subjects.
     pub name_hash: String,
     /// The routing prefix for reply subjects whose interest the other cluster may not know yet; gateways only.
@@ -211,7 +208,6 @@ impl Link {
     ) -> Option<usize> {
         let subject = message.routed_by();
         if subject.is_empty()
-            || subject.len() + message.reply.len() > MAX_SUBJECT_BYTES
             || self.egress.is_closed()
             || (queues.is_empty() && !self.filter.sends(account.name.as_bytes(), subject, None))
         {
@@ -251,11 +247,6 @@ impl Link {
         // On a route, a message from a leafnode carries its origin cluster.
         let from_leaf =
             self.takes_origins && origin.kind == Kind::Leaf && !origin.cluster.is_empty();
-        let verb = match (self.kind, from_leaf, with_headers) {
-            (_, true, _) | (Kind::Leaf, _, false) => b"LMSG ",
-            (_, _, true) => b"HMSG ",
-            (_, _, false) => b"RMSG ",
-        };
         let prefixed;
         let reply = match (self.kind, message.far_reply) {
             (Kind::Router, Some(far)) => far,
@@ -269,52 +260,46 @@ impl Link {
             }
             _ => message.reply,
         };
+        let with_subject;
+        let reply = if message.route.is_some() && !reply.is_empty() {
+            // The subject shown to subscribers follows the reply subject, after an `@`.
+            with_subject = [reply, b"@", message.subject].concat();
+            &with_subject
+        } else {
+            reply
+        };
+        let leaf = self.kind == Kind::Leaf;
+        let line = MessageLine {
+            leaf,
+            origin: if from_leaf { origin.cluster } else { b"" },
+            account: if self.one_account || leaf { b"" } else { account.name.as_bytes() },
+            subject,
+            reply,
+            queues,
+            header_len: message.header_len - skip,
+            size,
+        };
+        let checked = self.limits.check_message(&account.name, &line)?;
         stager.keep_behind_fence(&self.egress);
         let (stage, pool) = stager.stage(&self.egress);
         stage.count(size);
         let out = stage.buffer();
         let before = out.len();
-        let named = if self.one_account || self.kind == Kind::Leaf { "" } else { &account.name };
-        out.reserve(subject.len() + named.len() + reply.len() + size.min(4096) + 64);
-        message_head(
-            out,
-            verb,
-            if from_leaf { origin.cluster } else { b"" },
-            named.as_bytes(),
-            subject,
-        );
+        out.reserve(subject.len() + line.account.len() + reply.len() + size.min(4096) + 64);
         let large = message.payload_crlf.len() > SHARE_ABOVE_BYTES;
-        let renamed = message.route.is_some() && !reply.is_empty();
         if let Some(tail) = message.tail
             && queues.is_empty()
-            && !(large || from_leaf || renamed)
+            && !(large || from_leaf)
             && reply.len() == message.reply.len()
-            && (with_headers || skip == 0)
+            && skip == 0
         {
+            checked.write_head(out);
             out.extend_from_slice(tail);
             let staged = out.len() - before;
             stager.account(staged);
             return Some(size);
         }
-        if renamed {
-            // The subject shown to subscribers follows the reply subject, after an `@` (spec 05 §4.3).
-            let reply = [reply, b"@", message.subject].concat();
-            reply_and_queues(out, &reply, queues);
-        } else {
-            reply_and_queues(out, reply, queues);
-        }
-        if with_headers {
-            out.extend_from_slice(message.header_digits);
-            out.push(b' ');
-        } else if from_leaf {
-            out.extend_from_slice(b"0 ");
-        }
-        if skip > 0 {
-            out.extend_from_slice(Decimal::new(size as u64).as_bytes());
-        } else {
-            out.extend_from_slice(message.size_digits);
-        }
-        out.extend_from_slice(b"\r\n");
+        checked.write(out);
         if large {
             stage.append_shared(share().slice(skip..), pool);
         } else {

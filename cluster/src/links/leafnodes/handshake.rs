@@ -1,8 +1,12 @@
 //! Validation of a leafnode peer's CONNECT and INFO (spec 05 §8.3).
 
 use crate::links::Reason;
+use parser::line::has_no_separator;
 use parser::link::{Info, LeafConnect};
 use std::time::Duration;
+
+/// The longest cluster name of a leafnode.
+const MAX_CLUSTER_NAME_BYTES: usize = 1024;
 
 /// Why a connection is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,10 +33,7 @@ pub fn judge_connect(
     if !connect.lang.is_empty() {
         return Err(refusal("attempted to connect to leaf node port", Reason::WrongPort));
     }
-    if connect.cluster.contains(' ') {
-        let text = "cluster name cannot contain spaces";
-        return Err(refusal(text, Reason::ProtocolViolation));
-    }
+    check_cluster_name(&connect.cluster)?;
     if !connect.cluster.is_empty() && connect.cluster == own_cluster {
         let text = "remote leafnode has same cluster name";
         return Err(refusal(text, Reason::ClusterNamesIdentical));
@@ -53,17 +54,33 @@ pub fn judge_connect(
 /// Validates the first INFO of the server that a leafnode has connected to.
 ///
 /// # Errors
-/// The port is not a leafnode port, or the cluster name contains spaces.
+/// The port is not a leafnode port, or the cluster name is invalid.
 pub fn judge_info(info: &Info) -> Result<(), Refusal> {
     // A server that does not advertise its address sends no URLs.
     if info.client_id == 0 || (info.leafnode_urls.is_empty() && !info.info_on_connect) {
         return Err(refusal("attempted to connect to wrong port", Reason::WrongPort));
     }
-    if info.cluster.contains(' ') {
-        let text = "cluster name cannot contain spaces";
+    check_cluster_name(&info.cluster)
+}
+
+/// A leafnode's cluster name becomes a field of the lines that routes carry.
+fn check_cluster_name(name: &str) -> Result<(), Refusal> {
+    if !has_no_separator(name.as_bytes()) {
+        return Err(refusal("cluster name cannot contain spaces", Reason::ProtocolViolation));
+    }
+    if name.len() > MAX_CLUSTER_NAME_BYTES {
+        let text = format!("cluster name cannot be longer than {MAX_CLUSTER_NAME_BYTES} bytes");
         return Err(refusal(text, Reason::ProtocolViolation));
     }
     Ok(())
+}
+
+/// The payload limit, in bytes, above which the server that sent this INFO closes a leafnode
+/// connection. `None` if it announces none, or is older than the versions known to enforce it.
+#[must_use]
+pub fn payload_limit(info: &Info) -> Option<usize> {
+    let limit = usize::try_from(info.max_payload).ok()?;
+    (limit > 0 && is_at_least(&info.version, "2.14.5")).then_some(limit)
 }
 
 /// The error text for a detected loop.
@@ -135,6 +152,8 @@ mod tests {
         assert_eq!(judge(|c| c.version = "v2.10.0-RC.1".into()), Ok(()));
         assert_eq!(judge(|c| c.lang = "go".into()), Err(Reason::WrongPort));
         assert_eq!(judge(|c| c.cluster = "a b".into()), Err(Reason::ProtocolViolation));
+        assert_eq!(judge(|c| c.cluster = "a\r\nb".into()), Err(Reason::ProtocolViolation));
+        assert_eq!(judge(|c| c.cluster = "a".repeat(1025)), Err(Reason::ProtocolViolation));
         assert_eq!(judge(|c| c.cluster = "hub".into()), Err(Reason::ClusterNamesIdentical));
         assert_eq!(judge(|c| c.gateway = "G".into()), Err(Reason::WrongGateway));
         assert_eq!(judge(|c| c.version = "2.8.9".into()), Err(Reason::MinimumVersionRequired));

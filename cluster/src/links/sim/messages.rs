@@ -5,7 +5,7 @@ use crate::links::forwarding::{Served, Side, Source, Target, serve_group, takes}
 use crate::links::interest::{RouteTeller, Subscribed};
 use crate::links::routes::Place;
 use parser::link::Op;
-use parser::link::encode::{message_head, reply_and_queues};
+use parser::link::encode::{MAX_LINE_BYTES, MessageLine};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -309,9 +309,10 @@ impl World {
                 end.registration.as_ref().is_some_and(|r| matches!(r.place, Place::Account(_)));
             let mut line = Vec::new();
             let named = if one_account { "" } else { account };
-            message_head(&mut line, b"RMSG ", b"", named.as_bytes(), subject.as_bytes());
-            reply_and_queues(&mut line, b"", &queues);
-            line.extend(format!("{}\r\n", payload.len()).bytes());
+            let (account, subject, size) = (named.as_bytes(), subject.as_bytes(), payload.len());
+            let fields =
+                MessageLine { account, subject, queues: &queues, size, ..Default::default() };
+            fields.check(MAX_LINE_BYTES).expect("a valid message").write(&mut line);
             line.extend(payload.iter().chain(b"\r\n"));
             self.send(at, id, line);
         }

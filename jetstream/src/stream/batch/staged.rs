@@ -60,9 +60,7 @@ impl Stream {
         mut proposal: Proposal,
         now: Timestamp,
     ) -> Result<Proposal, Refusal> {
-        if rules::is_too_large(&self.config, self.stored_size(&proposal)) {
-            return Err(ErrorKind::StreamStoreFailed.with(StoreError::MessageTooLarge).into());
-        }
+        self.check_record(&proposal)?;
         let header = without_request_info(proposal.header.clone());
         proposal.header = header.clone();
         let fields = PublishHeaders::parse(&header);

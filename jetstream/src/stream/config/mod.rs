@@ -20,7 +20,7 @@ use crate::filestore::record::MAX_SEQUENCE;
 use crate::overlaps::Subjects;
 use crate::quote::quote;
 use std::fmt::Display;
-use sublist::subject::{is_subset_match, is_valid_subject, subjects_collide};
+use sublist::subject::{MAX_SUBJECT_BYTES, is_subset_match, is_valid_subject, subjects_collide};
 use sublist::transform::{SubjectTransform, validate_mapping};
 
 /// Length of the longest name.
@@ -202,6 +202,11 @@ pub fn check_lengths(config: &StreamConfig, subjects: usize) -> Checked {
         if count > most {
             return Err(invalid(format_args!("too many {what}, maximum allowed is {most}")));
         }
+    }
+    if config.subjects.iter().any(|subject| subject.len() > MAX_SUBJECT_BYTES) {
+        return Err(invalid(format_args!(
+            "subject is too long, maximum allowed is {MAX_SUBJECT_BYTES}"
+        )));
     }
     Ok(())
 }

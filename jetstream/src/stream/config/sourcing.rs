@@ -9,8 +9,11 @@ use crate::overlaps::{Subjects, have_collision};
 use crate::quote::quote;
 use crate::steps;
 use crate::stream::sourcing::names::{consumer_index_name, index_name};
+use parser::line::has_no_separator;
 use std::collections::{HashSet, VecDeque};
-use sublist::subject::{is_valid_publish_subject, is_valid_subject, subject_is_literal};
+use sublist::subject::{
+    MAX_SUBJECT_BYTES, is_valid_publish_subject, is_valid_subject, subject_is_literal,
+};
 
 /// The prefix of the API's subjects.
 const API_PREFIX: &str = "$JS.API";
@@ -46,7 +49,25 @@ pub(super) fn check(config: &mut StreamConfig, context: &ConfigContext<'_>) -> C
     }
     check_sources(config, context, &mut seen)?;
     check_prefixes(&seen)?;
+    config.mirror.iter().chain(&config.sources).try_for_each(check_request_subject)?;
     check_cycles(config, context)
+}
+
+/// Checks the texts that become part of the subjects on which an origin is asked and delivers.
+fn check_request_subject(origin: &StreamSource) -> Checked {
+    let mut parts = vec![&origin.name, &origin.filter_subject];
+    parts.extend(origin.subject_transforms.first().map(|transform| &transform.source));
+    parts.extend(origin.external.iter().flat_map(|to| [&to.api_prefix, &to.deliver_prefix]));
+    parts.extend(origin.consumer.iter().flat_map(|from| [&from.name, &from.deliver_subject]));
+    if !parts.iter().all(|part| has_no_separator(part.as_bytes())) {
+        return Err(invalid("filter of a mirror or source can not contain white space"));
+    }
+    if parts.iter().map(|part| part.len()).sum::<usize>() > MAX_SUBJECT_BYTES {
+        return Err(invalid(format_args!(
+            "names and subjects of a mirror or source are too long, maximum allowed is {MAX_SUBJECT_BYTES}"
+        )));
+    }
+    Ok(())
 }
 
 /// Whether a provided consumer cannot be used with this source.
@@ -113,13 +134,13 @@ fn check_mirror<'a>(
             return Err(ErrorKind::MirrorOverlappingSubjectFilters.into());
         }
     }
+    if !is_valid_asset_name(&mirror.name) {
+        return Err(ErrorKind::MirrorInvalidStreamName.into());
+    }
     if let Some(external) = &mirror.external {
         // An external origin may share its name with a local stream, so skip the comparisons.
         seen.external(external);
         return Ok(());
-    }
-    if !is_valid_asset_name(&mirror.name) {
-        return Err(ErrorKind::MirrorInvalidStreamName.into());
     }
     let Some(origin) = context.streams.config(&mirror.name) else { return Ok(()) };
     seen.origin_subjects.extend(origin.subjects.iter().map(String::as_str));

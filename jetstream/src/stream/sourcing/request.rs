@@ -3,11 +3,13 @@
 use super::names::digit;
 use crate::api_error::ApiError;
 use crate::config::{AckPolicy, ConsumerConfig, ExternalStream, StreamSource};
+use crate::filestore::record::MAX_SEQUENCE;
 use crate::gojson;
 use crate::random::Random;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use sublist::subject::{MAX_SUBJECT_BYTES, is_valid_publish_subject};
 
 /// How often an origin's consumer is to be heard of, in nanoseconds.
 pub(super) const HEARTBEAT: i64 = 1_000_000_000;
@@ -167,6 +169,19 @@ pub(super) struct CreateResponse {
     pub(super) name: String,
     pub(super) config: Option<ConsumerConfig>,
     pub(super) delivered: Delivered,
+}
+
+impl CreateResponse {
+    /// Decodes the reply of an origin, which may be any subscriber of an external API prefix. `None`
+    /// if it is no JSON, or has a deliver subject or a sequence that this server cannot use.
+    pub(super) fn decode(json: &[u8]) -> Option<CreateResponse> {
+        let response: CreateResponse = serde_json::from_slice(json).ok()?;
+        let subject = response.config.as_ref().map_or(&b""[..], |it| it.deliver_subject.as_bytes());
+        let is_valid = (subject.is_empty() || is_valid_publish_subject(subject))
+            && subject.len() <= MAX_SUBJECT_BYTES
+            && response.delivered.stream_seq <= MAX_SEQUENCE;
+        is_valid.then_some(response)
+    }
 }
 
 /// What a consumer delivered so far.

@@ -138,7 +138,7 @@ impl Stream {
     pub(super) fn answered(&mut self, number: usize, message: &Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         let Phase::Asking { answers, requested, level, .. } = &mut link.phase else { return };
-        let Ok(response) = serde_json::from_slice::<CreateResponse>(&message.payload) else {
+        let Some(response) = CreateResponse::decode(&message.payload) else {
             // Another answer may come; the request times out if it does not.
             if link.kind == Kind::Mirror {
                 link.error = Some(ErrorKind::InvalidJson.into());

@@ -246,6 +246,7 @@ impl Leaf {
         let subscribe = lists(configured.and_then(|c| c.subscribe.as_ref()), false);
         let welcome = Info {
             connect_info: true,
+            max_payload: max_payload(&server, &account),
             remote_account: account.name.clone(),
             acc_is_sys: server.is_system_account(&account),
             export: publish.clone(),

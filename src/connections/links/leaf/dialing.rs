@@ -48,6 +48,7 @@ impl Leaf {
         if !urls.is_empty() {
             self.leafnodes.with(|remotes, _| remotes.discovered(place, urls));
         }
+        self.limit_payloads(&info);
         match self.stage {
             Stage::AwaitsInfo => {
                 if let Err(refusal) = judge_info(&info) {
@@ -244,6 +245,16 @@ impl Leaf {
         });
         if self.bind(io, bound, &domain) {
             self.leafnodes.with(|remotes, _| remotes.connected(place));
+            self.limit_payloads(welcome);
+        }
+    }
+
+    /// Keeps messages off the link for whose size the dialed server would close it.
+    fn limit_payloads(&self, info: &Info) {
+        if let Some(in_use) = &self.in_use
+            && let Some(limit) = cluster::links::leafnodes::handshake::payload_limit(info)
+        {
+            in_use.link.limits.set_max_payload(limit, info.go.starts_with("go"));
         }
     }
 }

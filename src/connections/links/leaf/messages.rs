@@ -123,8 +123,7 @@ impl Leaf {
             reply,
             far_reply,
             header_len: message.header_len as usize,
-            header_digits: message.header_digits,
-            size_digits: message.size_digits,
+            digits: Some(message.into()),
             payload_crlf: message.payload_crlf,
             tail: if plain { tail_of(input.bytes(), message) } else { None },
         };

@@ -47,6 +47,7 @@ use crate::core::auth::token_user::Fetched;
 use crate::core::auth::{Denial, User, screen, verify_signature};
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
 use crate::core::peers::ClientShared;
+use crate::core::peers::LinkLimits;
 use crate::core::peers::filter::{self, Filter};
 use crate::core::peers::link::{Link, Shown};
 use ::sublist::Subscription as _;
@@ -80,6 +81,10 @@ const TIMER_EXPIRY: u8 = 5;
 const TIMER_INFO: u8 = 6;
 /// The default timeout for the first INFO.
 const FIRST_INFO: Duration = Duration::from_secs(1);
+
+/// The largest payload that a spoke accepts from the hub that it has dialed, in bytes. The hub is
+/// not told the spoke's own limit, and its JetStream replies can exceed any `max_payload`.
+const MAX_PAYLOAD_OF_HUB: i32 = 128 << 20;
 
 /// The progress of the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,7 +162,7 @@ pub struct Leaf {
     websocket: Option<OverWebsocket>,
     /// This side's compression options as last seen, and the negotiated mode.
     compression: (CompressionOptions, Option<Mode>),
-    /// A hash of the hub URLs that were last sent to the peer.
+    /// A hash of the hub URLs and the payload limit that were last sent to the peer.
     told_urls: u64,
 }
 
@@ -189,6 +194,13 @@ fn lists(permission: Option<&SubjectPermission>, none_is_nothing: bool) -> Optio
         lists.deny.push(">".to_owned());
     }
     Some(lists)
+}
+
+/// The largest payload that a leafnode of this account may send, in bytes.
+fn max_payload(server: &ServerConnections, account: &Account) -> i32 {
+    let of_account = i32::try_from(account.limits().max_payload).unwrap_or(i32::MAX);
+    let limits = [server.options().max_payload, of_account];
+    limits.into_iter().filter(|limit| *limit >= 0).min().unwrap_or(i32::MAX)
 }
 
 /// This server's cluster name, which none of its leafnodes may share; empty if it has none.
@@ -384,7 +396,10 @@ impl Leaf {
             auth_required: true,
             tls_required: self.websocket.is_none() && self.leafnodes.tls().accepted.is_some(),
             tls_verify: options.leafnode.tls.as_ref().is_some_and(|tls| tls.verify),
-            max_payload: options.max_payload,
+            max_payload: self
+                .in_use
+                .as_ref()
+                .map_or(options.max_payload, |in_use| max_payload(server, &in_use.account)),
             jetstream: own.jetstream,
             ip: acceptor.url(),
             client_id: self.common.id,
@@ -485,6 +500,7 @@ impl Leaf {
             names.lock().insert(account.name.clone(), bound.remote_account.clone());
         }
         let link = Arc::new(Link {
+            limits: LinkLimits::new(&self.common.server),
             kind: Kind::Leaf,
             id: self.common.id,
             reactor: self.common.reactor,
@@ -551,10 +567,9 @@ impl Leaf {
         let Some(in_use) = &mut self.in_use else { return };
         let account = &in_use.account;
         in_use.mappings = account.mappings();
-        let limits =
-            [i64::from(self.common.server.options().max_payload), account.limits().max_payload];
-        self.rules.max_payload =
-            limits.into_iter().filter(|limit| *limit >= 0).min().unwrap_or(i64::MAX);
+        let trusts_peer = self.dialed.is_some() && !in_use.link.hub;
+        let own = max_payload(&self.common.server, account);
+        self.rules.max_payload = if trusts_peer { own.max(MAX_PAYLOAD_OF_HUB) } else { own }.into();
         let services = account.service_imports();
         let services = services.iter().map(|service| service.subject().to_vec());
         let mapped = in_use.mappings.iter().flat_map(|mappings| mappings.iter());
@@ -566,6 +581,7 @@ impl Leaf {
             also.extend([b"_GR_.>".to_vec(), b"$GR.*.>".to_vec()]);
         }
         in_use.teller.also(io.reply(), also);
+        self.peers_changed(io);
     }
 
     /// Rechecks the login and reapplies the account after the account changed.

@@ -10,10 +10,10 @@ use eventloop::Io;
 use parser::link::Info;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// Hashes the hub URLs in an INFO.
+/// Hashes the hub URLs and the payload limit in an INFO.
 pub(super) fn urls_hash(info: &Info) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (&info.leafnode_urls, &info.ws_connect_urls).hash(&mut hasher);
+    (&info.leafnode_urls, &info.ws_connect_urls, info.max_payload).hash(&mut hasher);
     hasher.finish()
 }
 
@@ -59,7 +59,7 @@ impl Leaf {
         }
     }
 
-    /// Sends a new INFO to an accepted leafnode if this cluster's URLs have changed.
+    /// Sends a new INFO to an accepted leafnode if this cluster's URLs or its payload limit have changed.
     pub fn peers_changed(&mut self, io: &mut Io<'_>) {
         if self.in_use.is_some() && self.dialed.is_none() {
             let info = self.own_info();
