@@ -37,14 +37,11 @@ fuzz_target!(|data: &[u8]| {
     let removed = headers::remove(header, key);
     let gone = removed.as_deref().is_none_or(|left| headers::get(left, key).is_none());
     assert!(gone || !ends_its_lines(header), "removed");
-    if ends_its_lines(header) {
-        let replaced = headers::replace(header, key, value);
-        assert!(replaced.ends_with(b"\r\n\r\n"));
-        let plain: Vec<u8> =
-            value.iter().map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte }).collect();
-        let expected = plain.trim_ascii_blanks();
-        assert_eq!(headers::get(&replaced, key), Some(expected), "replaced");
-    }
+    let replaced = headers::replace(header, key, value);
+    assert!(replaced.ends_with(b"\r\n\r\n"));
+    let plain: Vec<u8> =
+        value.iter().map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte }).collect();
+    assert_eq!(headers::get(&replaced, key), Some(plain.trim_ascii_blanks()), "replaced");
 });
 
 fn ends_its_lines(header: &[u8]) -> bool {

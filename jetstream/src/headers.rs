@@ -82,6 +82,13 @@ pub const LAST_CONSUMER: &str = "Nats-Last-Consumer";
 pub const LAST_STREAM: &str = "Nats-Last-Stream";
 /// Where to answer so that a stalled consumer goes on.
 pub const CONSUMER_STALLED: &str = "Nats-Consumer-Stalled";
+/// With `create`, a request for a stream's info gets the response type of a creation.
+pub const RESPONSE_TYPE: &str = "Nats-Response-Type";
+
+/// The only fields of a client's request that enter the system account. Servers there act on other
+/// fields, such as a trace destination, with the rights of that account.
+pub const RELAYED_TO_SYSTEM: [&str; 4] =
+    [REQUIRED_API_LEVEL, STREAM_IDENTITY, RESPONSE_TYPE, "Accept-Encoding"];
 
 /// The first line of a header block.
 const STATUS_LINE: &[u8] = b"NATS/1.0\r\n";

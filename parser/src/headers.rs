@@ -163,12 +163,40 @@ pub fn set(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Removes every field with this key and appends one with the new value. This
-/// is how a connection changes the header of a message that passes through.
+/// Like [`set`], but leaves no second field with this key for another reader to find.
+#[must_use]
+pub fn set_unique(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
+    let is_repeated = memchr::memmem::find_iter(header, key).nth(1).is_some();
+    if is_repeated { replace(header, key, value) } else { set(header, key, value) }
+}
+
+/// Removes every field with this key, in any case, and appends one with the new value.
+///
+/// Servers state a requester's identity this way, so every reader must find the new field and no
+/// other, however malformed the block was: all lines get `CR LF`, and empty lines and an unfinished
+/// last one are dropped.
 #[must_use]
 pub fn replace(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
-    let fields = open_block(header).and_then(|open| remove(open, key));
-    close_with(fields.as_deref().unwrap_or(VERSION_LINE), key, value)
+    let mut open = Vec::with_capacity(header.len());
+    for line in header.split_inclusive(|byte| *byte == b'\n') {
+        let Some(line) = line.strip_suffix(b"\n") else { break };
+        let line = line.strip_suffix(b"\r").unwrap_or(line);
+        let name = line.split(|byte| *byte == b':').next().unwrap_or_default();
+        if !line.is_empty() && !name.trim_ascii().eq_ignore_ascii_case(key) {
+            open.extend_from_slice(line);
+            open.extend_from_slice(CR_LF);
+        }
+    }
+    close_with(if open.is_empty() { VERSION_LINE } else { &open }, key, value)
+}
+
+/// A well-formed block with only the first field of each of these keys; empty if there is none.
+#[must_use]
+pub fn select(header: &[u8], keys: &[&str]) -> Vec<u8> {
+    keys.iter().map(|key| key.as_bytes()).fold(Vec::new(), |block, key| match get(header, key) {
+        Some(value) => append(&block, key, value),
+        None => block,
+    })
 }
 
 /// Appends a field, whether or not the key is there already.
@@ -383,6 +411,8 @@ mod tests {
             ("", "NATS/1.0\r\nk: v\r\n\r\n"),
             ("NATS/1.0\r\n\r\n", "NATS/1.0\r\nk: v\r\n\r\n"),
             ("NATS/1.0\r\nk: 1\r\n\r\n", "NATS/1.0\r\nk: v\r\n\r\n"),
+            ("NATS/1.0\r\na: no end", "NATS/1.0\r\nk: v\r\n\r\n"),
+            ("NATS/1.0\r\na: 1\nK : 2\r\n\r\n\r\n", "NATS/1.0\r\na: 1\r\nk: v\r\n\r\n"),
             ("NATS/1.0\r\nk: 1\r\na: 2\r\nk: 3\r\n\r\n", "NATS/1.0\r\na: 2\r\nk: v\r\n\r\n"),
         ] {
             assert_eq!(text(replace(header.as_bytes(), b"k", b"v")), expected, "{header:?}");

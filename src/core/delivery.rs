@@ -87,6 +87,9 @@ pub struct Origin<'a> {
     pub redirected: bool,
     /// A mapping has changed its subject, so the sender could not know of the queue groups.
     pub mapped: bool,
+    /// A service import on this server has written its `Nats-Request-Info` header. Otherwise that
+    /// header is whatever the publisher made up.
+    pub identified: bool,
     /// The client that sent it, if any; services of other accounts receive its details.
     pub client: Option<&'a Arc<ClientShared>>,
 }
@@ -114,6 +117,7 @@ impl Origin<'_> {
             queues: &[],
             redirected: false,
             mapped: false,
+            identified: false,
             client: None,
         }
     }

@@ -140,18 +140,9 @@ impl Relay {
 }
 
 /// A request as other servers receive it; `client` identifies the requester.
-///
-/// A request without that field counts as one of the system account. So it comes first, where no malformed header of
-/// the client can hide it, and where readers find it before any that the client has forged.
 pub(super) fn outbound(message: Incoming, reply: Bytes, client: &serde_json::Value) -> Incoming {
-    let mut header = Vec::new();
+    let mut header = parser::headers::select(&message.header, &headers::RELAYED_TO_SYSTEM);
     headers::append(&mut header, headers::REQUEST_INFO, &client.to_string());
-    let status_end = memchr::memmem::find(&message.header, b"\r\n");
-    let fields = status_end.and_then(|at| message.header.get(at + 2..));
-    if let Some(fields) = fields.filter(|fields| fields.ends_with(b"\r\n\r\n")) {
-        header.truncate(header.len() - 2);
-        header.extend_from_slice(fields);
-    }
     Incoming { header: header.into(), reply, ..message }
 }
 

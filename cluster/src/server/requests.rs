@@ -142,6 +142,16 @@ fn request_info(message: &Incoming) -> Option<Value> {
     serde_json::from_slice(headers::value(&message.header, headers::REQUEST_INFO)?).ok()
 }
 
+/// Whether a message without `Nats-Request-Info` is the request of a user of the system account.
+///
+/// Go servers send those without an identity. Whatever else can appear in that account differs in its
+/// reply subject: traces, events and replies have none, and a request of another account has one that
+/// no client may use.
+fn is_from_system_user(message: &Incoming) -> bool {
+    let reply = &message.reply;
+    !(reply.is_empty() || reply.starts_with(b"_R_.") || reply.starts_with(b"$JS.ACK."))
+}
+
 /// The stream or consumer whose leader answers a call. For the creation of a consumer see [`Cluster::is_direct`].
 fn asset_of(call: &Call<'_>, account: &str) -> Option<Asset> {
     match *call {
@@ -187,6 +197,11 @@ impl Cluster {
         let is_administration = std::str::from_utf8(&message.subject).is_ok_and(is_for_cluster);
         match request_info(&message) {
             Some(info) => self.serve(&message, info, true, turn),
+            None if is_administration && !is_from_system_user(&message) => {
+                turn.out.warn_seldom(
+                    "Ignored a JetStream administration request without a reply subject of a system user",
+                );
+            }
             None if is_administration => {
                 self.serve(&message, serde_json::json!({ "acc": account }), false, turn);
             }
@@ -206,17 +221,11 @@ impl Cluster {
         sender: &dyn Sender,
         turn: &mut Turn<'_>,
     ) {
-        // Strip any `Nats-Request-Info` header that the client set itself.
-        let mut header = message.header.to_vec();
-        headers::remove(&mut header, headers::REQUEST_INFO);
         let mut members = match sender.info() {
             Value::Object(members) => members,
             _ => serde_json::Map::new(),
         };
-        // Other servers match field names case-insensitively.
-        members.retain(|name, _| {
-            name != "svc" && name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_')
-        });
+        members.remove("svc");
         if *members.entry("acc").or_insert_with(|| account.into()) != *account {
             // The client's account imports the API of this one.
             members.insert("svc".to_owned(), account.into());
@@ -234,7 +243,7 @@ impl Cluster {
         }
         let info = Value::Object(members);
         let reply = self.relay.expect(account, &message, turn.time);
-        let outbound = relay::outbound(Incoming { header: header.into(), ..message }, reply, &info);
+        let outbound = relay::outbound(message, reply, &info);
         relay::publish(&self.settings.system_account, &outbound, turn.out);
         self.serve(&outbound, info, true, turn);
     }

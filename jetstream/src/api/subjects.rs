@@ -188,6 +188,16 @@ impl<'a> Call<'a> {
     }
 }
 
+/// The prefix of the subjects on which streams acknowledge dead letters. Such an acknowledgement
+/// removes the original, so clients may neither publish to them nor use them as reply subjects.
+pub const DEAD_LETTER_REPLY_PREFIX: &str = "$JS.DL.";
+
+/// Whether a subject is that of a dead letter's acknowledgement, and not the API of a domain `DL`.
+pub fn is_dead_letter_reply(subject: &[u8]) -> bool {
+    let rest = subject.strip_prefix(DEAD_LETTER_REPLY_PREFIX.as_bytes());
+    rest.is_some_and(|rest| !rest.starts_with(b"API."))
+}
+
 /// Requests that the leader of a cluster answers; a single server is silent.
 pub fn is_for_cluster(subject: &str) -> bool {
     let Some(rest) = subject.strip_prefix(PREFIX) else { return false };

@@ -17,6 +17,7 @@ use super::info::DeadLetterInfo;
 use super::passes::{CHECKED_AT_ONCE, Pass};
 use super::reading::Reading;
 use super::{Consumer, ConsumerEffect, Turn};
+use crate::api::subjects::DEAD_LETTER_REPLY_PREFIX;
 use crate::clock::ClockStep;
 use crate::consumer::paged_map::PagedMap;
 use crate::error::StoreResult;
@@ -149,7 +150,8 @@ impl Consumer {
     pub(super) fn configure_dead_letters(&mut self, turn: &mut Turn<'_>) {
         let is_wanted = self.config().dead_letter_subject().is_some();
         if is_wanted && self.dead_letters.is_none() {
-            let reply_prefix = format!("$JS.DL.{:016x}.", self.random.below(u64::MAX));
+            let reply_prefix =
+                format!("{DEAD_LETTER_REPLY_PREFIX}{:016x}.", self.random.below(u64::MAX));
             self.effect(ConsumerEffect::DeadLetterReplies(Some(format!("{reply_prefix}*"))));
             self.dead_letters = Some(Box::new(DeadLetters { reply_prefix, ..Default::default() }));
         } else if !is_wanted && let Some(letters) = self.dead_letters.take() {

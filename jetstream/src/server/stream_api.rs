@@ -28,9 +28,6 @@ use crate::types::{StreamSequence, StreamState};
 use data_encoding::BASE64;
 use std::collections::BTreeMap;
 
-/// The header that asks for a create response instead of an info response.
-const RESPONSE_TYPE: &str = "Nats-Response-Type";
-
 /// The answer to a stream's deletion, which is sent when that is durable.
 fn deletion_answer(deleted: Outcome<Option<Awaited>>) -> Answer {
     let awaited = deleted.as_ref().ok().copied().flatten();
@@ -72,7 +69,8 @@ impl JetStream {
                 answer_or_error(call, outcome).once_durable(awaited)
             }
             StreamCall::Info => {
-                let create = headers::value(request.header, RESPONSE_TYPE) == Some(b"create");
+                let create =
+                    headers::value(request.header, headers::RESPONSE_TYPE) == Some(b"create");
                 let create =
                     create.then_some(Call::Stream { stream: name, call: StreamCall::Create });
                 let call = create.as_ref().unwrap_or(call);

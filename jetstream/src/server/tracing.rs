@@ -62,7 +62,7 @@ impl JetStream {
         if !trace.only {
             // Deliveries of the stored message are not part of this trace.
             let (key, disabled) = (TRACE_DESTINATION, TRACE_DISABLED);
-            message.header = parser::headers::set(&message.header, key, disabled).into();
+            message.header = parser::headers::set_unique(&message.header, key, disabled).into();
         }
         if self.busy_stream(target, "", &message.subject).is_some() {
             self.keep_traced(id, message, trace, false);

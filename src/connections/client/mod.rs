@@ -36,6 +36,7 @@ use ::sublist::Subscription as _;
 use ::sublist::subject::is_valid_literal_subject;
 use bytes::Bytes;
 use eventloop::{Cause, DeadlineAction, Farewell, Input, Io, Recovery, Stall, Taken};
+use jetstream::api::subjects::is_dead_letter_reply;
 use opening::Opening;
 use parser::client::{Limits, Op, ParseError, Parser, Pub};
 use parser::encode;
@@ -903,6 +904,7 @@ impl Client {
 
     fn is_reserved_subject(&self, subject: &[u8]) -> bool {
         (subject.len() > 5 && subject.starts_with(b"_GR_."))
+            || is_dead_letter_reply(subject)
             || (subject.starts_with(b"$NRG.")
                 && !self.shared.server.is_system_account(&self.account))
     }
@@ -1067,6 +1069,7 @@ fn effective_limit(a: i64, b: i64) -> i64 {
 /// Whether only servers may use this reply subject.
 pub(super) fn is_reserved_reply(reply: &[u8]) -> bool {
     reply.starts_with(b"_R_.")
+        || is_dead_letter_reply(reply)
         || (reply.len() > 8 && reply.starts_with(b"$JS.ACK."))
         || (reply.len() > 5 && reply.starts_with(b"_GR_."))
 }

@@ -66,7 +66,7 @@ impl Client {
             Begun::Disabled => {
                 if self.admit(own, io, p, trace).is_ok() {
                     let destination = DESTINATION.as_bytes();
-                    let header = headers::set(p.header(), destination, DISABLED.as_bytes());
+                    let header = headers::set_unique(p.header(), destination, DISABLED.as_bytes());
                     self.deliver_owned(fanout, io, p, &OwnedMessage::new(&header, p.body()));
                 }
                 return;

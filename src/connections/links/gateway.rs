@@ -588,6 +588,7 @@ impl Gateway {
             queues: &queues,
             redirected: false,
             mapped: false,
+            identified: false,
             client: None,
         };
         let mut message = Message {

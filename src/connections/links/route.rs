@@ -474,6 +474,7 @@ impl Route {
             queues: &queues,
             redirected: false,
             mapped: false,
+            identified: false,
             client: None,
         };
         let (start, len) = (message.payload_start, message.payload_crlf.len());

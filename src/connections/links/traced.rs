@@ -46,11 +46,16 @@ impl Common {
             system: server.system_account_name(),
             error: &|text| self.log(Level::Error, text),
         };
+        // A request of another account must not choose a subject in the system account, even if the
+        // server that relayed it has left the header in. An import that allows traces uses `_R_.`.
+        let is_relayed = server.is_system_account(account)
+            && memchr::memmem::find(header, jetstream::headers::REQUEST_INFO.as_bytes()).is_some();
         let allowed = |to: &str| {
             let to = to.as_bytes();
             !to.starts_with(b"_GR_.")
                 && !to.starts_with(b"$GR.")
                 && (!to.starts_with(b"$NRG.") || server.is_system_account(account))
+                && (!is_relayed || to.starts_with(b"_R_."))
                 && may_publish(to)
         };
         // The first server has already made the sampling decision.
@@ -62,7 +67,8 @@ impl Common {
             }
             Begun::Disabled => {
                 let rest = message.payload_crlf.get(message.header_len..).unwrap_or_default();
-                let header = headers::set(header, DESTINATION.as_bytes(), DISABLED.as_bytes());
+                let header =
+                    headers::set_unique(header, DESTINATION.as_bytes(), DISABLED.as_bytes());
                 let owned = OwnedMessage::with_rest(&header, rest);
                 let message = owned.instead_of(message);
                 fanout.deliver(io.stager, account, origin, &message, &mut || owned.payload());

@@ -38,6 +38,8 @@ pub struct ServiceImport {
     target: Target,
     /// The service receives full details of the requesting connection.
     pub share: bool,
+    /// The server has added it: it leads to a service of the system account.
+    pub automatic: bool,
 }
 
 /// How an import maps a message's subject into the other account.
@@ -77,6 +79,7 @@ impl ServiceImport {
         exporter: &Arc<Account>,
         export: Arc<ServiceExport>,
         wanted: &WantedService,
+        automatic: bool,
     ) -> Result<ServiceImport, String> {
         let mut to = wanted.subject.as_bytes().to_vec();
         let mut from = wanted.to.as_bytes().to_vec();
@@ -108,6 +111,7 @@ impl ServiceImport {
             to,
             target,
             share: wanted.share,
+            automatic,
         })
     }
 

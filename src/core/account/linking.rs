@@ -347,7 +347,7 @@ fn link_services(
             {
                 return Ok(old.clone());
             }
-            let import = ServiceImport::new(account, &exporter, export, wanted)?;
+            let import = ServiceImport::new(account, &exporter, export, wanted, import.automatic)?;
             let subject = import.from.clone();
             let to = Destination::Service(Arc::new(import));
             let subscription = Arc::new(account.own_subscription(&subject, to));

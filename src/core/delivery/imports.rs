@@ -4,6 +4,7 @@
 //! matched like any other, and delivers the message again in the other account. [`Hop`]s record the services that a
 //! message has passed, so that cyclic imports do not loop forever.
 
+use super::owned::confine_trace;
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use crate::core::account::responses::{Response, reply_subject};
 use crate::core::account::{Account, Mapped, Responses, ServiceExport, ServiceImport};
@@ -14,6 +15,7 @@ use crate::core::peers::mqtt::{MESSAGES_PREFIX, published};
 use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Stager;
+use jetstream::headers::RELAYED_TO_SYSTEM;
 use parser::headers;
 use parser::mqtt::QoS;
 use std::sync::Arc;
@@ -59,10 +61,20 @@ impl Fanout {
                 self.serve_shadow(stager, sub, shadow, origin, message, share)
             }
             Destination::Service(import) => {
-                self.serve_request(stager, import, origin, message, share)
+                // A trace that runs here is redirected or ended by `trace_request`.
+                confine_trace(self.tracer.is_some(), message, share, |message, share| {
+                    self.serve_request(stager, import, origin, message, share)
+                })
             }
             Destination::Responses(responses) => {
-                self.serve_response(stager, responses, origin, message, share)
+                // The requester has not agreed to the responder's trace.
+                let tracer = self.tracer.take();
+                let taken = tracer.as_ref().is_none_or(|tracer| !tracer.only)
+                    && confine_trace(false, message, share, |message, share| {
+                        self.serve_response(stager, responses, origin, message, share)
+                    });
+                self.tracer = tracer;
+                taken
             }
             Destination::Client(_)
             | Destination::Mqtt(_)
@@ -112,7 +124,10 @@ impl Fanout {
                 taken
             }
             Destination::Internal(endpoint) => {
-                self.serve_internal(stager, endpoint, parent, origin, &message, share)
+                // A stream keeps the header for its deliveries.
+                confine_trace(self.tracer.is_some(), &message, share, |message, share| {
+                    self.serve_internal(stager, endpoint, parent, origin, message, share)
+                })
             }
             Destination::Link(_)
             | Destination::Shadow(_)
@@ -214,7 +229,8 @@ impl Fanout {
         let reply = expected.as_deref().unwrap_or(message.reply);
         let any = match info {
             Some(info) => {
-                let owned = with_info(message, &info);
+                let owned = with_info(message, &info, import.automatic);
+                let origin = &Origin { identified: true, ..*origin };
                 let message = Message { reply, ..owned.instead_of(message) }.routed_to(&subject);
                 self.cross(stager, exporter, hop, origin, &message, &mut || owned.payload())
             }
@@ -257,7 +273,7 @@ impl Fanout {
         subject: &[u8],
         share: Share<'_>,
     ) -> bool {
-        let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
+        let header = message.header();
         let is_device = origin.client.is_some_and(|client| !client.speaks_nats());
         if !is_device || published(header).is_none_or(|published| published.qos == QoS::AtMostOnce)
         {
@@ -285,7 +301,7 @@ impl Fanout {
         {
             client.ping_for_rtt(stager.stage(&client.egress).0.buffer());
         }
-        let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
+        let header = message.header();
         // A random number in 0..100.
         let random = self.pick(100) as u64;
         let header = sampling::sample(latency.sampling, random, header)?;
@@ -308,7 +324,7 @@ impl Fanout {
         let mut answers = None;
         let destination = if import.export.allow_trace {
             // Other servers publish their traces of the request in the service's account; route those back.
-            let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
+            let header = message.header();
             let told = headers::get(header, DESTINATION.as_bytes());
             let wanted = told.unwrap_or_else(|| tracer.destination().as_bytes());
             let exporter = &import.exporter;
@@ -325,7 +341,7 @@ impl Fanout {
         };
         let untraced = if import.export.allow_trace { None } else { self.tracer.take() };
         let (header, rest) = message.payload_crlf.split_at(message.header_len);
-        let header = headers::set(header, DESTINATION.as_bytes(), &destination);
+        let header = headers::set_unique(header, DESTINATION.as_bytes(), &destination);
         Traced::Goes { owned: OwnedMessage::with_rest(&header, rest), untraced, answers }
     }
 
@@ -372,7 +388,7 @@ impl Fanout {
         let hop = Hop { export: export.clone(), share: false, info: None, is_stored: false };
         // The requestor may be connected to any server, wherever the response came from.
         let redirected = origin.redirected || matches!(origin.kind, Kind::Router | Kind::Gateway);
-        let origin = &Origin { redirected, ..*origin };
+        let origin = &Origin { redirected, identified: false, ..*origin };
         let any = self.cross(stager, requestor, hop, origin, &answer, share);
         if !any && let Some(reply) = expected {
             requestor.responses(0).forget(&reply);
@@ -478,9 +494,11 @@ enum Traced {
 }
 
 /// Returns the request with a `Nats-Request-Info` header.
-fn with_info(message: &Message<'_>, info: &ClientInfo) -> OwnedMessage {
+fn with_info(message: &Message<'_>, info: &ClientInfo, to_system: bool) -> OwnedMessage {
     // Serialising a plain structure into memory cannot fail.
     let json = crate::base::json::to_vec(info).unwrap_or_default();
     let (header, rest) = message.payload_crlf.split_at(message.header_len);
+    let relayed = to_system.then(|| headers::select(header, &RELAYED_TO_SYSTEM));
+    let header = relayed.as_deref().unwrap_or(header);
     OwnedMessage::with_rest(&headers::replace(header, REQUEST_INFO, &json), rest)
 }

@@ -1,6 +1,7 @@
 //! The part of a delivery that goes to other servers (spec 05 §4): each connection gets a message once,
 //! with the queue groups that were chosen for it.
 
+use super::owned::confine_trace;
 use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use crate::core::account::{Account, LinkTraffic, TrafficBatch};
 use crate::core::latency::Requests;
@@ -228,7 +229,14 @@ impl Fanout {
         let message = message.routed_to(&subject);
         let hidden = self.tracer.take_if(|_| !shadow.import.wanted.allow_trace);
         let sent = hidden.as_ref().is_some_and(|tracer| tracer.only)
-            || self.forward_to(stager, &shadow.importer, origin, &message, to, share);
+            || confine_trace(
+                shadow.import.wanted.allow_trace,
+                &message,
+                share,
+                |message, share| {
+                    self.forward_to(stager, &shadow.importer, origin, message, to, share)
+                },
+            );
         if hidden.is_some() {
             self.tracer = hidden;
         }

@@ -1,7 +1,9 @@
 //! A message that owns its payload, for when its headers differ from those it arrived with.
 
-use super::Message;
+use super::{Message, Share};
+use crate::core::message_trace::{DESTINATION, DISABLED};
 use bytes::Bytes;
+use parser::headers;
 
 /// Headers, body and line end in one buffer.
 pub struct OwnedMessage {
@@ -47,4 +49,24 @@ impl OwnedMessage {
     pub fn payload(&self) -> Bytes {
         self.payload_crlf.clone()
     }
+}
+
+/// Calls `deliver` with a message that enters another account, its trace disabled unless `allow_trace`.
+///
+/// The next server would publish a trace to the message's destination, in whichever account the
+/// message is by then.
+pub(super) fn confine_trace<R>(
+    allow_trace: bool,
+    message: &Message<'_>,
+    share: Share<'_>,
+    deliver: impl FnOnce(&Message<'_>, Share<'_>) -> R,
+) -> R {
+    let (header, rest) = message.payload_crlf.split_at(message.header_len);
+    if allow_trace || headers::key_index(header, DESTINATION.as_bytes()).is_none() {
+        return deliver(message, share);
+    }
+    let header = headers::set_unique(header, DESTINATION.as_bytes(), DISABLED.as_bytes());
+    let owned = OwnedMessage::with_rest(&header, rest);
+    let message = Message { far_reply: message.far_reply, ..owned.instead_of(message) };
+    deliver(&message, &mut || owned.payload())
 }

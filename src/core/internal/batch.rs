@@ -35,6 +35,7 @@ struct Item {
     /// Index of the client that sent it, or [`NONE`].
     client: u32,
     kind: Kind,
+    identified: bool,
 }
 
 /// Messages for one inbox, in the order in which they were delivered.
@@ -77,6 +78,7 @@ pub struct Received<'a> {
     pub body: &'a [u8],
     /// The handle for reporting the storage result, if the message is traced.
     pub trace: Option<&'a Storage>,
+    identified: bool,
     shared: Option<&'a Bytes>,
     frozen: &'a Bytes,
 }
@@ -116,9 +118,9 @@ impl<'a> Received<'a> {
         self.shared.unwrap_or(self.frozen).slice_ref(self.body)
     }
 
-    /// The requestor's details, if the message came through a service import: the JSON of spec 03 §18.
+    /// The requestor's details as JSON, if the message came through a service import on this server.
     pub fn request_info(&self) -> Option<&'a [u8]> {
-        if self.header.is_empty() { None } else { headers::get(self.header, REQUEST_INFO) }
+        if self.identified { headers::get(self.header, REQUEST_INFO) } else { None }
     }
 }
 
@@ -175,6 +177,7 @@ impl Batch {
             subscription,
             client,
             kind: origin.kind,
+            identified: origin.identified,
         });
     }
 
@@ -274,6 +277,7 @@ impl Batch {
         Some(Received {
             subscription: &self.subscriptions.get(item.subscription as usize)?.0,
             kind: item.kind,
+            identified: item.identified,
             client: self.clients.get(item.client as usize),
             subject,
             reply,

@@ -195,6 +195,10 @@ impl Endpoint {
         if message.route.is_some() && client.kind == Kind::System {
             return Err(NotTaken::Unwanted);
         }
+        // The publisher's own server has served it; it is here for another subscriber.
+        if self.options.is_everywhere && matches!(origin.kind, Kind::Router | Kind::Gateway) {
+            return Err(NotTaken::Unwanted);
+        }
         if self.options.refuses.is_some_and(|refuses| refuses(message.subject)) {
             return Err(NotTaken::Unwanted);
         }

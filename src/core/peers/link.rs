@@ -166,6 +166,12 @@ impl Link {
         }
     }
 
+    /// Whether the peer is a hub that this server's configuration names. An accepted leafnode can call
+    /// itself a hub too, which changes how interest spreads but must give it no rights.
+    pub fn is_dialed_hub(&self) -> bool {
+        !self.hub && !self.shown.accepted
+    }
+
     /// A request whose `Nats-Request-Info` names a local account, with the name that
     /// the account has on the hub (spec 05 §4.3); nothing for other messages.
     fn with_remote_account(

@@ -3,7 +3,7 @@
 use crate::core::internal::Received;
 use crate::core::peers::ClientInfo;
 use jetstream::server::Requester;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// The sender of a message that was received.
 pub(super) struct Sender<'a>(pub Received<'a>);
@@ -16,7 +16,7 @@ impl Requester for Sender<'_> {
             (None, Some(client)) => {
                 serde_json::to_value(ClientInfo::shown(client, true)).unwrap_or_default()
             }
-            (None, None) => Value::Null,
+            (None, None) => json!({ "acc": self.0.account().map(|account| &account.name) }),
         };
         if let Some(members) = info.as_object_mut() {
             members.remove("jwt");

@@ -20,6 +20,8 @@ pub struct Subjects {
     deny: Vec<Entry>,
     /// Denied by this server, whatever the lists of the user are.
     own_deny: Vec<Entry>,
+    /// See [`Rules::restrict_mqtt`].
+    restricts_mqtt: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,7 +57,23 @@ fn is_exempt(subject: &[u8]) -> bool {
         || subject.starts_with(b"_GR_.")
 }
 
+/// Whether this is an internal subject of MQTT. Leafnodes send those whatever their allow lists say,
+/// so one that is refused is no sign of a wrong configuration.
+#[must_use]
+pub fn is_mqtt(subject: &[u8]) -> bool {
+    way_back(subject).map_or(subject, |way| way.subject).starts_with(b"$MQTT.")
+}
+
 impl Subjects {
+    /// The subject of the topic, if this is the subject of a stored or retained MQTT message and the
+    /// lists apply to those.
+    fn mqtt_topic<'a>(&self, subject: &'a [u8]) -> Option<&'a [u8]> {
+        if !self.restricts_mqtt {
+            return None;
+        }
+        subject.strip_prefix(b"$MQTT.msgs.").or_else(|| subject.strip_prefix(b"$MQTT.rmsgs."))
+    }
+
     /// From the lists of a user, or of an INFO.
     #[must_use]
     pub fn new(lists: Option<&SubjectLists>) -> Subjects {
@@ -63,13 +81,14 @@ impl Subjects {
         lists.map_or_else(Subjects::default, |lists| Subjects {
             allow: entries(&lists.allow),
             deny: entries(&lists.deny),
-            own_deny: Vec::new(),
+            ..Subjects::default()
         })
     }
 
     /// Replaces the lists of the user; what [`Subjects::deny`] has added stays.
     pub fn set_lists(&mut self, lists: Option<&SubjectLists>) {
-        *self = Subjects { own_deny: std::mem::take(&mut self.own_deny), ..Subjects::new(lists) };
+        let Subjects { allow, deny, .. } = Subjects::new(lists);
+        (self.allow, self.deny) = (allow, deny);
     }
 
     fn denied(&self) -> impl Iterator<Item = &Entry> {
@@ -97,14 +116,17 @@ impl Subjects {
     #[must_use]
     pub fn allow_for_queue(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         let subject = way_back(subject).map_or(subject, |way| way.subject);
-        let matches = |entry: &Entry| entry.matches(subject);
+        let topic = self.mqtt_topic(subject);
+        let matches =
+            |entry: &Entry| entry.matches(subject) || topic.is_some_and(|it| entry.matches(it));
         if self.denied().any(|entry| matches(entry) && entry.is_about(queue)) {
             return false;
         }
-        // MQTT subjects, service replies and JetStream acks bypass the allow list.
+        // Service replies and JetStream acks bypass the allow list.
         self.allow.is_empty()
             || self.allow.iter().any(matches)
-            || [&b"$MQTT."[..], b"_R_.", b"$JS.ACK."].iter().any(|p| subject.starts_with(p))
+            || [&b"_R_."[..], b"$JS.ACK."].iter().any(|p| subject.starts_with(p))
+            || (!self.restricts_mqtt && is_mqtt(subject))
     }
 
     /// Whether a subscription may cross. A wildcard may if it overlaps an allowed subject, because each message is
@@ -127,7 +149,11 @@ impl Subjects {
                 match_literal(subject, &entry.subject)
             }
         };
-        self.allow.is_empty() || subject.starts_with(b"$MQTT.") || self.allow.iter().any(allowed)
+        let has_topic = |topic| self.allow.iter().any(|it| subjects_collide(topic, &it.subject));
+        self.allow.is_empty()
+            || self.allow.iter().any(allowed)
+            || (!self.restricts_mqtt && is_mqtt(subject))
+            || self.mqtt_topic(subject).is_some_and(has_topic)
     }
 }
 
@@ -153,7 +179,21 @@ impl Rules {
     ) -> Rules {
         let mut out = Subjects::new(subscribe);
         out.deny(unwanted.iter().map(String::as_str));
-        Rules { out, told: Subjects::new(publish), taken: Subjects::new(publish) }
+        let mut rules = Rules { out, told: Subjects::new(publish), taken: Subjects::new(publish) };
+        // A leafnode that may read the sessions here keeps its own devices' sessions here too.
+        let get = |prefix: &str| format!("{prefix}.API.STREAM.MSG.GET.$MQTT_sess").into_bytes();
+        if ![get("$JS"), get("$JS.*")].iter().any(|get| rules.taken.allow_interest(get, None)) {
+            rules.restrict_mqtt();
+        }
+        rules
+    }
+
+    /// Applies the lists to MQTT's internal subjects too, which otherwise bypass allow lists. A stored
+    /// or retained message then counts as one of its topic.
+    pub fn restrict_mqtt(&mut self) {
+        for subjects in [&mut self.out, &mut self.told, &mut self.taken] {
+            subjects.restricts_mqtt = true;
+        }
     }
 
     /// The rules on the connecting side, from the peer's INFO and the local `deny_exports` and `deny_imports`.

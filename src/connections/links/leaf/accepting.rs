@@ -254,8 +254,11 @@ impl Leaf {
             ..self.own_info()
         };
         self.send_info(io, &welcome);
-        let rules =
+        let mut rules =
             rules::Rules::of_acceptor(publish.as_ref(), subscribe.as_ref(), &connect.deny_pub);
+        if options.read_permissions {
+            rules.restrict_mqtt();
+        }
         let answers = permissions.filter(|permissions| permissions.responses().is_some());
         let bound = Bound {
             rules,

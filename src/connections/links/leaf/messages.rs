@@ -22,7 +22,7 @@ impl Leaf {
         let allowed = subject_has_wildcard(what.subject)
             || in_use.rules.out.allow_interest(what.subject, what.queue);
         if !allowed {
-            if in_use.link.hub {
+            if in_use.link.hub && !rules::is_mqtt(what.subject) {
                 let subject = String::from_utf8_lossy(what.subject).into_owned();
                 self.common.log(
                     Level::Error,
@@ -62,11 +62,12 @@ impl Leaf {
         let Some(in_use) = &self.in_use else { return };
         self.interest.flush();
         // The hub has already checked a routed reply under its original subject.
-        let is_routed_reply = !in_use.link.hub && way_back(message.subject).is_some();
+        let is_trusted = in_use.link.is_dialed_hub();
+        let is_routed_reply = is_trusted && way_back(message.subject).is_some();
         if !is_routed_reply && !in_use.rules.taken.allow_message(message.subject) {
             let answers = in_use.link.answers.as_ref();
             if !answers.is_some_and(|a| a.lock().takes_reply(message.subject, Instant::now())) {
-                if in_use.link.hub {
+                if in_use.link.hub && !rules::is_mqtt(message.subject) {
                     let subject = String::from_utf8_lossy(message.subject).into_owned();
                     self.common.log(
                         Level::Error,
@@ -92,7 +93,7 @@ impl Leaf {
             !in_use.rules.taken.allow_message(subject) || !in_use.rules.out.allow_message(subject)
         };
         let (reply, far_reply) = match way_back(reply) {
-            Some(way) if in_use.link.hub && is_foreign(way.subject) => (way.subject, None),
+            Some(way) if !is_trusted && is_foreign(way.subject) => (way.subject, None),
             _ => in_use.account.take_far_reply(|hash| server.gateway_to(hash), reply, from),
         };
         let mut mapped = Vec::new();
@@ -113,6 +114,7 @@ impl Leaf {
             queues: &queues,
             redirected: false,
             mapped: is_mapped,
+            identified: false,
             client: Some(&self.shared),
         };
         let (start, len) = (message.payload_start, message.payload_crlf.len());

@@ -567,9 +567,9 @@ impl Leaf {
         let Some(in_use) = &mut self.in_use else { return };
         let account = &in_use.account;
         in_use.mappings = account.mappings();
-        let trusts_peer = self.dialed.is_some() && !in_use.link.hub;
         let own = max_payload(&self.common.server, account);
-        self.rules.max_payload = if trusts_peer { own.max(MAX_PAYLOAD_OF_HUB) } else { own }.into();
+        self.rules.max_payload =
+            if in_use.link.is_dialed_hub() { own.max(MAX_PAYLOAD_OF_HUB) } else { own }.into();
         let services = account.service_imports();
         let services = services.iter().map(|service| service.subject().to_vec());
         let mapped = in_use.mappings.iter().flat_map(|mappings| mappings.iter());
