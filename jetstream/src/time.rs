@@ -210,14 +210,19 @@ impl DateTime {
     /// The zero time, `0001-01-01T00:00:00Z`.
     pub const ZERO: DateTime = DateTime { seconds: ZERO_TIME_SECONDS, nanos: 0, offset_minutes: 0 };
 
+    /// `0000-01-01T00:00:00Z` and `9999-12-31T23:59:59Z`: the ends of what RFC 3339 can write in UTC.
+    const MIN: DateTime = DateTime { seconds: -62_167_219_200, ..DateTime::ZERO };
+    const MAX: DateTime = DateTime { seconds: 253_402_300_799, ..DateTime::ZERO };
+
     /// Whether this is the zero time.
     pub fn is_zero(self) -> bool {
         self.seconds == ZERO_TIME_SECONDS && self.nanos == 0
     }
 
-    /// The same moment without a zone offset.
+    /// The same moment without a zone offset, or the nearest one within the years 0 to 9999.
     pub fn to_utc(self) -> DateTime {
-        DateTime { offset_minutes: 0, ..self }
+        let seconds = self.seconds.clamp(DateTime::MIN.seconds, DateTime::MAX.seconds);
+        DateTime { seconds, offset_minutes: 0, ..self }
     }
 
     /// Seconds since the Unix epoch.
@@ -239,6 +244,12 @@ impl DateTime {
     /// Reads `YYYY-MM-DDTHH:MM:SS[.fraction](Z|+hh:mm|-hh:mm)`; digits of the fraction past the
     /// ninth are dropped.
     pub fn parse(text: &str) -> Result<DateTime, InvalidDateTime> {
+        // Stores and meta logs exist in which a zone offset has carried a date into these two days.
+        for (day, nearest) in [("10000-01-01T", DateTime::MAX), ("-001-12-31T", DateTime::MIN)] {
+            if let Some(time) = text.strip_prefix(day) {
+                return DateTime::parse(&format!("2000-01-01T{time}")).map(|_| nearest);
+            }
+        }
         let mut input = Digits { rest: text.as_bytes() };
         let year = input.number(4)?;
         input.expect(b'-')?;
@@ -440,6 +451,18 @@ mod tests {
             "2024-01-01T00:00:00+24:00",
         ] {
             assert_eq!(DateTime::parse(text), Err(InvalidDateTime), "{text}");
+        }
+    }
+
+    #[test]
+    fn utc_stays_within_the_years_that_can_be_read() {
+        for (text, utc) in [
+            ("9999-12-31T23:59:59-05:00", "9999-12-31T23:59:59Z"),
+            ("10000-01-01T04:59:59Z", "9999-12-31T23:59:59Z"),
+            ("0000-01-01T00:00:00+05:00", "0000-01-01T00:00:00Z"),
+            ("-001-12-31T19:00:00Z", "0000-01-01T00:00:00Z"),
+        ] {
+            assert_eq!(DateTime::parse(text).expect(text).to_utc().to_string(), utc);
         }
     }
 

@@ -15,7 +15,7 @@ use crate::base::identity::node_hash;
 use crate::base::jwt::{VerifiedClaims, decode_operator};
 use crate::base::logging::{AfterFatal, LogOptions, Logger};
 use crate::base::process::signals::{ServerSignal, SignalThread};
-use crate::base::process::{banner, limits, notify, pid_file};
+use crate::base::process::{banner, limits, notify, panic, pid_file};
 use crate::server::reload;
 use crate::server::{Launch, Server};
 use crate::services::operator::resolver::warn_of_claims;
@@ -99,6 +99,7 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     options.set_baseline();
     validate(&mut options, &VerifiedClaims).map_err(|e| refused(&e, &options))?;
     let log = Arc::new(Logger::new());
+    panic::exit_on_panic(log.clone());
     let target = Arc::new(Mutex::new(Target::default()));
     let signals = {
         let (log, target) = (log.clone(), target.clone());

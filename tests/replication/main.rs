@@ -22,6 +22,7 @@ mod extensions;
 mod faults;
 mod forming;
 mod health;
+mod isolation;
 mod layouts;
 mod members;
 mod mixed;

@@ -11,7 +11,7 @@ fn start(size: usize, options: &str) -> Cluster {
 }
 
 /// Connects again while the server has no answer from JetStream.
-fn connect(cluster: &Cluster, n: usize, hello: &Hello) -> Device {
+pub fn connect(cluster: &Cluster, n: usize, hello: &Hello) -> Device {
     eventually("a session", || {
         let mut device = Device::open(&cluster[n]);
         device.send(hello.packet());

@@ -99,7 +99,7 @@ pub struct Proposed<T> {
 }
 
 /// A stream or consumer configuration.
-pub trait Config: serde::Serialize + serde::de::DeserializeOwned {
+pub trait Config: serde::Serialize + serde::de::DeserializeOwned + Default {
     /// Its fields.
     const SHAPE: &'static Shape;
     /// Free keys and values.
@@ -136,11 +136,13 @@ impl<T: Config> Proposed<T> {
         Proposed { json: json_of(&config).into(), config, unsupported: None }
     }
 
-    fn decode(json: &[u8]) -> Result<Proposed<T>, Malformed> {
+    /// Never fails: a configuration that cannot be read takes its asset offline, not the meta group.
+    fn decode(json: &[u8]) -> Proposed<T> {
         let (mut config, unknown) = match decode::<T>(json, T::SHAPE, true) {
             Ok(config) => (config, None),
             Err(error) => {
-                let config = decode::<T>(json, T::SHAPE, false).map_err(Malformed)?;
+                let config = decode::<T>(json, T::SHAPE, false)
+                    .unwrap_or_else(|_| Self::readable_fields(json));
                 let error = error.strip_prefix("json: ").unwrap_or(&error);
                 (config, Some(format!("unsupported - config error: {error}")))
             }
@@ -153,7 +155,16 @@ impl<T: Config> Proposed<T> {
                 format!("unsupported - required API level: {level}, current API level: {API_LEVEL}")
             })
         });
-        Ok(Proposed { config, json: json.into(), unsupported: unsupported.map(Into::into) })
+        Proposed { config, json: json.into(), unsupported: unsupported.map(Into::into) }
+    }
+
+    /// The configuration without its invalid fields. It keeps its name, by which it can be deleted.
+    fn readable_fields(json: &[u8]) -> T {
+        let read = |json: &[u8]| decode::<T>(json, T::SHAPE, false);
+        let fields = Fields::of(json).into_iter().flat_map(Fields::into_objects);
+        // The decoder merges objects that follow each other.
+        let valid: Vec<u8> = fields.filter(|field| read(field).is_ok()).flatten().collect();
+        read(&valid).unwrap_or_default()
     }
 
     /// Why the asset cannot run here, if that is so (spec 08b §19).
@@ -265,7 +276,7 @@ impl StreamAssignment {
         Ok(StreamAssignment {
             client: requester(&mut fields)?,
             created: fields.time("created")?,
-            stream: Proposed::decode(part(&mut fields, "stream")?)?,
+            stream: Proposed::decode(part(&mut fields, "stream")?),
             group: Group::decode(part(&mut fields, "group")?)?,
             sync: fields.take("sync")?,
             subject: fields.take("subject")?,
@@ -338,7 +349,7 @@ impl ConsumerAssignment {
             created: fields.time("created")?,
             name: fields.take("name")?,
             stream: fields.take("stream")?,
-            consumer: Proposed::decode(part(&mut fields, "consumer")?)?,
+            consumer: Proposed::decode(part(&mut fields, "consumer")?),
             group: Group::decode(part(&mut fields, "group")?)?,
             subject: fields.take("subject")?,
             reply: fields.take("reply")?,

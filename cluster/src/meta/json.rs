@@ -58,6 +58,11 @@ impl<'a> Fields<'a> {
         Ok(self.take::<Option<DateTime>>(name)?.unwrap_or(DateTime::ZERO))
     }
 
+    /// Each field that was not taken, as an object of its own.
+    pub fn into_objects(self) -> impl Iterator<Item = Vec<u8>> {
+        self.0.into_iter().map(|(name, value)| Object::new().raw(&name, value).end())
+    }
+
     /// All fields that were not taken.
     pub fn rest(self) -> Unknown {
         Unknown(self.0.into_iter().map(|(name, value)| (name, value.into())).collect())

@@ -54,6 +54,36 @@ impl Op {
         })
     }
 
+    /// Encodes the operation for a proposal.
+    ///
+    /// # Errors
+    /// The entry could not be decoded again, or would take its asset offline.
+    pub fn encode_checked(&self) -> Result<Vec<u8>, Malformed> {
+        let entry = self.encode();
+        match (self.unsupported(), Op::decode(&entry)?.unsupported()) {
+            (None, Some(reason)) => Err(Malformed(reason.to_owned())),
+            _ => Ok(entry),
+        }
+    }
+
+    fn unsupported(&self) -> Option<&str> {
+        match self {
+            Op::AssignStream(stream) | Op::UpdateStream(stream) => stream.stream.unsupported(),
+            Op::AssignConsumer(consumer) => consumer.consumer.unsupported(),
+            Op::RemoveStream(_) | Op::RemoveConsumer(_) => None,
+        }
+    }
+
+    /// The subject and reply subject of the request behind it; empty if no client waits.
+    pub fn request(&self) -> (&str, &str) {
+        match self {
+            Op::AssignStream(it) | Op::UpdateStream(it) | Op::RemoveStream(it) => {
+                (&it.subject, &it.reply)
+            }
+            Op::AssignConsumer(it) | Op::RemoveConsumer(it) => (&it.subject, &it.reply),
+        }
+    }
+
     /// Encodes the operation as a log entry.
     pub fn encode(&self) -> Vec<u8> {
         let (code, json) = match self {

@@ -8,12 +8,15 @@ use super::control::Origin;
 use super::groups::{Groups, News};
 use super::work::Opening;
 use super::{Cluster, Member, Turn};
-use crate::meta::Assignments;
 use crate::meta::op::Op;
+use crate::meta::{Assignments, Malformed};
 use crate::raft::storage::LogOptions;
 use crate::raft::types::{EntryKind, Index, PeerId, Record, Term};
 use crate::raft::{Config, Time};
 use bytes::Bytes;
+use jetstream::api::responses::{Nothing, Response};
+use jetstream::api::subjects::Call;
+use jetstream::api_error::ErrorKind;
 use jetstream::config::StorageType;
 use jetstream::metadata::Metadata;
 use jetstream::server::{ClientId, Level, Target};
@@ -186,7 +189,10 @@ impl Cluster {
         let (Some(term), id) = (self.meta.leads, self.meta.id) else { return };
         let last = |groups: &Groups| groups.raft(id).map_or(0, |raft| raft.last().index.0);
         let before = last(&self.groups);
-        let encoded = ops.iter().map(|op| Bytes::from(op.encode())).collect();
+        let encoded = match ops.iter().map(|op| op.encode_checked().map(Bytes::from)).collect() {
+            Ok(encoded) => encoded,
+            Err(error) => return self.refuse_proposal(&ops, &error, turn),
+        };
         if ops.is_empty() || self.groups.propose(id, term, encoded, turn.time, turn.out).is_err() {
             return;
         }
@@ -195,6 +201,20 @@ impl Cluster {
         let planned = meta.proposed.get_or_insert_with(|| meta.assignments.clone());
         for op in ops {
             planned.apply(op);
+        }
+    }
+
+    /// Reports operations that validation has let through although servers could not apply them.
+    fn refuse_proposal(&self, ops: &[Op], error: &Malformed, turn: &mut Turn<'_>) {
+        turn.out.log(
+            Level::Error,
+            &format!("JetStream cluster refused an invalid assignment: {error}"),
+        );
+        for (subject, reply) in ops.iter().map(Op::request) {
+            let kind = Call::parse(subject).unwrap_or(Call::System).response_type();
+            let error = Some(ErrorKind::StreamAssignment.with(error));
+            let response = Response { kind, error, body: Nothing {} };
+            self.send_answer(&reply.to_owned().into(), &response.to_json(), turn);
         }
     }
 

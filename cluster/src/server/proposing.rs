@@ -18,6 +18,7 @@ use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::api_error::{ApiError, ErrorKind};
 use jetstream::consumers::ConsumerOp;
 use jetstream::error::StoreError;
+use jetstream::filestore::record::MAX_SEQUENCE;
 use jetstream::filter::SubjectFilter;
 use jetstream::server::{Incoming, Level};
 use jetstream::store;
@@ -190,8 +191,9 @@ fn purge_of(
         let read: requests::PurgeRequest =
             turn.engine.read_request(request.subject, body, shape, turn.out)?;
         let requests::PurgeRequest { mut sequence, keep, filter } = read;
-        if !filter.is_empty() && filter != ">" {
-            // A reference server that replays the entry would also purge later messages.
+        // A reference server that replays a filtered purge would also purge later messages. And all
+        // replicas must continue at the same sequence, which must be one that they can store.
+        if (!filter.is_empty() && filter != ">") || sequence > MAX_SEQUENCE {
             sequence = sequence.min(last.saturating_add(1));
         }
         wanted = Some(PurgeRequest { sequence, keep, filter });

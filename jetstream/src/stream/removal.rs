@@ -5,6 +5,7 @@ use super::message::StreamEffect;
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::StorageType;
 use crate::error::{StoreError, StoreResult};
+use crate::filestore::record::MAX_SEQUENCE;
 use crate::filter::SubjectFilter;
 use crate::store::{PurgeRequest, RandomSource, Store};
 use crate::time::Timestamp;
@@ -33,7 +34,9 @@ impl PurgedStore {
     }
 
     fn without_sync(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
-        let messages = if request.filter.is_all() && request.below.is_zero() && request.keep == 0 {
+        // A stream cannot continue at a sequence that no record can have, so it continues at its next.
+        let has_no_end = request.below.is_zero() || request.below.get() > MAX_SEQUENCE;
+        let messages = if request.filter.is_all() && has_no_end && request.keep == 0 {
             store.purge()
         } else {
             store.purge_matching(request)

@@ -6,6 +6,7 @@
 //! * [`signals`]: delivery of signals to the server ("spec 02, 9.1");
 //! * [`signal_command`]: `--signal` ("spec 02, 9.2");
 //! * [`notify`]: telling systemd that the server is ready;
+//! * [`panic`](mod@panic): ending the process when a thread panics;
 //! * [`usage`]: processor and memory use, as `/varz` shows them;
 //! * [`limits`]: the open-files limit and the size of memory;
 //! * [`scheduling`]: long work that gives way to other threads;
@@ -17,6 +18,7 @@ pub mod errno;
 pub mod host;
 pub mod limits;
 pub mod notify;
+pub mod panic;
 pub mod pid_file;
 pub mod ports_file;
 pub mod scheduling;

@@ -195,7 +195,7 @@ impl Gateway {
     fn new_link(&self, io: &Io<'_>, info: &Info) -> Arc<Link> {
         let common = &self.common;
         Arc::new(Link {
-            limits: LinkLimits::new(&self.common.server),
+            limits: LinkLimits::new(&common.server),
             kind: Kind::Gateway,
             id: common.id,
             reactor: common.reactor,

@@ -207,7 +207,7 @@ impl Route {
         }
         let common = &mut self.common;
         let link = Arc::new(Link {
-            limits: LinkLimits::new(&self.common.server),
+            limits: LinkLimits::new(&common.server),
             kind: Kind::Router,
             id: common.id,
             reactor: common.reactor,

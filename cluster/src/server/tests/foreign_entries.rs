@@ -175,3 +175,72 @@ fn an_operation_behind_the_removal_of_a_peer_in_one_entry_is_applied() {
     net.step_down("S.c");
     net.assert_on_replicas("S.c", json!({ "num_ack_pending": 1 }));
 }
+
+/// Commits the assignment of `S` or `S.c` again, with one more field in its configuration.
+fn commit_with_field(net: &mut Net, asset: &str, field: &str, value: Value) {
+    let (op, config) = match asset {
+        "S" => (Op::UpdateStream(net.assignment("S")), "stream"),
+        _ => {
+            let consumer = net.assignments().consumer("A", "S", "c").expect("a consumer");
+            (Op::AssignConsumer((**consumer).clone()), "consumer")
+        }
+    };
+    let entry = op.encode();
+    let mut json: Value = serde_json::from_slice(&entry[1..]).expect("JSON");
+    json[config][field] = value;
+    net.propose_bytes("", &[&entry[..1], json.to_string().as_bytes()].concat());
+    net.seconds(1);
+}
+
+#[test]
+fn an_unreadable_configuration_takes_only_its_asset_offline() {
+    let mut net = Net::with_stream(json!({}));
+    net.add_consumer(json!({}));
+    net.add_stream(json!({ "name": "T" }));
+    for (asset, field, code, delete) in [
+        ("S.c", "pause_until", 10195, "CONSUMER.DELETE.S.c"),
+        ("S", "max_msgs", 10194, "STREAM.DELETE.S"),
+    ] {
+        commit_with_field(&mut net, asset, field, "nonsense".into());
+        also_after_a_restart(&mut net, |net| {
+            assert_eq!(net.info(asset)["error"]["err_code"], code);
+            assert!(net.send("T", "", "other streams go on")["seq"].as_u64() > Some(0));
+        });
+        net.call_ok(delete, Value::Null);
+        net.seconds(5);
+    }
+    assert_has!(net.call("STREAM.NAMES", Value::Null), { "streams": ["T"] });
+}
+
+#[test]
+fn committed_entries_with_a_date_or_sequence_out_of_range_are_applied() {
+    use crate::replica::stream::{Purge, PurgeRequest, StreamOp};
+    let mut net = Net::with_stream(json!({}));
+    net.add_consumer(json!({}));
+    net.fill(0..2);
+    commit_with_field(&mut net, "S.c", "pause_until", "10000-01-01T04:59:59Z".into());
+    let request = Some(PurgeRequest { sequence: 1 << 62, ..PurgeRequest::default() });
+    let purge = StreamOp::Purge(Purge { last: 2, request, ..Purge::default() });
+    for op in [purge, StreamOp::Gap { first: 3, count: 1 << 62 }] {
+        net.propose_bytes("S", &op.encode().expect("an entry"));
+    }
+    net.seconds(1);
+    also_after_a_restart(&mut net, |net| {
+        net.settled("S.c");
+        assert_has!(net.info("S.c"), { "paused": true });
+        assert_has!(net.info("S"), { "state": { "messages": 0, "last_seq": 2 } });
+    });
+}
+
+#[test]
+fn an_assignment_that_would_be_offline_is_not_proposed() {
+    let mut net = Net::with_stream(json!({}));
+    let mut stream = net.assignment("S");
+    let mut config = stream.stream.config;
+    config.metadata.insert(REQUIRED_LEVEL, "99");
+    stream.stream = Proposed::new(config);
+    let leader = net.meta_leader().expect("a leader");
+    net.inside(leader, "", |cluster, turn| cluster.propose(Op::UpdateStream(stream), turn));
+    net.seconds(1);
+    assert_eq!(net.assignment("S").stream.unsupported(), None);
+}

@@ -307,7 +307,9 @@ fn sequences_that_cannot_be_kept_are_refused() {
     let beyond = LAST + 1;
     assert_eq!(code(&bench.create("S", &format!(r#","first_seq":{beyond}"#))), 10052);
     bench.create("S", "");
-    assert_ne!(code(&bench.api("STREAM.PURGE.S", &format!(r#"{{"seq":{beyond}}}"#))), 0);
+    bench.request("S", "purged");
+    assert_eq!(bench.api("STREAM.PURGE.S", &format!(r#"{{"seq":{beyond}}}"#))["purged"], 1);
+    assert_eq!(bench.request("S", "next"), r#"{"stream":"S","seq":2}"#);
     assert_eq!(code(&bench.api("STREAM.PURGE.S", &format!(r#"{{"seq":{LAST}}}"#))), 0);
     assert_eq!(bench.request("S", "last"), format!(r#"{{"stream":"S","seq":{LAST}}}"#));
     assert_eq!(bench.api_error("S", "one more")["err_code"], 10077);

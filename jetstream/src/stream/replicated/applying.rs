@@ -11,6 +11,7 @@ use crate::api_error::{ApiError, ErrorKind};
 use crate::config::StorageType;
 use crate::deletes::ReplicatedState;
 use crate::error::{StoreError, StoreResult};
+use crate::filestore::record::MAX_SEQUENCE;
 use crate::headers;
 use crate::steps;
 use crate::store::{DiscardNewCheck, NewMessage, PurgeRequest, Restored, Store};
@@ -253,7 +254,10 @@ impl Stream {
 
     /// Whether applying a message would change nothing, not even the position.
     fn is_applied(&self, agreed: &Agreed) -> bool {
-        self.sequence_of(agreed).is_zero() || is_flow_control(agreed)
+        let sequence = self.sequence_of(agreed);
+        // No leader of ours has stored or acknowledged such a message. A Go leader may have.
+        let is_unstorable = sequence.get() > MAX_SEQUENCE && agreed.verdict != Verdict::Open;
+        sequence.is_zero() || is_unstorable || is_flow_control(agreed)
     }
 
     /// Refuses the messages of an open batch: the log goes on with something else, as its leader was replaced.
@@ -455,7 +459,7 @@ impl Stream {
     pub fn apply_gap(&mut self, first: u64, count: u64, now: Timestamp) -> Result<(), NotApplied> {
         self.abandon_batch();
         let last = StreamSequence::new(first.saturating_add(count)).previous();
-        if count == 0 || last <= self.position() {
+        if count == 0 || last <= self.position() || last.get() > MAX_SEQUENCE {
             return Ok(());
         }
         let before = StreamSequence::new(first).previous();

@@ -8,6 +8,7 @@ use super::{Agreed, BatchPlace, Change, Verdict};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::DiscardPolicy;
 use crate::error::StoreError;
+use crate::filestore::record::MAX_SEQUENCE;
 use crate::store::Access;
 use crate::stream::apply::{Member, Place};
 use crate::stream::batch::FastReply;
@@ -426,6 +427,7 @@ impl Stream {
         now: Timestamp,
     ) -> Result<(), ApiError> {
         messages.iter().try_for_each(|(proposal, subject)| check_lengths(proposal, subject))?;
+        self.check_sequences_left(messages.len() as u64)?;
         // A purge was proposed between two parts of the check. It may use up the sequences of the first messages.
         if self.leader().is_some_and(|leader| leader.purges > 0) {
             return Err(ErrorKind::AtomicPublishIncompleteBatch.into());
@@ -488,9 +490,18 @@ impl Stream {
         (in_flight, agreed)
     }
 
+    /// No replica could apply a message whose sequence does not fit into a record.
+    fn check_sequences_left(&self, messages: u64) -> Result<(), ApiError> {
+        if self.expected_last().saturating_add(messages) > MAX_SEQUENCE {
+            return Err(ErrorKind::StreamStoreFailed.with(StoreError::SequencesExhausted));
+        }
+        Ok(())
+    }
+
     /// The checks that an unreplicated stream makes while it stores a message.
     fn check_proposal(&mut self, proposal: &Proposal, subject: &[u8]) -> Result<(), ApiError> {
         check_lengths(proposal, subject)?;
+        self.check_sequences_left(1)?;
         if self.lost().is_some() {
             // The checks may have missed a message. Another replica takes over.
             return Err(ErrorKind::ClusterNotAvail.into());

@@ -1,6 +1,7 @@
 //! Parses deliveries from an origin's consumer: the ack reply subject, and the header that records a stored
 //! message's source (spec 07a §A11.2, §A11.3; ack replies: spec 07b §B3.2).
 
+use crate::filestore::record::MAX_SEQUENCE;
 use crate::positions::SourcePosition;
 use crate::stream::publish_headers::number;
 use crate::time::Timestamp;
@@ -47,7 +48,7 @@ impl<'a> Delivery<'a> {
             stream,
             consumer,
             deliveries: number(deliveries)?,
-            stream_sequence: number(stream_sequence)?,
+            stream_sequence: number(stream_sequence).filter(|it| *it <= MAX_SEQUENCE)?,
             consumer_sequence: number(consumer_sequence)?,
             timestamp: Timestamp::from_nanos(i64::try_from(number(time)?).ok()?),
             pending: number(pending)?,

@@ -1,0 +1,56 @@
+//! Ends the process when any thread panics.
+//!
+//! A server that has lost a reactor or a shard would keep its routes and leaderships, and serve only
+//! a part of its clients. Its peers and its supervisor can replace one that has exited.
+
+use crate::base::logging::Logger;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+/// The exit status after a panic, which is also that of a Go program.
+const EXIT_STATUS: i32 = 2;
+/// How long the exit waits for the log.
+const LOG_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Installs the process-wide panic hook: it reports to standard error and to `log`, then exits with
+/// status 2. Stores are not closed, since their state in memory may be wrong; they recover as after a kill.
+pub fn exit_on_panic(log: Arc<Logger>) {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        let thread = std::thread::current();
+        let text =
+            format!("Thread {:?} {panic}", thread.name().unwrap_or_default()).replace('\n', " ");
+        let (log, (done, logged)) = (log.clone(), mpsc::channel());
+        // This thread may hold the log's lock. If the other one fails, standard error has the report.
+        let _ = std::thread::Builder::new()
+            .spawn(move || done.send(log.fatalf(format_args!("{text}"))));
+        let _ = logged.recv_timeout(LOG_TIMEOUT);
+        std::process::exit(EXIT_STATUS);
+    }));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_on_any_thread_is_logged_and_ends_the_process() {
+        const IN_CHILD: &str = "NATS_TEST_PANIC";
+        if std::env::var_os(IN_CHILD).is_some() {
+            exit_on_panic(Arc::new(Logger::to_writer(Box::new(std::io::stdout()))));
+            let shard = std::thread::Builder::new().name("shard".to_owned());
+            let _ = shard.spawn(|| panic!("broken invariant")).expect("a thread").join();
+            return;
+        }
+        let mut child = std::process::Command::new(std::env::current_exe().expect("a path"));
+        let output =
+            child.arg("a_panic_on_any_thread").env(IN_CHILD, "1").output().expect("it runs");
+        let log = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            log.contains("[FTL] Thread \"shard\" panicked") && log.contains("broken invariant"),
+            "{log}"
+        );
+        assert_eq!(output.status.code(), Some(EXIT_STATUS));
+    }
+}
