@@ -81,7 +81,7 @@ impl Cluster {
         id
     }
 
-    fn group_dir(&self, group: &str, turn: &Turn<'_>) -> PathBuf {
+    pub(super) fn group_dir(&self, group: &str, turn: &Turn<'_>) -> PathBuf {
         self.logs_dir(turn).join(group)
     }
 

@@ -51,16 +51,22 @@ impl JetStream {
         tasks.into_iter().flatten().any(|consumer| *consumer == id || stream == id)
     }
 
-    /// Starts a task that writes the state of a replica to the consumer's own files; [`TaskNews::Saved`] follows with
-    /// `mark`. False while enough such tasks run.
-    pub fn save_consumer(&mut self, id: u64, mark: u64, now: Timestamp) -> bool {
+    /// Starts a task that writes the state of a replica to the consumer's own files, and then runs
+    /// `after_write`; [`TaskNews::Saved`] follows with `mark`. False while enough such tasks run.
+    pub fn save_consumer(
+        &mut self,
+        id: u64,
+        mark: u64,
+        after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
+        now: Timestamp,
+    ) -> bool {
         let tell = move |engine: &mut JetStream, saved: StoreResult<_>, _: &mut dyn Outside| {
             engine.for_cluster.tasks.push_back(TaskNews::Saved(mark, saved.is_ok()));
         };
         let unit = self.streams.of_consumer_mut(id);
         unit.is_some_and(|unit| unit.saving.tasks.len() < MOST_SAVING)
             && !self.is_saving(id)
-            && self.start_saving(id, None, now, tell).is_ok()
+            && self.start_saving(id, None, after_write, now, tell).is_ok()
     }
 
     /// Starts a task that stops `former`, writes the committed state of a replica, and opens the files again.
@@ -68,6 +74,7 @@ impl JetStream {
         &mut self,
         id: u64,
         former: Option<Consumer>,
+        after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
         now: Timestamp,
         then: impl FnOnce(&mut JetStream, StoreResult<ConsumerStore>, &mut dyn Outside) + Send + 'static,
     ) -> StoreResult<()> {
@@ -102,6 +109,7 @@ impl JetStream {
                 return Ok(store);
             }
             store.stop(now)?;
+            after_write()?;
             open()
         };
         unit.saving.tasks.push(id);
@@ -118,7 +126,8 @@ impl JetStream {
 
     /// Makes a consumer that is in no group a replica that does not lead yet, or an unreplicated consumer. It keeps its
     /// state; clients with pull requests are told to ask again. Returns whether that is done and durable. If not, the
-    /// call must be repeated once it is not [saving](JetStream::is_saving).
+    /// call must be repeated once it is not [saving](JetStream::is_saving). The task runs `after_write`
+    /// once the files have the state.
     ///
     /// # Errors
     /// When its files cannot be read or written.
@@ -126,6 +135,7 @@ impl JetStream {
         &mut self,
         id: u64,
         is_replica: bool,
+        after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> StoreResult<bool> {
@@ -157,7 +167,7 @@ impl JetStream {
             entry.handover = Handover::Unsaved;
             former = Some(self.restart_consumer(id, store, true, now, out)?);
         }
-        self.start_saving(id, former, now, move |engine, saved, out| {
+        self.start_saving(id, former, after_write, now, move |engine, saved, out| {
             let failed = saved.as_ref().err().map(ToString::to_string);
             engine.release(answers, failed.as_deref(), out);
             if let Some(unit) = engine.streams.get_mut(&stream) {

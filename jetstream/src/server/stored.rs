@@ -14,6 +14,11 @@ impl JetStream {
         layout::stream(&self.settings.store_dir, account, stream)
     }
 
+    /// The directory of a consumer, whether it exists or not.
+    pub fn consumer_dir(&self, account: &str, stream: &str, consumer: &str) -> PathBuf {
+        layout::consumers(&self.stream_dir(account, stream)).join(consumer)
+    }
+
     /// Names that begin with a dot are those of deletions that were cut short.
     fn subdirectories(&self, dir: &Path) -> impl Iterator<Item = String> + use<> {
         let entries = self.disk.list(dir).unwrap_or_default().into_iter();

@@ -15,6 +15,7 @@ use crate::raft::Time;
 use crate::server::{Cluster, Turn};
 use jetstream::api_error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
+use jetstream::error::StoreResult;
 use jetstream::server::{Asked, Level};
 use jetstream::stream::Stream;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -60,6 +61,8 @@ pub(super) struct Changes {
     has_synced: bool,
     /// Unreplicated streams that were opened, by their ids, with the consumers that they still wait for.
     reopening: VecDeque<(u64, VecDeque<Change>)>,
+    /// The logs that consumers have left, by engine id. Each stays until its consumer's state is saved.
+    retired_logs: BTreeMap<u64, String>,
     /// By stream.
     blocked: BTreeMap<Asset, Blocked>,
     /// Accounts with streams on this server that are not loaded, and when to ask for each again.
@@ -387,8 +390,9 @@ impl Cluster {
         new: &StreamAssignment,
         turn: &mut Turn<'_>,
     ) -> Result<Option<u64>, ApiError> {
-        if let Some(draining) = self.with_unreplayed_log(new, turn) {
-            return self.host_stream(&draining, turn);
+        let stream = asset(new.account(), new.name(), None);
+        if let Some(group) = self.unreplayed_log(&stream, &new.group, turn) {
+            return self.host_stream(&new.with_group(group), turn);
         }
         let (account, group, config) = (new.account(), &new.group, new.running_config());
         let id = match turn.engine.hosted(account, new.name()) {
@@ -430,8 +434,8 @@ impl Cluster {
             synced.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
             turn.engine.release_replica(id, turn.now, turn.out);
         }
-        if self.leave_replaced_group(id, group, turn) || group.peers.len() > 1 {
-            LastLog::of(account, new.name(), turn.engine).clear();
+        if self.leave_replaced_group(id, group, turn) || self.keeps_log(group) {
+            LastLog::of(&stream, turn.engine).clear();
         }
         if !self.groups_of.contains_key(&id) {
             // A replica may have led the group that it has left.
@@ -446,7 +450,7 @@ impl Cluster {
                 return Ok(None);
             }
             self.join_group(id, new, turn);
-            self.group_joined(asset(account, new.name(), None), id, group, turn);
+            self.group_joined(stream, id, group, turn);
         }
         Ok(Some(id))
     }
@@ -475,12 +479,12 @@ impl Cluster {
     /// Starts a task that syncs a stream and clears its [`LastLog`], if the assignment needs that. Returns whether it did.
     /// The replica applies nothing until the change is repeated, so nothing is left to sync then.
     fn syncs_first(&mut self, id: u64, new: &StreamAssignment, turn: &mut Turn<'_>) -> bool {
+        let keeps_log = self.keeps_log(&new.group);
         let copy = self.groups_of.get(&id).and_then(|group| self.copies.get_mut(group));
         let Some(copy) = copy.filter(|_| !self.control.changes.has_synced) else { return false };
-        let file = LastLog::of(new.account(), new.name(), turn.engine);
+        let file = LastLog::of(&asset(new.account(), new.name(), None), turn.engine);
         let is_needed = !new.group.is_replicated()
-            || ((new.group.peers.len() > 1 || copy.group != new.group.name)
-                && file.read().is_some());
+            || ((keeps_log || copy.group != new.group.name) && file.read().is_some());
         copy.progress.is_frozen = is_needed && turn.engine.syncs_beside(id, move || file.clear());
         copy.progress.is_frozen
     }
@@ -491,27 +495,76 @@ impl Cluster {
         copy.is_some_and(|copy| std::mem::take(&mut copy.progress.is_frozen))
     }
 
-    /// The log that a stream is giving up, if any.
-    pub(super) fn last_log(stream: &StreamAssignment, turn: &Turn<'_>) -> Option<String> {
-        LastLog::of(stream.account(), stream.name(), turn.engine).read()
+    /// The logs that this server's streams and consumers are giving up: see [`LastLog`].
+    pub(super) fn last_logs(&self, turn: &Turn<'_>) -> BTreeSet<String> {
+        let mut logs = BTreeSet::new();
+        for stream in self.meta.assignments().all() {
+            let own = &stream.assignment;
+            let consumers = stream.consumers.values().map(|it| (Some(&*it.name), &it.group));
+            for (consumer, group) in consumers.chain([(None, &own.group)]) {
+                if group.peers == [self.own] {
+                    let asset = asset(own.account(), own.name(), consumer);
+                    logs.extend(LastLog::of(&asset, turn.engine).read());
+                }
+            }
+        }
+        logs
     }
 
-    /// A server killed while its stream became unreplicated may hold acknowledged messages only in the old log. Returns
-    /// the assignment with that log's group until this server leads the group, and so has applied the whole log.
-    fn with_unreplayed_log(
-        &self,
-        new: &StreamAssignment,
-        turn: &Turn<'_>,
-    ) -> Option<StreamAssignment> {
-        let stream = asset(new.account(), new.name(), None);
-        let running =
-            self.group_of(&stream, turn.engine).and_then(|id| self.control.assets.get(id));
-        if new.group.is_replicated() || running.is_some_and(|group| group.leads.is_some()) {
+    /// Whether an assignment shows that a scale-down was called off. One that is read at the start
+    /// may be older than the scale-down.
+    fn keeps_log(&self, group: &Group) -> bool {
+        group.peers.len() > 1 && !self.meta.is_starting
+    }
+
+    /// The group of an asset's [`LastLog`], if it must run in place of the `assigned` one: until
+    /// this server leads it, and so has applied the whole log.
+    fn unreplayed_log(&self, asset: &Asset, assigned: &Group, turn: &Turn<'_>) -> Option<Group> {
+        let running = self.group_of(asset, turn.engine).and_then(|id| self.control.assets.get(id));
+        if assigned.peers.len() > 1 || running.is_some_and(|group| group.leads.is_some()) {
             return None;
         }
-        let name = Self::last_log(new, turn)?;
-        let group = Group { name, desired: Some(Box::default()), ..new.group.clone() };
-        self.has_log(&group, turn).then(|| new.with_group(group))
+        // A scale-up may have begun since, with a new log.
+        let is_given_up = |name: &String| !assigned.is_replicated() || *name != assigned.name;
+        let name = LastLog::of(asset, turn.engine).read().filter(is_given_up)?;
+        let group =
+            Group { name, desired: Some(Box::default()), scale_up: false, ..assigned.clone() };
+        self.has_log(&group, turn).then_some(group)
+    }
+
+    /// Moves a consumer's state from a log that ends with this server as its only member to the
+    /// consumer's files, and only then deletes the log. Returns `false` while a task does that.
+    fn retire_consumer_log(
+        &mut self,
+        id: u64,
+        file: LastLog,
+        group: &Group,
+        turn: &mut Turn<'_>,
+    ) -> StoreResult<bool> {
+        let mut retired = self.control.changes.retired_logs.remove(&id);
+        if let Some(number) = self.groups_of.get(&id).copied()
+            && let Some(log) = self.control.assets.get(number).map(|found| found.group.clone())
+        {
+            if !group.is_replicated() || (log != group.name && file.read().as_ref() == Some(&log)) {
+                self.stop_group(number, Files::Keep, turn);
+                retired = Some(log);
+            } else if self.keeps_log(group) {
+                file.remove();
+            }
+        }
+        let Some(log) = retired else { return Ok(true) };
+        let clear = move || {
+            file.clear();
+            Ok(())
+        };
+        let is_saved = turn.engine.convert_consumer(id, false, clear, turn.now, turn.out)?;
+        if is_saved {
+            let dir = self.group_dir(&log, turn);
+            self.groups.remove_dir(turn.engine.disk().clone(), dir);
+        } else {
+            self.control.changes.retired_logs.insert(id, log);
+        }
+        Ok(is_saved)
     }
 
     /// Leaves a local asset's group if `group` replaces it or needs no log. Returns whether it left.
@@ -699,11 +752,14 @@ impl Cluster {
         new: &ConsumerAssignment,
         turn: &mut Turn<'_>,
     ) -> Result<Option<u64>, ApiError> {
+        let consumer = asset(new.account(), &new.stream, Some(&new.name));
+        if let Some(group) = self.unreplayed_log(&consumer, &new.group, turn) {
+            return self.host_consumer(stream, &ConsumerAssignment { group, ..new.clone() }, turn);
+        }
         let (group, now) = (&new.group, turn.now);
         let (config, is_replica) = (new.consumer.config.clone(), group.is_replicated());
         let was_running = turn.engine.hosted_consumer(stream, &new.name).is_some();
         let initial = new.initial_state().unwrap_or_else(|error| {
-            let consumer = asset(new.account(), &new.stream, Some(&new.name));
             let text =
                 format!("JetStream cluster ignores the assigned state of {consumer}: {error}");
             turn.out.log(Level::Warn, &text);
@@ -720,10 +776,15 @@ impl Cluster {
             turn.out,
         )?;
         let Some(id) = id else { return Ok(None) };
+        let retired =
+            self.retire_consumer_log(id, LastLog::of(&consumer, turn.engine), group, turn);
+        if !retired.map_err(|error| ErrorKind::ConsumerCreate.with(error))? {
+            return Ok(None);
+        }
         self.leave_replaced_group(id, group, turn);
         let has_group = self.groups_of.contains_key(&id);
         if !has_group {
-            let converted = turn.engine.convert_consumer(id, is_replica, now, turn.out);
+            let converted = turn.engine.convert_consumer(id, is_replica, || Ok(()), now, turn.out);
             if !converted.map_err(|error| ErrorKind::ConsumerCreate.with(error))? {
                 return Ok(None);
             }
@@ -731,12 +792,7 @@ impl Cluster {
         if is_replica {
             self.follow_consumer_group(id, new, turn);
             if !has_group {
-                self.group_joined(
-                    asset(new.account(), &new.stream, Some(&new.name)),
-                    id,
-                    group,
-                    turn,
-                );
+                self.group_joined(consumer, id, group, turn);
             }
         }
         // The answer shows the count. A replica's waits in `send_replies`.

@@ -1,9 +1,11 @@
-//! The file that names the log which a stream gives up as it scales down to one replica.
+//! The file that names the log which a stream or consumer gives up as it scales down to one replica.
 //!
-//! Until the stream's own files are synced, acknowledged messages may be only in that log. A server that finds the file
-//! at its start replays the log first.
+//! Until its own files are synced, confirmed messages or acknowledgements may be only in that log. A
+//! server that finds the file at its start replays the log first.
 
+use crate::meta::convergence::Asset;
 use jetstream::disk::{Durability, SharedDisk, remove_file_if_exists};
+use jetstream::error::{StoreError, StoreResult};
 use jetstream::server::JetStream;
 use std::path::PathBuf;
 
@@ -11,13 +13,17 @@ const FILE: &str = "last-log";
 
 pub(super) struct LastLog {
     disk: SharedDisk,
-    /// The stream's directory; a stream in memory has none.
+    /// The directory of the stream or consumer; one in memory has none.
     dir: PathBuf,
 }
 
 impl LastLog {
-    pub fn of(account: &str, stream: &str, engine: &JetStream) -> LastLog {
-        LastLog { disk: engine.disk().clone(), dir: engine.stream_dir(account, stream) }
+    pub fn of(asset: &Asset, engine: &JetStream) -> LastLog {
+        let dir = match &asset.consumer {
+            Some(name) => engine.consumer_dir(&asset.account, &asset.stream, name),
+            None => engine.stream_dir(&asset.account, &asset.stream),
+        };
+        LastLog { disk: engine.disk().clone(), dir }
     }
 
     /// The name of the log, if one is recorded.
@@ -25,18 +31,27 @@ impl LastLog {
         String::from_utf8(self.disk.read(&self.dir.join(FILE)).ok()?).ok()
     }
 
-    /// Records a log, and waits for the disk. Returns whether that has succeeded.
-    pub fn write(&self, log: &str) -> bool {
-        let (disk, path) = (&self.disk, self.dir.join(FILE));
-        !disk.exists(&self.dir)
-            || disk.write_atomic(&path, log.as_bytes(), Durability::Synced).is_ok()
+    /// Records a log, and waits for the disk.
+    pub fn write(&self, log: &str) -> StoreResult<()> {
+        if !self.disk.exists(&self.dir) {
+            return Ok(());
+        }
+        let written =
+            self.disk.write_atomic(&self.dir.join(FILE), log.as_bytes(), Durability::Synced);
+        written.map_err(|error| StoreError::Other(error.to_string()))
+    }
+
+    /// Removes the record without waiting for the disk, which is enough while its log stays in use.
+    /// Returns whether there was one.
+    pub fn remove(&self) -> bool {
+        remove_file_if_exists(self.disk.as_ref(), &self.dir.join(FILE)).unwrap_or_default()
     }
 
     /// Removes the record, and waits for the disk if there was one: if it reappeared after a power loss, the remains of
     /// a deleted log would be replayed.
     pub fn clear(&self) {
-        if remove_file_if_exists(self.disk.as_ref(), &self.dir.join(FILE)).unwrap_or_default() {
-            // The stream's next sync meets the error too.
+        if self.remove() {
+            // The next sync meets the error too.
             let _ = self.disk.sync_dir(&self.dir);
         }
     }

@@ -316,12 +316,11 @@ impl Cluster {
         if migration.preparation != Preparation::No {
             return migration.preparation == Preparation::Done;
         }
+        let (file, log) = (LastLog::of(asset, turn.engine), group.group.clone());
         let has_task = if asset.consumer.is_some() {
-            turn.engine.save_consumer(group.local, id, turn.now)
+            turn.engine.save_consumer(group.local, id, move || file.write(&log), turn.now)
         } else {
-            let file = LastLog::of(&asset.account, &asset.stream, turn.engine);
-            let log = group.group.clone();
-            turn.engine.write_for_stream(group.local, id, move || file.write(&log))
+            turn.engine.write_for_stream(group.local, id, move || file.write(&log).is_ok())
         };
         if has_task {
             migration.preparation = Preparation::Running;

@@ -442,17 +442,15 @@ impl Cluster {
             let groups = consumers.chain([&stream.assignment.group]);
             used.extend(groups.filter(|group| group.has(self.own)).map(|group| &*group.name));
         }
-        // A stream that has just become unreplicated may have acknowledged messages only in its last log.
-        let streams = self.meta.assignments().all().map(|stream| &stream.assignment);
-        let alone = streams.filter(|stream| stream.group.peers == [self.own]);
-        let last_logs: Vec<String> =
-            alone.filter_map(|stream| Self::last_log(stream, turn)).collect();
-        used.extend(last_logs.iter().map(String::as_str));
         let (dir, disk) = (self.logs_dir(turn), turn.engine.disk());
         let mut logs = disk.list(&dir).unwrap_or_default();
         logs.retain(|entry| {
             entry.is_dir && entry.name.contains("-R") && !used.contains(&*entry.name)
         });
+        if !logs.is_empty() {
+            let last_logs = self.last_logs(turn);
+            logs.retain(|entry| !last_logs.contains(&entry.name));
+        }
         let dirs = logs.iter().take(LOGS_PER_CHECK).map(|entry| dir.join(&entry.name)).collect();
         if self.discard(dirs, turn) && logs.len() > LOGS_PER_CHECK {
             let at = turn.time + ADOPTION_RETRY;

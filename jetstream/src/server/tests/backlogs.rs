@@ -228,7 +228,11 @@ fn scaled_up(before_election: impl FnOnce(&mut Bench, u64)) -> (Bench, u64) {
     let mut bench = Bench::new().with_backlog(IN_MEMORY, EXPLICIT, 2);
     assert_eq!(bench.pull_all().len(), MESSAGES);
     let id = bench.engine.consumer_to_reset("$G", b"$JS.API.CONSUMER.RESET.s.c").expect("it runs");
-    while !bench.engine.convert_consumer(id, true, bench.now, &mut bench.world).expect("saved") {
+    while !bench
+        .engine
+        .convert_consumer(id, true, || Ok(()), bench.now, &mut bench.world)
+        .expect("saved")
+    {
         bench.settle();
     }
     before_election(&mut bench, id);
