@@ -85,6 +85,12 @@ impl Lists {
         &self.subject
     }
 
+    /// A subject for replies that belong to no list.
+    pub fn new_inbox(&mut self) -> String {
+        self.last += 1;
+        format!("{}{}", self.prefix, self.last)
+    }
+
     pub fn is_for(&self, subject: &str) -> bool {
         subject.starts_with(&self.prefix)
     }

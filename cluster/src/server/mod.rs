@@ -21,6 +21,7 @@
 //! - [`requests`]: which server answers which request;
 //! - [`relay`]: how requests of clients reach the other servers, and answers come back;
 //! - [`lists`]: gathering info from other servers for stream and consumer lists.
+//! - [`remote_consumers`]: the same for the consumers in a backup.
 //!
 //! Servers communicate only by NATS messages. Nothing here has a thread or a socket: a whole cluster
 //! runs in one test.
@@ -36,6 +37,7 @@ mod meta;
 mod proposing;
 mod pull_requests;
 mod relay;
+mod remote_consumers;
 mod repair;
 mod requests;
 mod settings;
@@ -436,7 +438,7 @@ impl Cluster {
         if self.is_meta_shard() {
             subjects.extend([self.relay.subject(), self.lists.subject()].map(str::to_owned));
         } else {
-            subjects.extend(["$JSC.SI.>", "$JSC.CI.>"].map(str::to_owned));
+            subjects.extend(["$JSC.SI.>", "$JSC.CI.>", self.lists.subject()].map(str::to_owned));
             subjects.extend([pull_requests::subject(self.own), repair::subject(self.own)]);
         }
         // A client never receives its own messages, yet this server answers its own clients: use a separate client id.
@@ -570,6 +572,7 @@ impl Cluster {
             return;
         }
         if self.lists.is_for(subject) {
+            self.control.requests.iter_mut().for_each(|it| it.received(subject, &message.payload));
             return self.listed(message, turn);
         }
         if subject.starts_with(pull_requests::PREFIX) {

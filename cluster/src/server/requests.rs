@@ -8,6 +8,7 @@
 //! stream's shard. That sends back what it cannot answer, if this server is the meta leader.
 
 use super::control::asset;
+use super::remote_consumers::RemoteConsumers;
 use super::shards::META_SHARD;
 use super::{Cluster, Turn, relay};
 use crate::meta::Assignments;
@@ -18,7 +19,9 @@ use crate::meta::op::Op;
 use crate::raft::Time;
 use bytes::Bytes;
 use jetstream::api::decode::{Object, looks_like_json};
+use jetstream::api::requests::SnapshotRequest;
 use jetstream::api::responses::{Nothing, Response, Success};
+use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster};
 use jetstream::api_error::{ApiError, ErrorKind};
 use jetstream::config::RetentionPolicy;
@@ -50,6 +53,8 @@ enum Awaited {
     Account(String),
     /// This server leads the stream.
     Lead(Asset),
+    /// Other servers have sent the consumers for a backup of the stream.
+    Consumers(Asset, RemoteConsumers),
 }
 
 /// A request that this server cannot serve yet.
@@ -58,6 +63,15 @@ pub(super) struct WaitingRequest {
     message: Incoming,
     info: Value,
     until: Time,
+}
+
+impl WaitingRequest {
+    /// Takes in a reply from another server, if this request waits for it.
+    pub fn received(&mut self, subject: &str, json: &[u8]) {
+        if let Awaited::Consumers(_, remote) = &mut self.awaited {
+            remote.received(subject, json);
+        }
+    }
 }
 
 /// The client of a request, as the header `Nats-Request-Info` describes it.
@@ -356,11 +370,59 @@ impl Cluster {
             let is_there = match &request.awaited {
                 Awaited::Account(account) => turn.engine.is_enabled(account),
                 Awaited::Lead(stream) => self.leads_asset(stream, turn.engine),
+                Awaited::Consumers(_, remote) => remote.is_due(turn.time),
             };
-            if is_there || request.until <= turn.time {
-                self.serve(&request.message, request.info, false, turn);
-            } else {
+            if !is_there && turn.time < request.until {
                 self.control.requests.push(request);
+            } else if let Awaited::Consumers(stream, remote) = request.awaited {
+                if let Some(again) = Request::new(&request.message, request.info) {
+                    self.back_up(stream, &again, remote, request.until, turn);
+                }
+            } else {
+                self.serve(&request.message, request.info, false, turn);
+            }
+        }
+    }
+
+    /// Starts a backup once this server has the state of every assigned consumer. Refuses it if
+    /// that takes longer than `until`.
+    fn back_up(
+        &mut self,
+        stream: Asset,
+        request: &Request<'_>,
+        mut remote: RemoteConsumers,
+        until: Time,
+        turn: &mut Turn<'_>,
+    ) {
+        let call = Call::Stream { stream: &stream.stream, call: StreamCall::Snapshot };
+        let id = turn.engine.hosted(&stream.account, &stream.stream);
+        let Some(id) = id.filter(|_| self.leads_asset(&stream, turn.engine)) else {
+            return self.refuse(&call, request, ErrorKind::ClusterNotAvail.into(), turn);
+        };
+        let has_state = |consumer| {
+            !self.groups_of.contains_key(&consumer) || turn.engine.knows_consumer(consumer)
+        };
+        let assigned = self.meta.assignments().stream(&stream.account, &stream.stream);
+        let mut wanted: Vec<_> =
+            assigned.iter().flat_map(|it| it.consumers.values()).map(|it| &**it).collect();
+        wanted.retain(|consumer| {
+            // A replica that moves away may be deleted before the engine has copied its state.
+            let stays = consumer.group.has(self.own) && consumer.group.desired.is_none();
+            !(stays && turn.engine.hosted_consumer(id, &consumer.name).is_some_and(has_state))
+        });
+        match remote.collect(&wanted, &self.settings.system_account, turn.time, turn.out) {
+            Ok(consumers) => {
+                turn.engine.set_remote_consumers(id, consumers);
+                self.pass_on(request, turn);
+            }
+            Err(_) if turn.time < until && self.control.requests.len() < MAX_WAITING => {
+                let (message, info) = (request.message.clone(), request.info.clone());
+                let awaited = Awaited::Consumers(stream, remote);
+                self.control.requests.push(WaitingRequest { awaited, message, info, until });
+            }
+            Err(name) => {
+                let text = format!("the state of consumer {name:?} is not available");
+                self.refuse(&call, request, ErrorKind::StreamSnapshot.with(text), turn);
             }
         }
     }
@@ -493,7 +555,15 @@ impl Cluster {
             Call::Stream { call: StreamCall::Snapshot, .. } => {
                 turn.engine
                     .set_old_peers(self.meta_members().iter().any(|peer| self.is_old(*peer)));
-                self.pass_on(request, turn);
+                // The engine reports what is wrong with a request.
+                let asked =
+                    request.read_required::<SnapshotRequest>(&shapes::SNAPSHOT_REQUEST, turn);
+                if asked.is_ok_and(|asked| !asked.no_consumers) {
+                    let remote = RemoteConsumers::new(self.lists.new_inbox());
+                    self.back_up(asset.clone(), request, remote, turn.time + REQUEST_WAIT, turn);
+                } else {
+                    self.pass_on(request, turn);
+                }
             }
             _ => {
                 if !self.change_stream(&asset.stream, call, request, turn) {

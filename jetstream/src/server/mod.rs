@@ -207,6 +207,8 @@ struct Unit {
     trace: Option<Box<Trace>>,
     /// The work on the files of its consumers that are replicas.
     saving: saving::Saving,
+    /// See [`JetStream::set_remote_consumers`].
+    remote_consumers: Vec<crate::backup::ConsumerBackup>,
 }
 
 impl Unit {

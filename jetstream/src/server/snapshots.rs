@@ -33,9 +33,10 @@ use crate::disk::DiskJob;
 use crate::error::StoreResult;
 use crate::store;
 use crate::text::friendly_bytes;
-use crate::time::Timestamp;
+use crate::time::{DateTime, Timestamp};
 use crate::types::StreamState;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -262,6 +263,21 @@ impl Captured {
             })),
         }
     }
+
+    /// Adds consumers that other servers lead, in place of their replicas here.
+    fn add_remote(&mut self, remote: &[ConsumerBackup]) {
+        let names: BTreeSet<&String> = remote.iter().map(|consumer| &consumer.name).collect();
+        match self {
+            Captured::Tar(entries) => {
+                entries.retain(|entry| !names.contains(&entry.name));
+                entries.extend(remote.iter().filter_map(TarEntry::of_remote));
+            }
+            Captured::Backup(backups) => {
+                backups.retain(|own| !own.as_ref().is_ok_and(|own| names.contains(&own.name)));
+                backups.extend(remote.iter().cloned().map(Ok));
+            }
+        }
+    }
 }
 
 /// A consumer's entry in a tar backup, with a state that is not encoded yet: that can take long.
@@ -283,6 +299,13 @@ impl TarEntry {
         Some(TarEntry { name: name.to_owned(), meta, state })
     }
 
+    /// `None` for a consumer in memory.
+    fn of_remote(consumer: &ConsumerBackup) -> Option<TarEntry> {
+        let ConsumerBackup { name, created, config, state } = consumer.clone();
+        let meta = encode_meta(&name, created.unwrap_or(DateTime::ZERO), &config).ok()?;
+        (!config.mem_storage).then_some(TarEntry { name, meta, state: Ok(state) })
+    }
+
     fn encode(self, now: Timestamp) -> store::ConsumerSnapshot {
         let state = self.state.map(|state| codec::encode(&state, now).into());
         let state = state.map_err(|error| error.to_string());
@@ -295,6 +318,13 @@ impl JetStream {
     /// written in the tar format then, which every version reads.
     pub fn set_old_peers(&mut self, has_old_peers: bool) {
         self.has_old_peers = has_old_peers;
+    }
+
+    /// Sets the consumers that the next backups of a stream take from other servers.
+    pub fn set_remote_consumers(&mut self, stream: u64, consumers: Vec<ConsumerBackup>) {
+        if let Some(entry) = self.streams.get_mut(&stream) {
+            entry.remote_consumers = consumers;
+        }
     }
 
     /// Starts a snapshot; its first turn follows the answer. `None` if the request is handled again later.
@@ -498,12 +528,16 @@ impl JetStream {
         if asked.no_consumers {
             return captured;
         }
+        let remote = self.streams.get(&stream).map_or(&[][..], |entry| &entry.remote_consumers);
         if let Some(before) = request.beside.kept::<Mutex<Option<Captured>>>() {
             // A tar archive takes them in an earlier pass, and needs none in the last.
             let before = before.lock().unwrap_or_else(PoisonError::into_inner).take();
             match before {
                 Some(before) if matches!(before, Captured::Tar(_)) != is_tar => {}
-                Some(before) => return before,
+                Some(mut before) => {
+                    before.add_remote(remote);
+                    return before;
+                }
                 None if request.beside.has_result() => return captured,
                 None => {}
             }
@@ -511,6 +545,7 @@ impl JetStream {
         for consumer in self.streams.get(&stream).into_iter().flat_map(Unit::public_consumers) {
             captured.add(consumer);
         }
+        captured.add_remote(remote);
         captured
     }
 

@@ -192,6 +192,7 @@ impl JetStream {
             closing: Closing::default(),
             trace: None,
             saving: Default::default(),
+            remote_consumers: Vec::new(),
             failed_update: None,
             unaware: Vec::new(),
             unstarted: Default::default(),
