@@ -115,8 +115,8 @@ impl JetStream {
         }
     }
 
-    /// Checks an unreplicated stream that was opened. The server may have stopped between an acknowledgement or a
-    /// consumer's deletion and the removal of the messages.
+    /// Checks an unreplicated stream that was opened, or was a replica. It may have stopped between an
+    /// acknowledgement or a consumer's deletion and the removal of the messages.
     pub(super) fn release_opened(&mut self, id: u64, now: Timestamp, out: &mut dyn Outside) {
         let Some(entry) = self.streams.get(&id) else { return };
         let stream = &entry.stream;
@@ -126,7 +126,10 @@ impl JetStream {
         let is_interest = stream.config().retention == RetentionPolicy::Interest;
         let searches = is_interest && entry.is_large();
         // A consumer needs every message that it takes and has not delivered yet.
-        let states = entry.consumers.values().filter_map(|c| c.consumer.store().state().ok());
+        let states = entry
+            .consumers
+            .values()
+            .filter_map(|c| c.consumer.agreed_state().or(c.consumer.store().state().ok()));
         let delivered = states.map(|state| state.delivered.stream.max(state.ack_floor.stream));
         let delivered = delivered.max().unwrap_or_default().min(stream.last_sequence());
         let last = if is_interest && !searches { stream.last_sequence() } else { delivered };

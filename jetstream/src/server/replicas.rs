@@ -233,6 +233,8 @@ impl JetStream {
             self.update_subscriptions(id, out);
             self.wake_waiting(id);
             self.pump_stream(id, now, out);
+            // The removals that were proposed or left to a review have ended with the log.
+            self.release_opened(id, now, out);
         }
     }
 
