@@ -12,7 +12,7 @@ use crate::disk::DiskJob;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;
-use crate::positions::{SourcePosition, SourcePositions};
+use crate::positions::{ExportedPositions, SourcePosition, SourcePositions};
 use crate::quick::ReadMeter;
 use crate::store::{
     DiscardNewCheck, Lookup, NewMessage, Pending, PurgeRequest, RandomSource, Restored, Scrubbed,
@@ -175,6 +175,10 @@ impl Store for StandIn {
 
     fn source_positions(&self) -> SourcePositions {
         self.store.with(|store| store.source_positions()).unwrap_or_default()
+    }
+
+    fn import_source_positions(&mut self, positions: Option<ExportedPositions>) {
+        self.store.postpone(move |store| store.import_source_positions(positions));
     }
 
     fn set_source_position(&mut self, index_name: &str, position: SourcePosition) {

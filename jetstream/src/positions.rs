@@ -8,17 +8,22 @@
 //! entry: uvarint len, index name | uvarint sequence | uvarint len, identity
 //! ```
 //! The stamp is the first stream sequence that the entries do not cover.
+//!
+//! Sequence 0 says that nothing of a source was stored yet, so it starts where it is configured to.
+//! A Go server writes no such entries, and passes no positions to replicas or backups. The position
+//! of a source that it leaves out is *lost*: its messages may have been stored and removed.
 
 use crate::config::{StreamConfig, StreamSource};
 use crate::headers;
 use crate::stream::sourcing::names::index_name;
 use crate::varint::{put_uvarint, take_uvarint};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 const VERSION: u8 = 1;
 
 /// The last message of a source that was stored.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SourcePosition {
     /// Its sequence in the origin.
     pub sequence: u64,
@@ -26,12 +31,15 @@ pub struct SourcePosition {
     pub identity: String,
 }
 
+/// Positions by index name, as catch-ups and backups carry them; `None` for one that is lost.
+pub type ExportedPositions = BTreeMap<String, Option<SourcePosition>>;
+
 /// The positions of a stream's sources, by index name
 /// ([`index_name`](crate::stream::sourcing::names::index_name)).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SourcePositions {
-    /// All configured sources. Those of which nothing was stored yet have sequence 0.
-    sources: BTreeMap<Vec<u8>, SourcePosition>,
+    /// All configured sources. `None` if the position is lost.
+    sources: BTreeMap<Vec<u8>, Option<SourcePosition>>,
     /// A scratch buffer for the index name, reused for each sourced message.
     wanted: Vec<u8>,
 }
@@ -50,7 +58,7 @@ impl SourcePositions {
         let names = sources.iter().map(|source| index_name(source).into_bytes());
         self.sources = names
             .map(|name| {
-                let position = before.remove(&name).unwrap_or_default();
+                let position = before.remove(&name).unwrap_or(Some(SourcePosition::default()));
                 (name, position)
             })
             .collect();
@@ -89,6 +97,7 @@ impl SourcePositions {
         let sequence = std::str::from_utf8(sequence).ok().and_then(|digits| digits.parse().ok());
         let identity = fields.nth(1).unwrap_or_default();
         if let (Some(position), Some(sequence)) = (self.sources.get_mut(&self.wanted), sequence) {
+            let position = position.get_or_insert_default();
             position.sequence = sequence;
             if position.identity.as_bytes() != identity {
                 position.identity = String::from_utf8_lossy(identity).into_owned();
@@ -99,30 +108,61 @@ impl SourcePositions {
     /// Sets the position of a source that was found out in another way. A leader's snapshot may name a source before
     /// the configuration does; the next [`SourcePositions::follow`] keeps or forgets it.
     pub fn set(&mut self, index_name: &str, position: SourcePosition) {
-        self.sources.insert(index_name.as_bytes().to_vec(), position);
+        self.sources.insert(index_name.as_bytes().to_vec(), Some(position));
     }
 
     /// The position of a source, if anything of it was stored.
     pub fn get(&self, index_name: &str) -> Option<&SourcePosition> {
-        self.sources.get(index_name.as_bytes()).filter(|position| position.sequence > 0)
+        self.sources.get(index_name.as_bytes())?.as_ref().filter(|position| position.sequence > 0)
+    }
+
+    /// Whether the position of a source is lost.
+    pub fn is_lost(&self, index_name: &str) -> bool {
+        self.sources.get(index_name.as_bytes()).is_some_and(Option::is_none)
+    }
+
+    /// All positions, for another store of the same stream.
+    pub fn export(&self) -> ExportedPositions {
+        let text = |name| String::from_utf8_lossy(name).into_owned();
+        self.sources.iter().map(|(name, position)| (text(name), position.clone())).collect()
+    }
+
+    /// Takes over the positions of the store from which this one has got its messages. Without
+    /// them, the positions that those messages have not shown are lost.
+    pub fn import(&mut self, exported: Option<ExportedPositions>) {
+        match exported {
+            Some(all) => self.sources.extend(all.into_iter().map(|(name, at)| (name.into(), at))),
+            None => self.forget(|position| position.sequence == 0),
+        }
+    }
+
+    /// Marks some positions as lost.
+    pub(crate) fn forget(&mut self, is_lost: impl Fn(&SourcePosition) -> bool) {
+        for position in self.sources.values_mut() {
+            position.take_if(|position| is_lost(position));
+        }
+    }
+
+    /// The positions that are not lost.
+    fn recorded(&self) -> impl Iterator<Item = (&[u8], &SourcePosition)> {
+        self.sources.iter().filter_map(|(name, at)| Some((name.as_slice(), at.as_ref()?)))
     }
 
     /// The sources of which anything was stored, by their index names.
     pub(crate) fn known(&self) -> impl Iterator<Item = (&[u8], &SourcePosition)> {
-        let all = self.sources.iter().map(|(name, position)| (name.as_slice(), position));
-        all.filter(|(_, position)| position.sequence > 0)
+        self.recorded().filter(|(_, position)| position.sequence > 0)
     }
 
     /// The content of `sources.db`; `None` when nothing is known.
     pub fn encode(&self, stamp: u64) -> Option<Vec<u8>> {
-        let count = self.known().count() as u64;
+        let count = self.recorded().count() as u64;
         if count == 0 {
             return None;
         }
         let mut file = vec![VERSION];
         file.extend_from_slice(&count.to_le_bytes());
         file.extend_from_slice(&stamp.to_le_bytes());
-        for (name, position) in self.known() {
+        for (name, position) in self.recorded() {
             put_entry(&mut file, name, position);
         }
         Some(file)
@@ -149,7 +189,7 @@ impl SourcePositions {
         }
         for (name, position) in found {
             if let Some(known) = self.sources.get_mut(name) {
-                *known = position;
+                *known = Some(position);
             }
         }
         Ok(u64::from_le_bytes(*stamp))
@@ -227,6 +267,7 @@ mod tests {
     #[test]
     fn the_file_has_the_layout_of_the_reference() {
         let mut known = positions();
+        known.import(None);
         assert_eq!(known.encode(9), None);
         note(&mut known, "A 300 > > a ident");
         let file = known.encode(9).expect("something is known");
@@ -238,6 +279,19 @@ mod tests {
         let mut other = SourcePositions::default();
         assert_eq!(other.decode(&file), Ok(9));
         assert!(other.is_empty(), "what is not configured is passed over");
+    }
+
+    #[test]
+    fn a_source_without_messages_is_told_from_one_whose_position_is_lost() {
+        let mut lost = positions();
+        note(&mut lost, "A 7 > > a");
+        lost.import(None);
+        assert!(lost.is_lost("B b.* >") && !lost.is_lost("A > >"));
+        let mut replica = positions();
+        replica.import(Some(lost.export()));
+        assert_eq!(replica.export(), lost.export());
+        assert_eq!(lost.decode(&positions().encode(1).expect("entries")), Ok(1));
+        assert!(!lost.is_lost("B b.* >") && lost.get("B b.* >").is_none());
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::disk::DiskJob;
 use crate::error::StoreResult;
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;
-use crate::positions::{SourcePosition, SourcePositions};
+use crate::positions::{ExportedPositions, SourcePosition, SourcePositions};
 use crate::quick::ReadMeter;
 use crate::time::Timestamp;
 use crate::types::{MessageTtl, SimpleState, StreamSequence, StreamState};
@@ -554,6 +554,9 @@ pub trait Store: Send {
 
     /// The stream's position in each of its sources.
     fn source_positions(&self) -> SourcePositions;
+
+    /// See [`SourcePositions::import`]. The next sync makes them durable.
+    fn import_source_positions(&mut self, positions: Option<ExportedPositions>);
 
     /// Records a source position that was recovered from the stream's messages.
     fn set_source_position(&mut self, index_name: &str, position: SourcePosition);

@@ -14,6 +14,7 @@ use crate::replica::stream::StreamOp;
 use bytes::Bytes;
 use jetstream::error::StoreError;
 use jetstream::filter::SubjectFilter;
+use jetstream::headers;
 use jetstream::message::StoredMessage;
 use jetstream::server::{ClientId, Incoming, Level, Outgoing, Target};
 use jetstream::store::{Access, Lookup};
@@ -42,6 +43,11 @@ const MAX_KEPT_BYTES: usize = 160 << 20;
 /// The most catch-ups that one server requests at a time, and the most that it serves.
 const MAX_ASKED: usize = 32;
 const MAX_SERVED: usize = 128;
+
+/// The header of the last entry in which a leader of ours sends its positions in its sources, as
+/// JSON. The messages that showed them may be removed. They may be ahead of that entry, but cover
+/// only committed messages, which the replica applies before it leads.
+const SOURCE_POSITIONS: &str = "Nats-Source-Positions";
 
 /// The catch-up of a replica on this server.
 pub(super) struct CatchUp {
@@ -75,6 +81,7 @@ pub(super) struct Served {
     last: StreamSequence,
     /// The replica understands entries for runs of deleted sequences.
     takes_ranges: bool,
+    takes_positions: bool,
     /// The replica has asked this server for a repair, leader or not.
     is_repair: bool,
     under_way: usize,
@@ -94,6 +101,9 @@ struct SyncRequest {
     /// Our extension: the group's name, in a request to a follower.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     group: String,
+    /// Our extension: the replica asks for [`SOURCE_POSITIONS`].
+    #[serde(default)]
+    source_positions: bool,
 }
 
 /// A stored message as a catch-up carries it.
@@ -165,6 +175,7 @@ impl Cluster {
             delete_ranges: true,
             min_applied: raft.log_start().index.0,
             group: String::new(),
+            source_positions: catch_up.repair.is_none(),
         };
         let mut subject = copy.sync.clone();
         if let Some(repair) = &mut catch_up.repair {
@@ -278,12 +289,14 @@ impl Cluster {
             {
                 break;
             }
-            let Some(Incoming { reply, payload, .. }) = catch_up.messages.pop_front() else {
+            let Some(Incoming { reply, header, payload, .. }) = catch_up.messages.pop_front()
+            else {
                 break;
             };
             let Some(replica) = turn.engine.replica(copy.stream) else { return };
             catch_up.bytes = catch_up.bytes.saturating_sub(payload.len() + OVERHEAD);
             left = left.saturating_sub(payload.len() + OVERHEAD);
+            let was_behind = replica.last_sequence() < catch_up.last;
             let stored = match op {
                 _ if payload.is_empty() => {
                     is_over = true;
@@ -300,6 +313,10 @@ impl Cluster {
                     Err(StoreError::Other("bad catchup msg".to_owned()))
                 }
             };
+            if was_behind && replica.last_sequence() >= catch_up.last {
+                let json = headers::value(&header, SOURCE_POSITIONS).unwrap_or_default();
+                replica.store().import_source_positions(serde_json::from_slice(json).ok());
+            }
             let error = stored.as_ref().err().map(ToString::to_string).unwrap_or_default();
             if !reply.is_empty() {
                 turn.out.send(system, ClientId(id), Outgoing::plain(&reply, error.as_bytes()));
@@ -386,6 +403,7 @@ impl Cluster {
             next: StreamSequence::new(request.first_seq.max(1)),
             last: StreamSequence::new(request.last_seq),
             takes_ranges: request.delete_ranges,
+            takes_positions: request.source_positions,
             is_repair,
             under_way: 0,
             heard: turn.time,
@@ -485,8 +503,16 @@ impl Cluster {
                 };
                 let size = entry.len() + OVERHEAD;
                 let reply = format!("{acks}.{size}");
-                let message =
-                    Outgoing { reply: reply.as_bytes(), ..Outgoing::plain(&served.inbox, &entry) };
+                let mut header = Vec::new();
+                if served.takes_positions && served.next > served.last {
+                    let positions = serde_json::json!(stream.store().source_positions().export());
+                    headers::append(&mut header, SOURCE_POSITIONS, &positions.to_string());
+                }
+                let message = Outgoing {
+                    reply: reply.as_bytes(),
+                    header: &header,
+                    ..Outgoing::plain(&served.inbox, &entry)
+                };
                 turn.out.send(system, ClientId::API, message);
                 served.under_way += size;
                 sent += 1;

@@ -4,6 +4,7 @@ use super::BackupError;
 use crate::config::ConsumerConfig;
 use crate::consumer::state::{ConsumerState, PendingDelivery};
 use crate::gojson;
+use crate::positions::ExportedPositions;
 use crate::time::{DateTime, Timestamp};
 use crate::types::{SequencePair, StreamSequence, StreamState};
 use serde::{Deserialize, Serialize};
@@ -25,6 +26,8 @@ pub struct BackupState {
     pub consumer_count: u64,
     /// When the stream was created; not in backups of the reference.
     pub created: Option<DateTime>,
+    /// Its positions in its sources; not in backups of the reference.
+    pub sources: Option<ExportedPositions>,
 }
 
 #[derive(Serialize)]
@@ -32,12 +35,18 @@ struct WrittenState<'a> {
     #[serde(flatten)]
     state: &'a StreamState,
     created: Timestamp,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    sources: &'a ExportedPositions,
 }
 
 impl BackupState {
     /// The JSON for a stream that was created at that time.
-    pub(super) fn write(state: &StreamState, created: Timestamp) -> Vec<u8> {
-        gojson::to_vec(&WrittenState { state, created }).unwrap_or_default()
+    pub(super) fn write(
+        state: &StreamState,
+        created: Timestamp,
+        sources: &ExportedPositions,
+    ) -> Vec<u8> {
+        gojson::to_vec(&WrittenState { state, created, sources }).unwrap_or_default()
     }
 
     pub(super) fn read(json: &[u8]) -> Result<BackupState, BackupError> {

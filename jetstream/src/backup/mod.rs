@@ -5,7 +5,8 @@
 //! chunks. Neither depends on the storage type, so a file stream can be restored as a memory stream.
 //!
 //! We add fields that the reference ignores: the creation times of the stream and its consumers. A restored stream
-//! thus keeps its identity for streams that source it.
+//! thus keeps its identity for streams that source it. With the positions in its own sources, it resumes
+//! those where they were.
 
 mod entry;
 mod forms;
@@ -22,6 +23,7 @@ pub use writing::BackupWriter;
 
 use crate::error::StoreResult;
 use crate::message::StoredMessage;
+use crate::positions::ExportedPositions;
 use crate::types::StreamState;
 
 /// A point-in-time view of a store's messages, read in order while the store keeps changing.
@@ -37,6 +39,8 @@ pub trait FrozenMessages: Send {
 pub struct Frozen {
     /// Its state, without lists.
     pub state: StreamState,
+    /// Its positions in its sources.
+    pub sources: ExportedPositions,
     /// Its messages.
     pub messages: Box<dyn FrozenMessages>,
 }

@@ -39,7 +39,11 @@ fn written(messages: &[BackupMessage], consumers: Vec<ConsumerBackup>, last: u64
         let BackupMessage { subject, timestamp, sequence, header, payload } = message;
         StoredMessage::from_parts(subject, header, payload, *sequence, *timestamp)
     });
-    let frozen = Frozen { state, messages: Box::new(Messages(stored.collect())) };
+    let frozen = Frozen {
+        state,
+        sources: Default::default(),
+        messages: Box::new(Messages(stored.collect())),
+    };
     let now = Timestamp::from_seconds(1_700_000_100);
     let created = Timestamp::from_seconds(1_600_000_000);
     let mut bytes = Vec::new();

@@ -2,6 +2,7 @@
 
 use super::{BackupState, ConsumerBackup, EntryHeader, Frozen, FrozenMessages, MAGIC};
 use crate::filestore::compression::StreamEncoder;
+use crate::positions::ExportedPositions;
 use crate::time::Timestamp;
 use crate::types::{StreamSequence, StreamState};
 use std::io::{self, Read};
@@ -19,6 +20,7 @@ pub struct BackupWriter {
     next: Next,
     consumers: std::vec::IntoIter<ConsumerBackup>,
     messages: Box<dyn FrozenMessages>,
+    sources: ExportedPositions,
     last: StreamSequence,
     /// The last message written, for the text of an error.
     written: u64,
@@ -37,7 +39,7 @@ impl BackupWriter {
         created: Timestamp,
         now: Timestamp,
     ) -> BackupWriter {
-        let Frozen { state, messages } = frozen;
+        let Frozen { state, sources, messages } = frozen;
         let consumer_count = consumers.len() as u64;
         let state = StreamState { consumers: consumer_count, ..state };
         BackupWriter {
@@ -46,6 +48,7 @@ impl BackupWriter {
             next: Next::State(Box::new(state)),
             consumers: consumers.into_iter(),
             messages,
+            sources,
             created,
             now,
             encoder: StreamEncoder::default(),
@@ -76,7 +79,10 @@ impl BackupWriter {
         match std::mem::replace(&mut self.next, Next::Nothing) {
             Next::State(state) => {
                 self.encoder.write(MAGIC, &mut self.ready);
-                self.put_file("state.json", &BackupState::write(&state, self.created));
+                self.put_file(
+                    "state.json",
+                    &BackupState::write(&state, self.created, &self.sources),
+                );
                 self.next = Next::Consumer;
             }
             Next::Consumer => match self.consumers.next() {

@@ -85,6 +85,17 @@ impl Consumer {
         result.map_err(|reason| ErrorKind::ConsumerInvalidReset.with(reason))
     }
 
+    /// Resets the durable consumer of a mirror or source that waits for the reply to its request. A
+    /// leader that applied the request as a follower has not done so, and a Go server takes all that
+    /// the reply shows as delivered for stored.
+    pub(crate) fn reset_for_source(&mut self, turn: &mut Turn<'_>) {
+        let is_waiting = self.config().sourcing && !self.config().direct && !self.is_active();
+        if is_waiting && !self.is_silent() && !self.progress.delivered().consumer.is_zero() {
+            // Only a reset to a given sequence can be refused.
+            let _ = self.reset_to(turn, None);
+        }
+    }
+
     pub(super) fn reset_to(
         &mut self,
         turn: &mut Turn<'_>,

@@ -24,6 +24,7 @@ enum Step {
     SyncNamed(SharedDisk, PathBuf),
     SyncDir(SharedDisk, PathBuf),
     Replace(SharedDisk, PathBuf, Vec<u8>, Durability),
+    ReplaceIfRoom(SharedDisk, PathBuf, Vec<u8>),
     ReplaceWith(SharedDisk, PathBuf, Content, Durability),
     ReplaceTogether(SharedDisk, PathBuf, Vec<(PathBuf, Vec<u8>)>),
     Rename(SharedDisk, PathBuf, PathBuf),
@@ -52,6 +53,10 @@ impl Step {
             Step::SyncDir(disk, path) => (path, disk.sync_dir(path)),
             Step::Replace(disk, path, content, durability) => {
                 (path, gate.on(disk).write_atomic(path, content, *durability))
+            }
+            Step::ReplaceIfRoom(disk, path, content) => {
+                let written = gate.on(disk).write_atomic(path, content, Durability::Synced);
+                (path, written.or_else(|error| if is_full(&error) { Ok(()) } else { Err(error) }))
             }
             Step::ReplaceWith(disk, path, Content(content), durability) => {
                 (path, gate.on(disk).write_atomic(path, &content(), *durability))
@@ -170,6 +175,12 @@ impl DiskJob {
         durability: Durability,
     ) {
         self.add(Step::Replace(disk, path, content, durability));
+    }
+
+    /// Like a synced [`DiskJob::replace`], but on a full disk the old file stays and the job goes on:
+    /// its later steps may be what makes room.
+    pub fn replace_if_room(&mut self, disk: SharedDisk, path: PathBuf, content: Vec<u8>) {
+        self.add(Step::ReplaceIfRoom(disk, path, content));
     }
 
     /// Like [`DiskJob::replace`], for content that is made when the job runs.

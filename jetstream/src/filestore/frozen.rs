@@ -139,7 +139,8 @@ impl FileStore {
         });
         let (disk, messages) = (self.disk.clone(), VecDeque::new());
         let frozen = FrozenBlocks { disk, blocks: blocks.collect(), are_kept, messages };
-        Ok(Frozen { state: self.state_without_lists(), messages: Box::new(frozen) })
+        let sources = self.sources.export();
+        Ok(Frozen { state: self.state_without_lists(), sources, messages: Box::new(frozen) })
     }
 
     fn link_blocks(&self, place: &Path) -> std::io::Result<()> {

@@ -235,6 +235,8 @@ pub struct FileStore {
     lost: Lost,
     consumers: u64,
     sources: SourcePositions,
+    /// They have changed in a way that no message shows, so the next sync writes them.
+    sources_unsaved: bool,
 
     /// Why the store takes no more writes.
     failed: Option<StoreError>,

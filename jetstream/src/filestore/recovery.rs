@@ -106,6 +106,7 @@ impl FileStore {
             disk: options.disk,
             compression: config.compression,
             sources: SourcePositions::of(&config),
+            sources_unsaved: false,
             config,
             created: options.created,
             random: options.random,

@@ -9,13 +9,22 @@ use super::FileStore;
 use super::block::Loaded;
 use super::purge::each_record;
 use super::record::RecordKind;
-use crate::disk::remove_file_if_exists;
-use crate::positions::SourcePositions;
+use crate::disk::{DiskJob, Durability, remove_file_if_exists};
 
 impl FileStore {
     /// The file's content; `None` if the file should not exist.
     pub(super) fn sources_content(&self) -> Option<Vec<u8>> {
         self.sources.encode(self.totals.last.seq + 1)
+    }
+
+    /// Adds the file to a sync, behind the blocks, if a rescan would not find the positions: they
+    /// are in no message, or the sync goes on to unlink blocks.
+    pub(super) fn save_sources(&mut self, job: &mut DiskJob) {
+        if (std::mem::take(&mut self.sources_unsaved) || !self.doomed.is_empty())
+            && let Some(content) = self.sources_content()
+        {
+            job.replace_if_room(self.disk.clone(), self.paths.sources_db(), content);
+        }
     }
 
     /// Reads the file, then scans the messages stored since it was written.
@@ -26,13 +35,21 @@ impl FileStore {
             let _ = remove_file_if_exists(self.disk.as_ref(), &path);
             return;
         }
-        let Ok(file) = self.disk.read(&path) else { return };
         let last = self.totals.last.seq;
+        if last == 0 {
+            // A replica may be killed long before its first sync, which repeats a failed write.
+            let content = self.sources_content().unwrap_or_default();
+            let _ = self.disk.write_atomic(&path, &content, Durability::Lazy);
+            self.sources_unsaved = true;
+            return;
+        }
+        self.sources.forget(|_| true);
+        let Ok(file) = self.disk.read(&path) else { return };
         let stamp = match self.sources.decode(&file) {
             Ok(stamp) if stamp <= last.saturating_add(1) => stamp,
             Ok(_) => {
                 // The stream lost its tail, including messages that the file covers.
-                self.sources = SourcePositions::of(&self.config);
+                self.sources.forget(|position| position.sequence > 0);
                 return;
             }
             Err(error) => {

@@ -15,7 +15,7 @@ use crate::disk::{DiskJob, hide_dir};
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::message::StoredMessage;
-use crate::positions::{SourcePosition, SourcePositions};
+use crate::positions::{ExportedPositions, SourcePosition, SourcePositions};
 use crate::quick::{ALLOWANCE, ReadMeter};
 use crate::store::{
     Access, DiscardNewCheck, Lookup, NewMessage, Pending, PurgeRequest, RandomSource, Restored,
@@ -323,6 +323,7 @@ impl Store for FileStore {
             return Err(error);
         }
         self.sources.follow(&self.config.sources);
+        self.sources_unsaved |= old.sources != self.config.sources;
         self.adopt_timers(now)?;
         self.enforce_stream_limits()?;
         let per_subject = self.config.max_msgs_per_subject;
@@ -338,6 +339,11 @@ impl Store for FileStore {
 
     fn source_positions(&self) -> SourcePositions {
         self.sources.clone()
+    }
+
+    fn import_source_positions(&mut self, positions: Option<ExportedPositions>) {
+        self.sources.import(positions);
+        self.sources_unsaved = !self.sources.is_empty();
     }
 
     fn set_source_position(&mut self, index_name: &str, position: SourcePosition) {

@@ -82,6 +82,7 @@ impl FileStore {
             job.sync_dir(self.disk.clone(), self.paths.msgs.clone());
             indexes_gone = self.replaced_indexes();
         }
+        self.save_sources(&mut job);
         let last = self.totals.last.seq;
         if job.is_empty() && self.doomed.is_empty() {
             self.durable = last;
@@ -186,6 +187,7 @@ impl FileStore {
     /// Whether [`FileStore::start_sync`] has anything to make durable.
     pub(super) fn has_unsynced(&self) -> bool {
         self.names_changed
+            || self.sources_unsaved
             || !self.first.is_empty()
             || self.under_way.is_some()
             || !self.doomed.is_empty()

@@ -26,7 +26,7 @@ use crate::filter::SubjectFilter;
 use crate::headers;
 use crate::markers::MarkerProposals;
 use crate::message::StoredMessage;
-use crate::positions::{SourcePosition, SourcePositions};
+use crate::positions::{ExportedPositions, SourcePosition, SourcePositions};
 use crate::quick::ReadMeter;
 use crate::schedules::Schedules;
 use crate::seqset::SequenceSet;
@@ -767,6 +767,10 @@ impl Store for MemoryStore {
         self.sources.clone()
     }
 
+    fn import_source_positions(&mut self, positions: Option<ExportedPositions>) {
+        self.sources.import(positions);
+    }
+
     fn set_source_position(&mut self, index_name: &str, position: SourcePosition) {
         self.sources.set(index_name, position);
     }
@@ -819,7 +823,8 @@ impl Store for MemoryStore {
         let records: Vec<_> =
             self.slots.from(0).map(|(sequence, slot)| (sequence, slot.record.clone())).collect();
         crate::steps::count(records.len());
-        Ok(Frozen { state, messages: Box::new(FrozenRecords(records.into_iter())) })
+        let sources = self.sources.export();
+        Ok(Frozen { state, sources, messages: Box::new(FrozenRecords(records.into_iter())) })
     }
 
     fn snapshot(&mut self, _request: SnapshotRequest) -> StoreResult<Snapshot> {

@@ -379,6 +379,7 @@ impl JetStream {
             let call = Call::Stream { stream: "", call };
             (call, answer_or_error(&call, Ok(info)).json, Awaited::Stream(id))
         } else {
+            self.with_consumer(id, now, out, |entry, turn| entry.consumer.reset_for_source(turn));
             let Some(mut info) = self.consumer_info(id, true, now, out) else { return };
             // A replicated consumer has begun to deliver by now. Clients count on `num_pending` from before that.
             let unsent = self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut());

@@ -502,8 +502,12 @@ impl JetStream {
 
 /// Removes the messages that a snapshot does not have.
 fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreResult<()> {
-    if store.fast_state().first_seq.max(StreamSequence::new(1)) < state.first {
-        store.compact(state.first)?;
+    let own = store.fast_state();
+    // The positions of sources come with a catch-up, so one sequence must be left to fetch.
+    let needs_positions = own.last_seq < state.last && !store.config().sources.is_empty();
+    let first = if needs_positions { state.first.min(state.last) } else { state.first };
+    if own.first_seq.max(StreamSequence::new(1)) < first {
+        store.compact(first)?;
     }
     store.sync_deleted(&state.deleted)
 }

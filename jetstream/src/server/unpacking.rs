@@ -25,6 +25,7 @@ use crate::filestore::compression::StreamDecoder;
 use crate::filestore::restore::{Restore, RestoreError};
 use crate::filter::SubjectFilter;
 use crate::memstore::MemoryStore;
+use crate::positions::ExportedPositions;
 use crate::quote::quote;
 use crate::spread::Spread;
 use crate::steps;
@@ -218,6 +219,8 @@ struct Filling {
     created: DateTime,
     /// The next sequence to be stored or skipped.
     next: StreamSequence,
+    /// The backup's positions. They are set last, as each message sets its source back.
+    sources: Option<ExportedPositions>,
     /// The backup's last sequence.
     last: StreamSequence,
     directory: Arc<ConsumerDirectory>,
@@ -236,6 +239,7 @@ impl Filling {
         Filling {
             reader: BackupReader::new(limits),
             store: None,
+            sources: None,
             created: Timestamp::ZERO.to_date_time(),
             next: StreamSequence::new(1),
             last: StreamSequence::default(),
@@ -294,6 +298,7 @@ impl Filling {
         }
         plan.claim.raise(state.bytes)?;
         self.created = state.created.unwrap_or_else(|| now.to_date_time());
+        self.sources.clone_from(&state.sources);
         self.last = state.last_seq.into();
         // `first_seq` may have been configured after messages were stored; it applies only to new streams.
         let is_older = (1..plan.config.first_seq).contains(&state.first_seq);
@@ -414,8 +419,11 @@ impl Filling {
         Ok(())
     }
 
-    fn finish(self, plan: Plan, now: Timestamp) -> Result<Complete, ApiError> {
+    fn finish(mut self, plan: Plan, now: Timestamp) -> Result<Complete, ApiError> {
         self.reader.check_end().map_err(failed)?;
+        if let Some(filled) = &mut self.store {
+            filled.store().import_source_positions(self.sources);
+        }
         let memory = match self.store {
             Some(Filled::Files(mut store)) => {
                 store.sync().map_err(failed)?;

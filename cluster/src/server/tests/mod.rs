@@ -37,6 +37,7 @@ mod simulation;
 mod stream_api;
 mod tiers;
 mod traffic;
+mod transfers;
 mod transit;
 mod volume;
 mod waiting;

@@ -384,6 +384,7 @@ impl Stream {
         let what_follows = Consequences::of(fields);
         if agreed.verdict == Verdict::NoInterest {
             self.last_sequence = self.store.skip_no_interest(sequence, agreed.timestamp)?;
+            self.note_dropped_source(&proposal.header);
             self.remember(what_follows.message_id, sequence, agreed.timestamp);
             self.drain_store();
             self.roll_up(&proposal.subject, &what_follows, 0)?;

@@ -5,7 +5,7 @@
 
 use super::names::index_name;
 use super::request::Kind;
-use crate::api_error::ApiError;
+use crate::api_error::{ApiError, ErrorKind};
 use crate::clock::ClockStep;
 use crate::config::{ConsumerConfig, StreamSource};
 use crate::positions::SourcePosition;
@@ -15,12 +15,18 @@ use bytes::Bytes;
 use std::time::Duration;
 use sublist::transform::SubjectTransform;
 
-/// How long the answer to a request for a consumer may take.
+/// How long the reply to a request for a consumer may take. The next attempt follows at once.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for a consumer that is there already.
 pub(super) const RESET_TIMEOUT: Duration = Duration::from_secs(5);
-/// After this much silence the consumer is requested again. It should send a heartbeat every second.
-pub(super) const STALLED_AFTER: Duration = Duration::from_secs(10);
+/// How often a request for a consumer is repeated meanwhile. Nobody reports a request that was lost
+/// in an election, or while the origin was unreachable.
+pub(super) const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
+/// After this much silence the consumer is requested again: three heartbeats are missing.
+const STALLED_AFTER: Duration = Duration::from_millis(3_500);
+/// The same from a stall until the link has caught up. The silence may have been a large message on
+/// a slow connection, which would never arrive otherwise.
+const STALLED_AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// Least time between two requests.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 /// How much longer it takes with each failure.
@@ -43,7 +49,11 @@ pub(super) enum Phase {
     /// Waiting for an answer.
     Asking {
         answers: SubscriptionId,
+        /// The subject of `answers`.
+        reply: Bytes,
         until: Timestamp,
+        /// The time between two repetitions of the request.
+        interval: Duration,
         /// What was asked for; nothing when an existing consumer was reset.
         requested: Option<Box<ConsumerConfig>>,
         level: Level,
@@ -86,6 +96,10 @@ pub(super) struct Link {
     pub(super) identity: String,
     /// The origin was recreated, and no new consumer is set up yet.
     pub(super) is_recreated: bool,
+    /// Messages of this source may have been stored and removed without a record of its position.
+    pub(super) is_position_lost: bool,
+    /// See [`STALLED_AGAIN_AFTER`].
+    pub(super) has_stalled: bool,
     /// The last delivery of the consumer.
     pub(super) delivered: u64,
     /// How many messages the origin has that are not here yet.
@@ -121,6 +135,8 @@ impl Link {
             next_sequence: 1,
             identity: String::new(),
             is_recreated: false,
+            is_position_lost: false,
+            has_stalled: false,
             delivered: 0,
             lag: 0,
             last_heard: None,
@@ -154,6 +170,7 @@ impl Link {
         self.taken = position.sequence;
         self.next_sequence = position.sequence.saturating_add(1);
         self.identity = position.identity;
+        self.is_position_lost = false;
     }
 
     /// Restarts from the beginning, because the origin was recreated.
@@ -171,7 +188,12 @@ impl Link {
 
     /// Notes that an attempt failed.
     pub(super) fn failed(&mut self, error: Option<ApiError>) {
-        self.failures = self.failures.saturating_add(1);
+        // An origin that is only unavailable may be back at any moment.
+        let outages =
+            [ErrorKind::ClusterNotAvail, ErrorKind::StreamOffline, ErrorKind::ConsumerOffline];
+        let is_outage =
+            error.as_ref().is_some_and(|error| outages.iter().any(|kind| error.is(*kind)));
+        self.failures = if is_outage { 0 } else { self.failures.saturating_add(1) };
         if error.is_some() {
             self.error = error;
         }
@@ -205,9 +227,13 @@ impl Link {
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         match &self.phase {
             Phase::Idle => None,
+            Phase::Asking { until, interval, requested: Some(_), .. } => {
+                self.last_request.map(|sent| sent.saturating_add(*interval).min(*until))
+            }
             Phase::Waiting { until, .. } | Phase::Asking { until, .. } => Some(*until),
             Phase::Receiving { .. } => {
-                self.last_heard.map(|heard| heard.saturating_add(STALLED_AFTER))
+                let silence = if self.has_stalled { STALLED_AGAIN_AFTER } else { STALLED_AFTER };
+                self.last_heard.map(|heard| heard.saturating_add(silence))
             }
         }
     }
@@ -225,6 +251,7 @@ impl Link {
     /// Notes how many messages follow the one just received.
     pub(super) fn set_pending(&mut self, pending: u64) {
         self.lag = pending.saturating_sub(1);
+        self.has_stalled &= pending > 0;
     }
 }
 

@@ -80,10 +80,16 @@ impl Stream {
             Err(Refusal::Duplicate(sequence)) => Published::Duplicate(sequence),
         };
         match published {
-            Published::Refused(error) => self.warn(format!(
-                "Error processing inbound mirror message for '{}' > '{}': {error}",
-                self.context.account, self.config.name
-            )),
+            Published::Refused(error) => {
+                self.warn(format!(
+                    "Error processing inbound mirror message for '{}' > '{}': {error}",
+                    self.context.account, self.config.name
+                ));
+                // Flow control must not acknowledge the message, and no later gap may cover it.
+                if let Some(link) = self.sourcing.link_mut(number) {
+                    (link.delivered, link.origin_sequence) = (delivered, origin_sequence);
+                }
+            }
             Published::OutOfSequence => {
                 let last = self.expected_last();
                 if let Some(link) = self.sourcing.link_mut(number) {

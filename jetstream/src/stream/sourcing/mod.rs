@@ -225,12 +225,15 @@ impl Stream {
             match link.phase {
                 Phase::Idle => {}
                 Phase::Waiting { .. } => self.ask(number, now),
+                Phase::Asking { until, .. } if now < until => self.repeat_request(number, now),
+                Phase::Asking { requested: Some(_), .. } => self.ask(number, now),
                 Phase::Asking { .. } => {
                     link.failed(None);
                     self.retry(number, now);
                     self.probe(number);
                 }
                 Phase::Receiving { .. } => {
+                    link.has_stalled = true;
                     link.next_sequence = link.origin_sequence.saturating_add(1);
                     self.retry(number, now);
                 }
@@ -301,6 +304,7 @@ impl Stream {
             self.send_held(Outbound::status(message.reply.clone(), header));
             return;
         }
+        link.has_stalled = false;
         let delivered = headers::value(&message.header, headers::LAST_CONSUMER);
         let delivered = delivered.and_then(super::publish_headers::number).unwrap_or(0);
         // A consumer that was provided may have been made anew, under the same name and subject.

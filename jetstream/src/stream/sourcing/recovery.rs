@@ -35,6 +35,7 @@ impl Stream {
         let known = self.store.source_positions();
         wanted.retain(|number| {
             let Some(link) = self.sourcing.link_mut(*number) else { return false };
+            link.is_position_lost = known.is_lost(&link.index_name);
             let position = known.get(&link.index_name);
             position.is_none_or(|position| {
                 link.go_on_after(position.clone());
@@ -69,6 +70,16 @@ impl Stream {
             if wanted.len() != before {
                 filter = self.filter_for(&wanted);
             }
+        }
+    }
+
+    /// Records the position of a sourced message that an interest stream drops without storing it.
+    pub(in crate::stream) fn note_dropped_source(&mut self, header: &[u8]) {
+        if !self.config.sources.is_empty()
+            && let Some((StoredFrom::Source(name), position)) =
+                headers::value(header, headers::STREAM_SOURCE).and_then(read_source_header)
+        {
+            self.store.set_source_position(&name, position);
         }
     }
 

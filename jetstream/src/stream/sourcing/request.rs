@@ -173,5 +173,14 @@ pub(super) struct CreateResponse {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Delivered {
-    pub(super) stream_seq: u64,
+    consumer_seq: u64,
+    stream_seq: u64,
+}
+
+impl Delivered {
+    /// The sequence after which the consumer starts, so that a copy may skip to it. 0 if the
+    /// consumer was not reset: it has then delivered messages that the copy may never have stored.
+    pub(super) fn start(self) -> u64 {
+        if self.consumer_seq == 0 { self.stream_seq } else { 0 }
+    }
 }

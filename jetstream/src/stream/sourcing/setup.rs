@@ -1,6 +1,6 @@
 //! Requesting a consumer from an origin, and handling the response (spec 07a §A11.1, §A11.2).
 
-use super::link::{ANSWER_TIMEOUT, Level, Phase, RESET_TIMEOUT};
+use super::link::{ANSWER_TIMEOUT, Level, Phase, REPEAT_INTERVAL, RESET_TIMEOUT};
 use super::names;
 use super::request::{self, CreateResponse, Kind};
 use crate::api_error::{ApiError, ErrorKind};
@@ -9,12 +9,22 @@ use crate::headers;
 use crate::store::PurgeRequest;
 use crate::stream::Stream;
 use crate::stream::message::{Inbound, Outbound, StreamEffect};
-use crate::time::Timestamp;
-use crate::types::StreamSequence;
+use crate::time::{DateTime, Timestamp};
+use crate::types::{StreamSequence, StreamState};
 use bytes::Bytes;
 
 /// The prefix of subjects for answers.
 const ANSWER_PREFIX: &str = "$JSC.R";
+
+/// Where a source resumes whose position a Go server has not passed on. The stream holds no message
+/// of it, so whatever was copied is among the removed messages: the source resumes after those.
+fn start_without_position(configured: Option<DateTime>, state: &StreamState) -> Option<DateTime> {
+    let has_gaps = state.num_deleted > 0;
+    let has_removed = state.first_seq.get() > 1 || (has_gaps && configured.is_some());
+    let end = if has_gaps || state.messages == 0 { state.last_time } else { state.first_time };
+    let is_later = !end.is_zero() && configured.is_none_or(|start| start.to_timestamp() < end);
+    if has_removed && is_later { Some(end.to_date_time()) } else { configured }
+}
 
 impl Stream {
     /// Sends the request a link is due for.
@@ -49,15 +59,40 @@ impl Stream {
         level: Level,
         now: Timestamp,
     ) {
+        // Each attempt has a subject of its own, so that a late answer to the one before is not taken
+        // for the answer to this one.
+        let reply = Bytes::from(self.random.inbox(ANSWER_PREFIX));
+        let answers = self.sourcing.subscription();
+        let Some(link) = self.sourcing.link_mut(number) else { return };
+        self.outbox.push(StreamEffect::Subscribe { id: answers, subject: reply.clone() });
+        let wait = if requested.is_some() { ANSWER_TIMEOUT } else { RESET_TIMEOUT };
+        let (until, interval) = (now.saturating_add(wait), REPEAT_INTERVAL);
+        link.phase = Phase::Asking { answers, reply, until, interval, requested, level };
+        self.publish_request(number);
+    }
+
+    /// Sends the request for a consumer again. The reply subject stays, so that the reply of a slow
+    /// origin still counts. The deliver subject changes, because each request may create a consumer.
+    pub(super) fn repeat_request(&mut self, number: usize, now: Timestamp) {
+        let Some(link) = self.sourcing.link_mut(number) else { return };
+        link.asks(now);
+        if let Phase::Asking { requested: Some(config), .. } = &mut link.phase {
+            config.deliver_subject =
+                request::deliver_subject(link.kind, &link.source, &mut self.random);
+        }
+        self.publish_request(number);
+    }
+
+    fn publish_request(&mut self, number: usize) {
         let Some(link) = self.sourcing.link(number) else { return };
-        let (subject, payload, wait) = match (&requested, &link.source.consumer) {
+        let Phase::Asking { reply, requested, level, .. } = &link.phase else { return };
+        let (subject, payload) = match (requested, &link.source.consumer) {
             (Some(config), _) => {
                 let body = request::create_body(&link.source.name, config);
-                (request::create_subject(&link.source, config), body, ANSWER_TIMEOUT)
+                (request::create_subject(&link.source, config), body)
             }
             (None, Some(consumer)) => {
-                let subject = request::reset_subject(&link.source, &consumer.name);
-                (subject, Bytes::new(), RESET_TIMEOUT)
+                (request::reset_subject(&link.source, &consumer.name), Bytes::new())
             }
             (None, None) => return,
         };
@@ -70,16 +105,7 @@ impl Stream {
             Level::Sourcing => headers::append(&mut header, headers::REQUIRED_API_LEVEL, "4"),
             Level::Any => {}
         }
-        // Each attempt has a subject of its own, so that a late answer to the one before is not taken
-        // for the answer to this one.
-        let reply = Bytes::from(self.random.inbox(ANSWER_PREFIX));
-        let answers = self.sourcing.subscription();
-        self.outbox.push(StreamEffect::Subscribe { id: answers, subject: reply.clone() });
-        self.send_now(Outbound { subject, reply, header: header.into(), payload });
-        if let Some(link) = self.sourcing.link_mut(number) {
-            let until = now.saturating_add(wait);
-            link.phase = Phase::Asking { answers, until, requested, level };
-        }
+        self.send_now(Outbound { subject, reply: reply.clone(), header: header.into(), payload });
     }
 
     /// The consumer to ask for.
@@ -109,20 +135,18 @@ impl Stream {
             Kind::Mirror => start_time = source.opt_start_time,
             Kind::Source if link.next_sequence > 1 => start_sequence = link.next_sequence,
             Kind::Source if source.opt_start_seq > 0 => start_sequence = source.opt_start_seq,
-            Kind::Source => {
-                // Without knowing what was sourced, nothing older than the last message is asked
-                // for again.
-                let is_known = !state.last_time.is_zero() && !link.is_recreated;
-                let last = is_known.then(|| state.last_time.to_date_time());
-                start_time = match (source.opt_start_time, last) {
-                    (Some(start), Some(last)) if start.to_timestamp() < last.to_timestamp() => {
-                        Some(last)
-                    }
-                    (Some(start), _) => Some(start),
-                    (None, last) if state.first_seq.get() > 1 => last,
-                    (None, _) => None,
-                };
+            Kind::Source if link.is_position_lost => {
+                start_time = start_without_position(source.opt_start_time, &state);
+                if let Some(time) = start_time.filter(|_| start_time != source.opt_start_time) {
+                    self.warn(format!(
+                        "JetStream stream '{account} > {stream}' has no record of its position in \
+                         source {}, and resumes it at {}",
+                        crate::quote::quote(&source.name),
+                        time.to_timestamp()
+                    ));
+                }
             }
+            Kind::Source => start_time = source.opt_start_time,
         }
         if start_sequence > 0 {
             config.deliver_policy = DeliverPolicy::ByStartSequence;
@@ -137,7 +161,9 @@ impl Stream {
     /// Takes in the answer to a request.
     pub(super) fn answered(&mut self, number: usize, message: &Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
-        let Phase::Asking { answers, requested, level, .. } = &mut link.phase else { return };
+        let Phase::Asking { answers, requested, level, interval, .. } = &mut link.phase else {
+            return;
+        };
         let Ok(response) = serde_json::from_slice::<CreateResponse>(&message.payload) else {
             // Another answer may come; the request times out if it does not.
             if link.kind == Kind::Mirror {
@@ -152,6 +178,14 @@ impl Stream {
             self.warn(format!("JetStream bad {kind} consumer create response: {text}"));
             return;
         };
+        if let Some((config, latest)) = response.config.as_ref().zip(requested.as_ref())
+            && config.is_durable()
+            && config.deliver_subject != latest.deliver_subject
+        {
+            // The origin is slow, and a repetition is about to redirect this consumer.
+            *interval = interval.saturating_mul(2);
+            return;
+        }
         let (answers, requested, level) = (*answers, requested.take(), *level);
         link.phase = Phase::Idle;
         self.outbox.push(StreamEffect::Unsubscribe { id: answers });
@@ -159,7 +193,7 @@ impl Stream {
             (None, Some(config)) => {
                 let identity = headers::value(&message.header, headers::STREAM_IDENTITY);
                 self.note_identity(number, identity.unwrap_or_default());
-                self.connect(number, &config, &response.name, response.delivered.stream_seq, now);
+                self.connect(number, &config, &response.name, response.delivered.start(), now);
             }
             (error, _) => self.refused(number, requested, level, error, now),
         }
@@ -248,13 +282,14 @@ impl Stream {
         self.retry(number, now);
     }
 
-    /// A consumer is there: its deliveries are taken from now on.
+    /// Takes the deliveries of a consumer that starts after `start`. If its first delivery does not
+    /// arrive, the next one or a heartbeat reveals that, and the link asks again.
     fn connect(
         &mut self,
         number: usize,
         config: &ConsumerConfig,
         name: &str,
-        delivered: u64,
+        start: u64,
         now: Timestamp,
     ) {
         let Some(link) = self.sourcing.link(number) else { return };
@@ -272,7 +307,7 @@ impl Stream {
         };
         let last = self.last_sequence.get();
         if kind == Kind::Mirror
-            && let Err(error) = self.start_mirror_at(delivered, now)
+            && let Err(error) = self.start_mirror_at(start, now)
         {
             return self.fail(number, ErrorKind::MirrorConsumerSetupFailed.with(error), now);
         }
@@ -282,13 +317,13 @@ impl Stream {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         link.connected(deliveries, name, now);
         link.origin_sequence = match kind {
-            Kind::Mirror => delivered.max(last),
-            Kind::Source => delivered.max(link.origin_sequence),
+            Kind::Mirror => start.max(last),
+            Kind::Source => start.max(link.origin_sequence),
         };
     }
 
-    /// Advances a mirror to where its consumer starts, skipping the sequences that the origin has already delivered
-    /// or no longer has.
+    /// Advances a mirror to where its consumer starts, skipping the sequences that the origin no longer has
+    /// or that lie before the configured start.
     fn start_mirror_at(&mut self, delivered: u64, now: Timestamp) -> crate::error::StoreResult<()> {
         let state = self.store.fast_state();
         let last = state.last_seq.get();

@@ -313,7 +313,7 @@ fn heartbeat_finds_lost_deliveries_and_keeps_the_link_alive() {
         receive(bench, on, "$JS.X.y", "", header.as_bytes(), "")
     };
     for _ in 0..5 {
-        bench.wait(seconds(5));
+        bench.wait(seconds(3));
         assert_eq!(heartbeat(&mut bench, 1), []);
     }
     assert!(!is_waiting(&bench));
@@ -327,11 +327,84 @@ fn silent_origin_is_asked_anew() {
     let asked = request(&mut bench);
     let on = connect(&mut bench, &asked, 0);
     deliver(&mut bench, on, "foo", 1, 1, &[]);
-    assert!(requests(&mut bench, seconds(9)).is_empty());
-    let asked = requests(&mut bench, seconds(2));
+    assert!(requests(&mut bench, seconds(3)).is_empty());
+    let asked = requests(&mut bench, seconds(1));
     assert_eq!(asked[0].config()["opt_start_seq"], 2);
     let info = &bench.stream.sources_info(bench.now)[0];
-    assert_eq!(info.active, 11_000_000_000);
+    assert_eq!(info.active, 4_000_000_000);
+    connect(&mut bench, &asked[0], 1);
+    assert!(requests(&mut bench, seconds(9)).is_empty(), "the connection may be slow");
+    assert_eq!(requests(&mut bench, seconds(2)).len(), 1);
+}
+
+/// The last sequence that the stream acknowledges to its origin.
+fn acknowledged(bench: &mut Bench, on: SubscriptionId) -> String {
+    let request = b"NATS/1.0 100 FlowControl Request\r\n\r\n";
+    let effects = receive(bench, on, "", "$JS.FC.O.C.z", request, "");
+    let [StreamEffect::Send(reply)] = &effects[..] else { panic!("{effects:?}") };
+    let last = headers::value(&reply.header, headers::LAST_STREAM).expect("a sequence");
+    String::from_utf8_lossy(last).into_owned()
+}
+
+fn subscription_in(effects: &[StreamEffect]) -> Option<SubscriptionId> {
+    effects.iter().find_map(|effect| match effect {
+        StreamEffect::Subscribe { id, .. } => Some(*id),
+        _ => None,
+    })
+}
+
+#[test]
+fn deliveries_of_a_consumer_that_was_not_reset_do_not_count_as_stored() {
+    for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
+        let mut bench = Bench::new(config);
+        let asked = request(&mut bench);
+        let body = r#"{"name":"C","config":{},"delivered":{"consumer_seq":3,"stream_seq":3}}"#;
+        let on = subscription_in(&answer(&mut bench, &asked, body)).expect("a subscription");
+        assert_eq!(acknowledged(&mut bench, on), "0");
+        deliver(&mut bench, on, "foo", 4, 4, &[]);
+        assert!(is_waiting(&bench) && bench.stream.last_sequence().is_zero());
+    }
+}
+
+#[test]
+fn mirror_neither_acknowledges_nor_skips_a_message_that_it_refused() {
+    let mut bench = Bench::new(StreamConfig { max_msg_size: 1, ..mirror(origin("O")) });
+    let asked = request(&mut bench);
+    let on = connect(&mut bench, &asked, 0);
+    deliver(&mut bench, on, "foo", 1, 1, &[]);
+    deliver(&mut bench, on, "foo", 2, 2, &[("Too", "large")]);
+    assert_eq!(acknowledged(&mut bench, on), "1");
+    deliver(&mut bench, on, "foo", 5, 3, &[]);
+    assert_eq!(bench.stream.last_sequence(), sequence(1));
+}
+
+#[test]
+fn late_reply_counts_unless_a_repetition_redirects_its_consumer() {
+    for durable in ["", "C"] {
+        let mut bench = Bench::new(sourcing(vec![origin("O")]));
+        let first = request(&mut bench);
+        bench.wait(seconds(4));
+        let second = Request { answers: first.answers, message: bench.sent().remove(0) };
+        assert_eq!(first.message.reply, second.message.reply);
+        let connects = [first, second].map(|asked| {
+            let mut config = asked.config();
+            config["durable_name"] = durable.into();
+            let body = serde_json::json!({ "name": "C", "config": config }).to_string();
+            let effects = answer(&mut bench, &asked, &body);
+            bench.wait(seconds(3));
+            subscription_in(&effects).is_some()
+        });
+        assert_eq!(connects, [durable.is_empty(), !durable.is_empty()]);
+    }
+}
+
+#[test]
+fn unavailable_origin_is_asked_again_without_backoff() {
+    let mut bench = Bench::new(mirror(origin("O")));
+    for code in [10008, 10118, 10119, 10008] {
+        let asked = requests(&mut bench, seconds(3)).remove(0);
+        answer(&mut bench, &asked, &format!(r#"{{"error":{{"code":503,"err_code":{code}}}}}"#));
+    }
 }
 
 #[test]
@@ -401,9 +474,9 @@ fn answer_that_does_not_come_is_waited_for_half_a_minute() {
     let effects = answer(&mut bench, &asked, "not json");
     assert!(matches!(&effects[..], [StreamEffect::Warn(_)]), "{effects:?}");
     bench.wait(seconds(1));
-    assert!(is_waiting(&bench));
-    assert!(bench.effects().contains(&StreamEffect::Unsubscribe { id: asked.answers }));
-    assert_eq!(requests(&mut bench, seconds(11)).len(), 1);
+    let effects = bench.effects();
+    assert!(effects.contains(&StreamEffect::Unsubscribe { id: asked.answers }));
+    assert!(subscription_in(&effects).is_some(), "the next attempt follows at once");
 }
 
 #[test]
@@ -577,6 +650,11 @@ fn source_starts_where_it_is_told_to_or_at_the_last_local_time() {
         ..sourcing(vec![early])
     });
     bench.put("own");
+    bench.stream.remove(sequence(1), START).expect("open");
+    assert_eq!(request(&mut bench).config()["opt_start_time"], "2020-01-01T00:00:00Z");
+    // As in a stream that a Go server has left without positions.
+    bench.stream.store().import_source_positions(None);
+    bench.stream.start(bench.now);
     let config = request(&mut bench).config();
     assert_eq!(config["deliver_policy"], "by_start_time");
     assert_eq!(config["opt_start_time"], "2023-11-14T22:13:20Z");
