@@ -263,6 +263,11 @@ impl Faults {
         net.publish(leader, &format!("$JS.API.STREAM.{call}.{stream}"), "nobody", "", &body);
     }
 
+    /// Leaves out the faults that destroy synced data, which a single replica cannot survive.
+    pub fn keep_synced_data(&mut self) {
+        self.chosen.retain(|fault| !matches!(fault, Fault::WipedDisk | Fault::FlippedBit));
+    }
+
     /// Ends all faults.
     pub fn heal(&mut self, net: &mut Net) {
         while let Some((_, fault, server)) = self.lasting.pop() {

@@ -6,6 +6,7 @@
 
 mod clients;
 mod faults;
+mod transfers;
 
 use super::net::{Net, Profile};
 use crate::raft::Parameters;
