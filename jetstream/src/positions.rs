@@ -21,6 +21,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 const VERSION: u8 = 1;
+/// From this many positions on, no source is added that is not configured. Twice a stream's limit.
+const MAX_POSITIONS: usize = 2_000;
 
 /// The last message of a source that was stored.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -69,7 +71,7 @@ impl SourcePositions {
         self.sources.is_empty()
     }
 
-    /// Notes a message that was stored, if it is from one of the sources. The last one counts, not the
+    /// Notes a message that was stored, if it is from a source. The last one counts, not the
     /// one with the highest sequence: an origin may start anew.
     #[inline]
     pub fn note(&mut self, header: &[u8]) {
@@ -102,13 +104,19 @@ impl SourcePositions {
             if position.identity.as_bytes() != identity {
                 position.identity = String::from_utf8_lossy(identity).into_owned();
             }
+        } else if let Some(sequence) = sequence {
+            let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+            let (name, identity) = (text(&self.wanted), text(identity));
+            self.set(&name, SourcePosition { sequence, identity });
         }
     }
 
-    /// Sets the position of a source that was found out in another way. A leader's snapshot may name a source before
-    /// the configuration does; the next [`SourcePositions::follow`] keeps or forgets it.
+    /// Sets the position of a source that was found out in another way. A leader's snapshot or log may name a
+    /// source before the configuration does; the next [`SourcePositions::follow`] keeps or forgets it.
     pub fn set(&mut self, index_name: &str, position: SourcePosition) {
-        self.sources.insert(index_name.as_bytes().to_vec(), Some(position));
+        if self.sources.len() < MAX_POSITIONS || self.sources.contains_key(index_name.as_bytes()) {
+            self.sources.insert(index_name.as_bytes().to_vec(), Some(position));
+        }
     }
 
     /// The position of a source, if anything of it was stored.

@@ -195,7 +195,7 @@ impl Stream {
             Err(error) => return self.store_refused(&proposal.reply, member, error),
         };
         self.last_sequence = sequence;
-        self.note_dropped_source(&proposal.header);
+        self.note_source_position(&proposal.header);
         self.remember(what_follows.message_id, sequence, now);
         self.drain_store();
         if let Err(error) = self.roll_up(&proposal.subject, what_follows, 0) {

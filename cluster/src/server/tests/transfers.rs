@@ -98,6 +98,27 @@ fn a_new_replica_of_an_emptied_stream_resumes_its_source_exactly() {
 }
 
 #[test]
+fn a_replica_that_learns_late_of_a_source_does_not_copy_it_again() {
+    for before in [json!([]), json!([{ "name": "A" }])] {
+        let mut net = Net::with_stream(json!({}));
+        net.fill(0..3);
+        net.add_stream(json!({ "name": "T", "subjects": ["t"], "sources": before }));
+        net.make_meta_leader(0);
+        net.make_leader("T", 0);
+        net.drop_messages("$NRG.AE._meta_", Some(2));
+        net.update("T", json!({ "sources": [{ "name": "S" }] }));
+        assert_eq!(net.content("T"), numbers(0..3));
+        net.api(0, "STREAM.PURGE.T", "");
+        net.seconds(1);
+        net.drop_nothing();
+        net.seconds(3);
+        net.make_leader("T", 2);
+        net.fill(3..4);
+        assert_eq!(net.content("T"), ["3"]);
+    }
+}
+
+#[test]
 fn a_restored_stream_resumes_its_sources_exactly() {
     let mut net = Net::new(3);
     for name in ["A", "B"] {

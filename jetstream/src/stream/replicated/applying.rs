@@ -388,7 +388,7 @@ impl Stream {
         let what_follows = Consequences::of(fields);
         if agreed.verdict == Verdict::NoInterest {
             self.last_sequence = self.store.skip_no_interest(sequence, agreed.timestamp)?;
-            self.note_dropped_source(&proposal.header);
+            self.note_source_position(&proposal.header);
             self.remember(what_follows.message_id, sequence, agreed.timestamp);
             self.drain_store();
             self.roll_up(&proposal.subject, &what_follows, 0)?;
@@ -417,6 +417,9 @@ impl Stream {
                 Err(error) => return Err(error),
             };
             self.last_sequence = sequence;
+            if fields.stream_source.is_some() && self.config.sources.is_empty() {
+                self.note_source_position(&header);
+            }
             self.remember(what_follows.message_id, sequence, stored.timestamp);
             self.drain_store();
             self.outbox.stored(sequence, proposal.subject.clone());

@@ -73,9 +73,10 @@ impl Stream {
         }
     }
 
-    /// Records the position of a sourced message that an interest stream drops without storing it.
-    pub(in crate::stream) fn note_dropped_source(&mut self, header: &[u8]) {
-        if !self.config.sources.is_empty()
+    /// Records the position of a sourced message that the store does not note by itself: an interest
+    /// stream drops it, or a replica applies it before it has learned of its first source.
+    pub(in crate::stream) fn note_source_position(&mut self, header: &[u8]) {
+        if self.config.mirror.is_none()
             && let Some((StoredFrom::Source(name), position)) =
                 headers::value(header, headers::STREAM_SOURCE).and_then(read_source_header)
         {

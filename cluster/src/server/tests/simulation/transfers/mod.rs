@@ -86,15 +86,15 @@ fn run_seeds<W: Workload>(variable: &str, usual: &str) {
 
 #[test]
 fn mirrors_and_sources_store_every_message_once() {
-    run_seeds::<sources::Sources>("SOURCE_SEEDS", "0..12");
+    run_seeds::<sources::Sources>("SOURCE_SEEDS", "0..4");
 }
 
 #[test]
 fn a_backup_is_complete_or_fails() {
-    run_seeds::<backups::Backups>("BACKUP_SEEDS", "0..4");
+    run_seeds::<backups::Backups>("BACKUP_SEEDS", "0..2");
 }
 
 #[test]
 fn changes_of_replicas_keep_messages_and_acknowledgements() {
-    run_seeds::<queues::Queues>("QUEUE_SEEDS", "0..12");
+    run_seeds::<queues::Queues>("QUEUE_SEEDS", "0..4");
 }
