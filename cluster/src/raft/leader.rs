@@ -181,6 +181,18 @@ impl Raft {
         Ok(())
     }
 
+    /// Whether this member leads, but members that could elect another leader have been silent for
+    /// three heartbeats, which is less than the election timeout. Its state may be stale then. It
+    /// steps down only much later, so that a stall of its followers costs no election.
+    pub fn is_isolated_leader(&self, now: Time) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        let is_recent = |progress: &Progress| now < progress.heard + 3 * self.parameters.heartbeat;
+        let members = &self.members.current().peers;
+        let others = members.iter().filter(|peer| **peer != self.id);
+        let silent = others.filter(|peer| !leader.peers.get(peer).is_some_and(is_recent));
+        silent.count() > members.len() / 2 && !self.is_rescued()
+    }
+
     /// The progress of the other members. Empty unless this member leads.
     pub fn replicas(&self) -> Vec<Replica> {
         let Role::Leader(leader) = &self.role else { return Vec::new() };

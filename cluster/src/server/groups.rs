@@ -27,6 +27,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
 /// How long a group whose disk was full waits before it opens its log again.
 const REOPEN_AFTER: Time = Time::from_secs(2);
+/// How long a log that was opened again must work before it counts as recovered. That is enough to
+/// hear from a leader, and to fail again at its entries.
+const RECOVERED_AFTER: Time = Time::from_secs(3);
 /// Bytes that are read from a log at once.
 const READ_BYTES: usize = 1 << 20;
 /// Bytes of entries from which on a job encodes their append entry. Copying 10 MB to fresh memory takes about 7 ms.
@@ -145,6 +148,8 @@ pub(super) struct Groups {
     logs_due: BTreeSet<(Timestamp, u64)>,
     /// Groups whose logs failed for a full disk, and when to open them again.
     reopening: BTreeMap<u64, Time>,
+    /// Groups whose logs have failed and not recovered yet; with a time once they are open again.
+    failing: BTreeMap<u64, Option<Time>>,
     /// Leaders whose inboxes this server has seen interest in, by account, each with one of its groups.
     reachable: BTreeMap<(PeerId, Arc<str>), u64>,
     /// A group has changed its leader or its account since `reachable` was made.
@@ -202,6 +207,7 @@ impl Groups {
             due: BTreeSet::new(),
             logs_due: BTreeSet::new(),
             reopening: BTreeMap::new(),
+            failing: BTreeMap::new(),
             reachable: BTreeMap::new(),
             has_new_leader: false,
             active: BTreeSet::new(),
@@ -256,7 +262,7 @@ impl Groups {
             Ok(opened) => opened,
             Err(error) if error.is_passing() => {
                 let text = format!("Could not open the RAFT log '{}': {error}", unopened.name);
-                out.log(Level::Debug, &text);
+                self.note_failure(id, &text, out);
                 self.opening.insert(id, unopened);
                 self.reopening.insert(id, now + REOPEN_AFTER);
                 return;
@@ -264,6 +270,7 @@ impl Groups {
             Err(error) => {
                 let text = format!("Could not open the RAFT log '{}': {error}", unopened.name);
                 out.log(Level::Error, &text);
+                self.failing.insert(id, None);
                 return self.news.push_back((id, News::Failed(error.to_string())));
             }
         };
@@ -271,6 +278,7 @@ impl Groups {
         for warning in log.take_warnings() {
             out.log(Level::Warn, &warning);
         }
+        self.failing.entry(id).and_modify(|opened| *opened = Some(now));
         let earlier = self.groups.remove(&id);
         if let Some(earlier) = &earlier {
             earlier.raft.note_losses(&mut recovered);
@@ -287,7 +295,6 @@ impl Groups {
                 if raft.is_observer() != earlier.raft.is_observer() {
                     raft.set_observer(earlier.raft.is_observer(), now);
                 }
-                out.log(Level::Info, &format!("RAFT [{name}] has opened its log again"));
                 Unapplied::after(earlier.unapplied.handed_over())
             }
             None => {
@@ -334,8 +341,32 @@ impl Groups {
         self.news.push_back((id, News::Leader(None)));
     }
 
+    /// Logs the first of a series of failures.
+    fn note_failure(&mut self, id: u64, text: &str, out: &mut dyn Outside) {
+        if self.failing.insert(id, None).is_none() {
+            out.log(Level::Error, text);
+        }
+    }
+
+    /// Whether a group's log has failed. Its member cannot tell whether the others have a leader.
+    pub fn has_failed_log(&self, id: u64) -> bool {
+        self.failing.contains_key(&id)
+    }
+
+    /// See [`Raft::is_isolated_leader`].
+    pub fn is_isolated_leader(&self, id: u64, now: Time) -> bool {
+        self.raft(id).is_some_and(|raft| raft.is_isolated_leader(now))
+    }
+
     /// Tries again to open the logs that failed for a full disk.
-    pub fn reopen_due(&mut self, now: Time, wall: Timestamp) {
+    pub fn reopen_due(&mut self, now: Time, wall: Timestamp, out: &mut dyn Outside) {
+        self.failing.retain(|id, opened| {
+            let has_recovered = opened.is_some_and(|at| at + RECOVERED_AFTER <= now);
+            if let Some(group) = self.groups.get(id).filter(|_| has_recovered) {
+                out.log(Level::Info, &format!("RAFT [{}] has opened its log again", group.name));
+            }
+            !has_recovered
+        });
         self.reopening.retain(|id, due| {
             if let Some(unopened) = self.opening.get(id).filter(|_| *due <= now) {
                 self.openings.push_back(Opening::again(*id, unopened.options.clone(), wall));
@@ -475,6 +506,7 @@ impl Groups {
             self.due.remove(&(group.deadline, id));
         }
         self.ready.remove(&id);
+        self.failing.remove(&id);
         self.news.retain(|(other, _)| *other != id);
         out.unsubscribe_all(Target::Group(id));
         if self.kept.take() == Some(id) {
@@ -753,7 +785,8 @@ impl Groups {
             };
             group.is_out = false;
             let events = group.log.finish(job);
-            for warning in group.log.take_warnings() {
+            let fails_again = group.log.failure().is_some() && self.failing.contains_key(&id);
+            for warning in group.log.take_warnings().into_iter().filter(|_| !fails_again) {
                 out.log(Level::Warn, &warning);
             }
             for event in events {
@@ -908,10 +941,13 @@ impl Groups {
             Event::Notice(notice) => return tell(&name, &notice, out),
             Event::Closed(reason) if group.log.failure().is_some_and(StoreError::is_passing) => {
                 let text = format!("RAFT [{name}] cannot write its log, and tries again: {reason}");
-                out.log(Level::Error, &text);
+                self.note_failure(id, &text, out);
                 return self.close_for_now(id, now, out);
             }
-            Event::Closed(reason) => News::Failed(reason),
+            Event::Closed(reason) => {
+                self.failing.insert(id, None);
+                News::Failed(reason)
+            }
         };
         self.news.push_back((id, news));
     }

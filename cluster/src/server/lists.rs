@@ -278,7 +278,7 @@ impl Cluster {
     /// The info of an asset, if this server leads it or its stream has no leader.
     fn info_of(&mut self, asset: &Asset, turn: &mut Turn<'_>) -> Option<Vec<u8>> {
         let stands_in = asset.consumer.is_none() && self.is_leaderless_member(asset, turn);
-        if !self.leads_asset(asset, turn.engine) && !stands_in {
+        if !self.serves_reads(asset, turn) && !stands_in {
             return None;
         }
         self.show_asset(asset, None, turn);

@@ -18,6 +18,7 @@
 //! - [`repair`]: messages that a replica has lost, and the scrub that finds them;
 //! - [`pull_requests`]: pull requests across a leader change;
 //! - [`watching`]: periodic checks of all replicas;
+//! - [`disk_reserve`]: space for reading and purging when disks are full;
 //! - [`requests`]: which server answers which request;
 //! - [`relay`]: how requests of clients reach the other servers, and answers come back;
 //! - [`lists`]: gathering info from other servers for stream and consumer lists.
@@ -30,6 +31,7 @@ mod catching_up;
 mod compaction;
 mod consumers;
 mod control;
+mod disk_reserve;
 mod groups;
 mod lists;
 mod meta;
@@ -62,6 +64,7 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use consumers::ConsumerCopy;
 use control::Control;
+use disk_reserve::{DiskReserve, FULL_SUBJECT, FullServers};
 use groups::Groups;
 use jetstream::clock::ClockStep;
 use jetstream::random::Random;
@@ -109,6 +112,9 @@ struct Cluster {
     /// Group ids, by the engine's id of the stream or consumer.
     groups_of: BTreeMap<u64, u64>,
     replication: Replication,
+    /// Only the meta shard has it.
+    disk_reserve: Option<DiskReserve>,
+    full_servers: FullServers,
     /// The group from which on entries are applied next, so that groups take turns.
     next_to_apply: u64,
     /// Inactive consumers, and when to request their deletion again.
@@ -190,6 +196,8 @@ impl Member {
             consumers: BTreeMap::new(),
             groups_of: BTreeMap::new(),
             replication: Replication::default(),
+            disk_reserve: None,
+            full_servers: FullServers::default(),
             next_to_apply: 0,
             unused: BTreeMap::new(),
         };
@@ -415,6 +423,7 @@ impl Member {
     /// As [`JetStream::stop`].
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
+            cluster.disk_reserve.take().iter_mut().for_each(DiskReserve::release);
             cluster.resume_cut(&mut turn);
             while cluster.enter_lame_duck(&mut turn) {}
             // Former leaders end their pull requests and reject queued work.
@@ -436,7 +445,7 @@ impl Cluster {
         if self.is_meta_shard() {
             subjects.extend([self.relay.subject(), self.lists.subject()].map(str::to_owned));
         } else {
-            subjects.extend(["$JSC.SI.>", "$JSC.CI.>"].map(str::to_owned));
+            subjects.extend(["$JSC.SI.>", "$JSC.CI.>", FULL_SUBJECT].map(str::to_owned));
             subjects.extend([pull_requests::subject(self.own), repair::subject(self.own)]);
         }
         // A client never receives its own messages, yet this server answers its own clients: use a separate client id.
@@ -452,6 +461,7 @@ impl Cluster {
             Target::Forwarded,
         );
         if self.is_meta_shard() {
+            self.disk_reserve = Some(self.settings.disk_reserve(turn.engine));
             self.start_meta(turn);
             self.start_control(turn);
         }
@@ -568,6 +578,9 @@ impl Cluster {
             || self.control_message(subject, message, turn)
         {
             return;
+        }
+        if subject == FULL_SUBJECT {
+            return self.note_full_server(&message.payload, turn);
         }
         if self.lists.is_for(subject) {
             return self.listed(message, turn);

@@ -48,7 +48,7 @@ pub(super) struct Request<'a> {
 enum Awaited {
     /// This server has loaded the account.
     Account(String),
-    /// This server leads the stream.
+    /// This server leads the stream or consumer, and hears from its quorum.
     Lead(Asset),
 }
 
@@ -165,6 +165,24 @@ fn asset_of(call: &Call<'_>, account: &str) -> Option<Asset> {
     }
 }
 
+/// Whether a leader replies to a call from its own state. Other calls need a commit, which proves
+/// that it still leads.
+fn is_read(call: &Call<'_>) -> bool {
+    match call {
+        Call::AccountInfo | Call::StreamNames | Call::StreamList => true,
+        Call::Stream { call, .. } => matches!(
+            call,
+            StreamCall::Info
+                | StreamCall::MessageGet
+                | StreamCall::Snapshot
+                | StreamCall::ConsumerNames
+                | StreamCall::ConsumerList
+        ),
+        Call::Consumer { call, .. } => matches!(call, ConsumerCall::Info),
+        _ => false,
+    }
+}
+
 /// The consumer that a request asks to reset, if it is such a request.
 fn consumer_to_reset(request: &Request<'_>) -> Option<Asset> {
     let (stream, consumer) =
@@ -267,8 +285,16 @@ impl Cluster {
         turn: &mut Turn<'_>,
     ) {
         if let Err(error) = request.admit(turn).and_then(|()| self.check_available(asset)) {
+            // A successor may have created the asset, or reach its servers.
+            let is_isolated = self.groups.is_isolated_leader(self.meta.id, turn.time);
+            let error = if is_isolated { ErrorKind::ClusterNotAvail.into() } else { error };
             self.refuse(call, request, error, turn);
         }
+    }
+
+    /// Whether this server listens for a meta leader, and has heard of none for a while.
+    pub(super) fn is_meta_leaderless(&self, now: Time) -> bool {
+        self.meta.is_leaderless(now) && !self.groups.has_failed_log(self.meta.id)
     }
 
     fn serve(&mut self, message: &Incoming, info: Value, may_wait: bool, turn: &mut Turn<'_>) {
@@ -325,7 +351,9 @@ impl Cluster {
             return self.forward(self.shard.holder_of(account, &asset.stream), &request, turn);
         }
         let Some(call) = call else { return };
-        if self.meta.is_leaderless(turn.time) {
+        let may_be_stale =
+            is_read(&call) && self.groups.is_isolated_leader(self.meta.id, turn.time);
+        if may_be_stale || self.is_meta_leaderless(turn.time) {
             self.refuse(&call, &request, ErrorKind::ClusterNotAvail.into(), turn);
         } else if self.meta.leads.is_some() && turn.engine.takes_request(account, &call, turn.now) {
             self.serve_as_meta_leader(&call, &request, turn);
@@ -347,6 +375,14 @@ impl Cluster {
             // A restore is confirmed before the first election, and tools ask for the info at once.
             return self.wait(request, Awaited::Lead(asset), turn);
         }
+        if may_wait
+            && is_read(&call)
+            && self.leads_asset(&asset, turn.engine)
+            && !self.serves_reads(&asset, turn)
+        {
+            // The followers may only be slow. If they have another leader, its reply comes first.
+            return self.wait(request, Awaited::Lead(asset), turn);
+        }
         self.ask_asset(&asset, &call, &request, turn);
     }
 
@@ -355,7 +391,7 @@ impl Cluster {
         for request in std::mem::take(&mut self.control.requests) {
             let is_there = match &request.awaited {
                 Awaited::Account(account) => turn.engine.is_enabled(account),
-                Awaited::Lead(stream) => self.leads_asset(stream, turn.engine),
+                Awaited::Lead(asset) => self.serves_reads(asset, turn),
             };
             if is_there || request.until <= turn.time {
                 self.serve(&request.message, request.info, false, turn);
@@ -427,7 +463,12 @@ impl Cluster {
         request: &Request<'_>,
         turn: &mut Turn<'_>,
     ) {
-        if self.leads_asset(asset, turn.engine) {
+        let serves = if is_read(call) {
+            self.serves_reads(asset, turn)
+        } else {
+            self.leads_asset(asset, turn.engine)
+        };
+        if serves {
             return self.serve_as_leader(asset, call, request, turn);
         }
         if self.is_leaderless_member(asset, turn) {

@@ -1,6 +1,7 @@
 //! The settings of a server and its cluster.
 
 use super::MetaCompaction;
+use super::disk_reserve::DiskReserve;
 use super::{Compaction, Scrub};
 use crate::meta::nodes::Node;
 use crate::meta::placement::Rules;
@@ -44,12 +45,18 @@ pub struct Settings {
     pub max_catch_up_bytes: usize,
     /// How fast replicas are read to find damage.
     pub scrub: Scrub,
+    /// Bytes of disk space that are set aside until the disk is full; 0 for none.
+    pub disk_reserve_bytes: u64,
 }
 
 impl Settings {
     /// The directory of the RAFT logs.
     pub(super) fn logs_dir(&self, engine: &JetStream) -> PathBuf {
         engine.settings().store_dir.join(&self.system_account).join("_js_")
+    }
+
+    pub(super) fn disk_reserve(&self, engine: &JetStream) -> DiskReserve {
+        DiskReserve::new(engine.disk().clone(), &self.logs_dir(engine), self.disk_reserve_bytes)
     }
 
     /// This server's node entry before it has published any statistics.

@@ -61,7 +61,7 @@ pub(super) struct MetaView {
     pub members: Vec<PeerId>,
     /// This server is the leader, and ready to serve.
     pub is_led_here: bool,
-    /// See [`Meta::is_leaderless`](super::meta::Meta::is_leaderless).
+    /// See [`Cluster::is_meta_leaderless`].
     pub is_leaderless: bool,
     /// This server has applied every assignment that a client may have been told of. Without a leader there are no
     /// new ones.
@@ -91,6 +91,8 @@ impl Shared {
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> StoreResult<Arc<Shared>> {
+        // Recovery may need the space.
+        settings.disk_reserve(engine).release();
         let options = JournalOptions {
             disk: engine.disk().clone(),
             dir: settings.logs_dir(engine),
@@ -241,7 +243,7 @@ impl Cluster {
             leader: self.meta.leader,
             members: self.meta_members().to_vec(),
             is_led_here: self.meta.leads.is_some(),
-            is_leaderless: self.meta.is_leaderless(turn.time),
+            is_leaderless: self.is_meta_leaderless(turn.time),
             is_current,
         };
         if self.shards.view != view {

@@ -10,12 +10,13 @@
 
 use super::catching_up::Served;
 use super::compaction::PendingSnapshot;
+use super::disk_reserve::{DiskReserve, FULL_SUBJECT};
 use super::repair::{RepairCounts, ScrubCursor};
 use super::{Cluster, Turn};
 use crate::raft::types::PeerId;
 use crate::raft::{State, Time};
 use jetstream::config::RetentionPolicy;
-use jetstream::server::Level;
+use jetstream::server::{ClientId, Level, Outgoing};
 use jetstream::stream::Standing;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -103,7 +104,7 @@ impl Cluster {
                 }
             }
         }
-        self.groups.reopen_due(turn.time, turn.now);
+        self.groups.reopen_due(turn.time, turn.now, turn.out);
         self.check_catch_ups(turn);
         self.end_scrub(turn);
         self.scrub(turn);
@@ -128,6 +129,27 @@ impl Cluster {
             self.watch(id, turn);
         }
         self.sweep_part(turn);
+    }
+
+    /// Announces that this server's disk is full, while it is. Runs on the meta shard.
+    pub(super) fn check_disk_reserve(&mut self, turn: &mut Turn<'_>) {
+        let is_full = self.disk_reserve.as_mut().is_some_and(DiskReserve::check);
+        turn.engine.set_disk_full(is_full, turn.now, turn.out);
+        if is_full {
+            let message = Outgoing::plain(FULL_SUBJECT.as_bytes(), &self.own.0);
+            turn.out.send(&self.settings.system_account, ClientId::API, message);
+        }
+    }
+
+    /// Handles such an announcement. Publishers could use up the reserve before the next check.
+    pub(super) fn note_full_server(&mut self, peer: &[u8], turn: &mut Turn<'_>) {
+        if let Ok(peer) = peer.try_into().map(PeerId)
+            && self.nodes.get(peer).is_some()
+            && self.full_servers.insert(peer, turn.time)
+        {
+            let led = self.copies.iter().filter(|(_, copy)| copy.leads.is_some());
+            self.replication.unwatched.extend(led.map(|(id, _)| *id));
+        }
     }
 
     /// The groups of all streams and consumers.
@@ -177,7 +199,10 @@ impl Cluster {
     fn watch_stream(&mut self, id: u64, turn: &mut Turn<'_>) -> bool {
         let Some(copy) = self.copies.get_mut(&id) else { return true };
         let Some(stream) = turn.engine.stream(copy.stream) else { return false };
-        if copy.progress.retries && stream.write_error().is_none() {
+        // A snapshot replaces the message that did not fit, and may remove others.
+        let error =
+            if copy.progress.snapshot.is_some() { stream.write_error() } else { stream.trouble() };
+        if copy.progress.retries && error.is_none() {
             (copy.failure, copy.progress.retries) = (None, false);
             let text = format!("JetStream stream {} applies its log again", copy.label());
             turn.out.log(Level::Info, &text);
@@ -300,7 +325,8 @@ impl Cluster {
         } else if is_up_to_date {
             progress.current_at = progress.current_at.max(Some(turn.time));
         }
-        let is_current = progress.current_at.is_some_and(|at| turn.time < at + CURRENT_FOR);
+        let is_current = progress.current_at.is_some_and(|at| turn.time < at + CURRENT_FOR)
+            && !self.groups.is_isolated_leader(id, turn.time);
         // After a power loss, the part of the store that replay has not compared yet may have holes.
         let is_consistent =
             is_whole && (progress.current_at.is_some() || !stream.is_ahead_of_log());
@@ -311,7 +337,10 @@ impl Cluster {
                 assigned.is_some_and(|assigned| assigned.consumers.len() <= hosted)
                     && !self.control.is_blocked(&copy.account, &copy.name)
             };
-        let standing = Standing { is_consistent, is_current, knows_consumers };
+        let is_online = |peer| self.nodes.is_online(peer);
+        let lacks_space =
+            self.full_servers.are_needed_by(self.groups.peers(id), is_online, turn.time);
+        let standing = Standing { is_consistent, is_current, knows_consumers, lacks_space };
         turn.engine.set_standing(copy.stream, standing, turn.out);
     }
 

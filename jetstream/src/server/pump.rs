@@ -259,6 +259,20 @@ impl JetStream {
         }
     }
 
+    /// Sets whether the unreplicated file streams of all shards refuse messages, because the disk
+    /// space that is left is reserved. Reports a change.
+    pub fn set_disk_full(&mut self, is_full: bool, now: Timestamp, out: &mut dyn Outside) {
+        if self.usage.is_disk_full.swap(is_full, std::sync::atomic::Ordering::Relaxed) == is_full {
+            return;
+        }
+        if is_full {
+            out.log(Level::Error, "JetStream is out of disk space: purge streams or add space");
+            self.advise_out_of_space("", now, out);
+        } else {
+            out.log(Level::Info, "JetStream has disk space again");
+        }
+    }
+
     /// Handles a failed store (spec 06 §12.1). Other stores keep running, and deletions free space. JetStream stops
     /// entirely only if it may not write at all.
     fn store_failed(

@@ -11,7 +11,7 @@ use crate::api_error::{ApiError, ErrorKind};
 use crate::config::{StorageType, StreamConfig};
 use crate::stream::context::Resources;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 
 /// The name of the limits of an account without tiers.
@@ -167,6 +167,8 @@ pub struct ServerUsage {
     max: ByStorage,
     /// The consumer limit of streams that have no other.
     max_consumers: AtomicI64,
+    /// See [`Resources::is_disk_full`].
+    pub(super) is_disk_full: AtomicBool,
 }
 
 impl ServerUsage {
@@ -355,6 +357,10 @@ pub struct StreamResources {
 }
 
 impl Resources for StreamResources {
+    fn is_disk_full(&self) -> bool {
+        self.server.is_disk_full.load(Ordering::Relaxed)
+    }
+
     fn server_exhausted(&self, storage: StorageType) -> bool {
         let max = self.server.max(storage);
         max >= 0 && self.server.used.exceed(storage, max)

@@ -15,6 +15,11 @@ pub trait Resources: Send + Sync {
     /// Whether the server holds more in this kind of storage than it is configured for.
     fn server_exhausted(&self, storage: StorageType) -> bool;
 
+    /// Whether the space that is left on the server's disk is reserved for RAFT logs.
+    fn is_disk_full(&self) -> bool {
+        false
+    }
+
     /// Checks that the account may store `bytes` more in a stream with `replicas` replicas. The error is sent to
     /// the publisher.
     fn account_allows(

@@ -4,7 +4,9 @@
 //! not write stay in memory and are written once the error clears, and the stream then resumes. The reference
 //! accepts no messages until it is restarted.
 
-use super::Stream;
+use super::{Agreed, Stream, rules};
+use crate::api_error::{ApiError, ErrorKind};
+use crate::config::StorageType;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::store::{Lookup, Store};
@@ -15,6 +17,31 @@ use std::time::Duration;
 const TRY_AGAIN: Duration = Duration::from_secs(1);
 
 impl Stream {
+    /// Refuses a message that would use the disk reserve of a clustered server.
+    pub(super) fn check_disk_space(&self) -> Result<(), ApiError> {
+        let is_full = if self.is_replicated() {
+            self.standing().lacks_space
+        } else {
+            self.context.resources.is_disk_full()
+        };
+        if is_full && self.config.storage == StorageType::File {
+            return Err(ErrorKind::StreamStoreFailed.with("no space left on device"));
+        }
+        Ok(())
+    }
+
+    /// Fails a replica that could not store a committed message. After a transient error,
+    /// [`Stream::trouble`] lasts until that message fits.
+    pub(super) fn replica_write_failed(&mut self, message: &Agreed, error: &StoreError) {
+        self.store_failed(error.clone());
+        if error.is_passing() {
+            let Agreed { subject, header, payload, .. } = message;
+            let size =
+                rules::stored_size(self.config.storage, subject.len(), header.len(), payload.len());
+            self.lacking = Some((error.clone(), size));
+        }
+    }
+
     /// When to retry after a transient error, if there was one.
     pub(super) fn full_disk_deadline(&self) -> Option<Timestamp> {
         let is_passing = self.write_error.as_ref().is_some_and(StoreError::is_passing);

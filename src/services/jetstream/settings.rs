@@ -149,8 +149,18 @@ pub(super) fn of_cluster(server: &ServerCore, options: &Options) -> Option<Clust
         },
         meta_compaction: meta_compaction(&options.jetstream),
         max_catch_up_bytes: usize::try_from(options.jetstream.max_catchup).unwrap_or(0),
+        disk_reserve_bytes: disk_reserve_bytes(options),
         ..ClusterSettings::default()
     })
+}
+
+/// Enough for a stream's proposals in flight, in its log and again in its store, but no more than a
+/// sixteenth of the disk.
+fn disk_reserve_bytes(options: &Options) -> u64 {
+    const MAX_BYTES: u64 = 64 << 20;
+    let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = store_dir(options);
+    let disk = nix::sys::statvfs::statvfs(&dir);
+    disk.map_or(0, |disk| MAX_BYTES.min(disk.blocks().saturating_mul(disk.fragment_size()) / 16))
 }
 
 pub(super) fn meta_compaction(o: &JetStreamOptions) -> MetaCompaction {

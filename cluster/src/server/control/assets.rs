@@ -158,13 +158,23 @@ impl Cluster {
             && !self.is_leaderless_member(asset, turn)
     }
 
-    /// Whether this server has a replica of an asset whose group has no leader.
+    /// Whether this server has a replica of an asset whose group has no leader with a quorum.
     pub(crate) fn is_leaderless_member(&self, asset: &Asset, turn: &Turn<'_>) -> bool {
         let assets = &self.control.assets;
         let Some(id) = self.group_of(asset, turn.engine) else { return false };
         let had_leader = assets.get(id).is_some_and(|group| group.has_had_leader);
         let grace = if had_leader { LEADERLESS_AFTER } else { QUORUM_LOST_AFTER };
-        assets.leaderless.get(&id).is_some_and(|found| found.since + grace <= turn.time)
+        let hears_none =
+            assets.leaderless.get(&id).is_some_and(|found| found.since + grace <= turn.time);
+        (hears_none && !self.groups.has_failed_log(id))
+            || self.groups.is_isolated_leader(id, turn.time)
+    }
+
+    /// Whether this server leads an asset, and has no reason to suspect a successor.
+    pub(crate) fn serves_reads(&self, asset: &Asset, turn: &Turn<'_>) -> bool {
+        let is_isolated = |id| self.groups.is_isolated_leader(id, turn.time);
+        self.leads_asset(asset, turn.engine)
+            && !self.group_of(asset, turn.engine).is_some_and(is_isolated)
     }
 
     /// Registers the group of a local asset while its log is being opened.
@@ -368,7 +378,7 @@ impl Cluster {
     pub(super) fn tick_leaderless(&mut self, turn: &mut Turn<'_>) {
         let mut due = Vec::new();
         for (id, leaderless) in &mut self.control.assets.leaderless {
-            if leaderless.next_report <= turn.time {
+            if leaderless.next_report <= turn.time && !self.groups.has_failed_log(*id) {
                 leaderless.next_report = turn.time + QUORUM_LOST_REPEAT;
                 due.push(*id);
             }

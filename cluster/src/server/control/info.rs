@@ -76,13 +76,14 @@ impl Cluster {
             };
         };
         let leader = self.groups.raft(id).and_then(|raft| raft.leader());
+        let leader = leader.filter(|_| !self.groups.is_isolated_leader(id, now));
         let mut replicas = self.replica_infos(id, &group.peers, now);
         replicas.retain(|replica| leader.is_none() || replica.name != self.settings.server_name);
         ClusterInfo {
             name,
             raft_group: running.group.clone(),
             leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
-            leader_since: running.leads.map(|(_, since)| since),
+            leader_since: leader.and(running.leads).map(|(_, since)| since),
             system_account: self.groups.traffic_account(id) == self.settings.system_account,
             traffic_account: self.groups.traffic_account(id).to_owned(),
             replicas,

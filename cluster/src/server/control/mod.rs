@@ -208,7 +208,8 @@ impl Cluster {
         self.control.next_tick = turn.time + TICK;
         if self.is_meta_shard() {
             self.groups.notice_lost_leaders(turn.time, turn.out);
-            self.groups.reopen_due(turn.time, turn.now);
+            self.groups.reopen_due(turn.time, turn.now, turn.out);
+            self.check_disk_reserve(turn);
             self.tick_servers(turn);
             self.tick_old_leaders(turn);
             self.sweep_orphans(turn);

@@ -257,10 +257,12 @@ impl Cluster {
             <= turn.time
         {
             self.control.servers.next_report = Some(turn.time + LEADERLESS_REPORT);
-            turn.out.log(
-                Level::Warn,
-                &format!("JetStream cluster has no metadata leader: {}", self.quorum_report()),
-            );
+            let text = if self.groups.has_failed_log(self.meta.id) {
+                "JetStream cannot write its metadata log, and follows no leader".to_owned()
+            } else {
+                format!("JetStream cluster has no metadata leader: {}", self.quorum_report())
+            };
+            turn.out.log(Level::Warn, &text);
         }
     }
 

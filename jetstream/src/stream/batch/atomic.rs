@@ -272,6 +272,7 @@ impl Stream {
             self.warn(format!("JetStream {storage} resource limits exceeded for server"));
             return Err(ErrorKind::InsufficientResources.into());
         }
+        self.check_disk_space()?;
         let (header, payload) = (message.header.len(), message.payload.len());
         let size = rules::stored_size(storage, message.subject.len(), header, payload);
         let replicas = self.config.num_replicas;

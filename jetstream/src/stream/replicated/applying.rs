@@ -294,7 +294,10 @@ impl Stream {
         match self.store_agreed(agreed, &fields, member, answers, now) {
             Ok(true) => self.advance_to(sequence, 0),
             Ok(false) => self.advance_to(sequence.previous(), 1),
-            Err(error) => return Err(self.not_applied(error)),
+            Err(error) => {
+                self.replica_write_failed(agreed, &error);
+                return Err(NotApplied::Failed(error));
+            }
         }
         Ok(())
     }
@@ -583,7 +586,7 @@ impl Stream {
         let message = NewMessage { subject, header, payload, ttl };
         let check = DiscardNewCheck::Skip;
         let stored = self.store.store_raw_message(message, sequence, *timestamp, check, now);
-        stored.inspect_err(|error| drop(self.store_failed(error.clone())))?;
+        stored.inspect_err(|error| self.replica_write_failed(agreed, error))?;
         self.last_sequence = sequence;
         self.remember(given(fields.message_id).unwrap_or_default(), sequence, *timestamp);
         self.drain_store();

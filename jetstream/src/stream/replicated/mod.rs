@@ -119,6 +119,8 @@ pub struct Standing {
     pub is_current: bool,
     /// This server runs all consumers assigned to the stream, so it can tell which messages none of them needs.
     pub knows_consumers: bool,
+    /// Too few replicas have disk space for a quorum, so the leader refuses messages.
+    pub lacks_space: bool,
 }
 
 /// The additional state of a replicated stream.
@@ -190,9 +192,14 @@ impl Stream {
         self.settle(now);
     }
 
-    /// The state of the replica as last set. For an unreplicated stream, all flags are true.
+    /// The state of the replica as last set. An unreplicated stream is always in good standing.
     pub fn standing(&self) -> Standing {
-        let alone = Standing { is_consistent: true, is_current: true, knows_consumers: true };
+        let alone = Standing {
+            is_consistent: true,
+            is_current: true,
+            knows_consumers: true,
+            lacks_space: false,
+        };
         self.replica.as_ref().map_or(alone, |replica| replica.standing)
     }
 

@@ -394,6 +394,12 @@ impl Stream {
         member: Member<'_>,
         now: Timestamp,
     ) -> Published {
+        // The messages of batches are checked when they arrive.
+        if matches!(member, Member::No)
+            && let Err(error) = self.check_disk_space()
+        {
+            return self.refuse(&proposal.reply, error);
+        }
         if self.replica.is_none() {
             return self.apply_as(&proposal, place, member, now);
         }
