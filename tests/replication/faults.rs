@@ -2,6 +2,8 @@
 //!
 //! With `NATS_PEER_BIN` and `NATS_PEERS` they run on mixed clusters, or on Go servers alone (docs/replacing.md).
 
+mod seeded;
+
 use crate::harness::{Cluster, Disk, Layout, Workload, eventually, is_wanted};
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;

@@ -113,9 +113,14 @@ impl Client {
 
     /// Subscribes; messages come from [`Client::next_message`].
     pub fn subscribe(&mut self, subject: &str) {
+        self.send_subscription(subject);
+        self.flush();
+    }
+
+    /// The same without waiting for the server.
+    pub fn send_subscription(&mut self, subject: &str) {
         self.subscriptions += 1;
         self.write(format!("SUB {subject} {}\r\n", self.subscriptions).as_bytes());
-        self.flush();
     }
 
     /// Publishes without waiting. `reply` may be empty.

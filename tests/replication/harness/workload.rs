@@ -6,6 +6,11 @@
 //! [`Workload::with_all_retentions`] adds an interest stream and a work queue. Their consumer `worker` takes messages
 //! as they come. Their consumer `late` takes those of the second producer only at the end, so that the streams hold
 //! unacknowledged messages between removed ones all the time.
+//!
+//! [`Workload::with_all_features`] adds the clients of [`features`], and compares all [`replicas`].
+
+mod features;
+mod replicas;
 
 use super::{Client, Cluster, eventually};
 use data_encoding::BASE64;
@@ -52,11 +57,18 @@ struct History {
     delivered: BTreeMap<Consumer, BTreeMap<u64, String>>,
     /// The values of the counter by their acknowledged revisions.
     counted: BTreeMap<u64, u64>,
+    features: features::History,
+    /// How often other things were done or checked.
+    counts: BTreeMap<&'static str, usize>,
     /// The cases of each rule that was broken.
     violations: BTreeMap<String, Vec<String>>,
 }
 
 impl History {
+    fn count(&mut self, what: &'static str, count: usize) {
+        *self.counts.entry(what).or_default() += count;
+    }
+
     fn violate(&mut self, rule: String, case: impl ToString) {
         self.violations.entry(rule).or_default().push(case.to_string());
     }
@@ -83,6 +95,7 @@ pub struct Workload {
     clients: Vec<JoinHandle<()>>,
     queues: &'static [Queue],
     replicas: usize,
+    has_features: bool,
 }
 
 impl Workload {
@@ -96,7 +109,20 @@ impl Workload {
         Workload::start_with(cluster, &QUEUES, replicas)
     }
 
+    /// The same with three replicas and the clients of [`features`].
+    pub fn with_all_features(cluster: &Cluster) -> Workload {
+        let mut steps = Workload::create(cluster, &QUEUES, 3);
+        steps.extend(features::create(cluster));
+        let mut workload = Workload::spawn(cluster, steps, &QUEUES, 3);
+        workload.has_features = true;
+        workload
+    }
+
     fn start_with(cluster: &Cluster, queues: &'static [Queue], replicas: usize) -> Workload {
+        Workload::spawn(cluster, Workload::create(cluster, queues, replicas), queues, replicas)
+    }
+
+    fn create(cluster: &Cluster, queues: &'static [Queue], replicas: usize) -> Vec<Step> {
         let mut client = cluster.client(0);
         create_stream(&mut client, COUNTER, KEY, "limits", replicas);
         let mut steps: Vec<Step> = vec![Box::new(increment), Box::new(increment)];
@@ -113,6 +139,15 @@ impl Workload {
             steps.extend(PRODUCERS.map(|name| producer(stream, name)));
             steps.push(Box::new(|client, shared| consume((stream, "worker"), client, shared)));
         }
+        steps
+    }
+
+    fn spawn(
+        cluster: &Cluster,
+        steps: Vec<Step>,
+        queues: &'static [Queue],
+        replicas: usize,
+    ) -> Workload {
         let servers: Vec<SocketAddr> =
             cluster.nodes.iter().map(|n| n.client_port.address).collect();
         let shared = Arc::new(Shared::default());
@@ -122,12 +157,23 @@ impl Workload {
             let (servers, shared) = (servers.clone(), shared.clone());
             std::thread::spawn(move || run(&servers, first, pace, step, &shared))
         });
-        Workload { clients: clients.collect(), shared, queues, replicas }
+        Workload { clients: clients.collect(), shared, queues, replicas, has_features: false }
+    }
+
+    /// See [`features::update_config`].
+    pub fn update_config(&self, cluster: &Cluster) {
+        features::update_config(&mut cluster.client(cluster.other_than(&[])), &self.shared);
+    }
+
+    /// The mirrors and sources of [`Workload::with_all_features`], each with its origin.
+    pub fn copies(&self) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
+        features::COPIES.iter().map(|copy| (copy.stream, copy.origin))
     }
 
     /// The names of the streams.
     pub fn streams(&self) -> impl Iterator<Item = &'static str> + use<> {
-        self.queues.iter().map(|queue| queue.stream).chain([COUNTER])
+        let others = self.has_features.then(features::streams).into_iter().flatten();
+        self.queues.iter().map(|queue| queue.stream).chain([COUNTER]).chain(others)
     }
 
     fn consumers(&self) -> impl Iterator<Item = Consumer> + use<> {
@@ -183,6 +229,10 @@ impl Workload {
         let (orders, counter) = (payloads(&mut client, "ORDERS"), payloads(&mut client, COUNTER));
         self.check_stored(&orders, &counter);
         self.drain("worker", &mut client);
+        if self.has_features {
+            features::wait_for_copies(&mut client, &self.shared);
+            replicas::check(cluster, self.streams(), &self.shared);
+        }
         self.wait_until_replicas_are_equal(cluster, false);
         self.drain("late", &mut client);
         self.check_delivered(&orders);
@@ -262,7 +312,7 @@ impl Workload {
             Some(["messages", "bytes", "first_seq", "last_seq"].map(|field| state[field].as_u64()))
         };
         for name in self.streams() {
-            let is_empty = is_consumed && !["ORDERS", COUNTER].contains(&name);
+            let is_empty = is_consumed && ["EVENTS", "JOBS"].contains(&name);
             eventually(&format!("equal replicas of {name}"), || {
                 let running = cluster.running().into_iter();
                 let all: Vec<_> = running.filter_map(|n| Some((n, state_on(n, name)?))).collect();
@@ -286,6 +336,9 @@ impl Drop for Workload {
             history.consumed.values().map(BTreeSet::len).sum::<usize>(),
             history.counted.len(),
         );
+        for (what, count) in &history.counts {
+            eprintln!("checked: {count} {what}");
+        }
         for (rule, cases) in &history.violations {
             let first = &cases[..cases.len().min(8)];
             eprintln!("violation: {rule}: {} times, first {}", cases.len(), first.join(", "));
@@ -296,9 +349,14 @@ impl Drop for Workload {
 fn create_stream(client: &mut Client, name: &str, subject: &str, retention: &str, replicas: usize) {
     let config = json!({ "name": name, "subjects": [subject], "num_replicas": replicas,
         "retention": retention, "duplicate_window": 3_600_000_000_000_u64 });
+    create_with(client, &config);
+}
+
+fn create_with(client: &mut Client, config: &Value) {
+    let name = config["name"].as_str().expect("a name");
     // A new meta leader may not have heard of all servers yet.
     eventually(name, || {
-        let created = client.try_api(&format!("STREAM.CREATE.{name}"), &config)?;
+        let created = client.try_api(&format!("STREAM.CREATE.{name}"), config)?;
         if created["error"].is_null() { Ok(()) } else { Err(created.to_string()) }
     });
 }
