@@ -233,6 +233,8 @@ impl JetStream {
             self.update_subscriptions(id, out);
             self.wake_waiting(id);
             self.pump_stream(id, now, out);
+            // The removals that were proposed or left to a review have ended with the log.
+            self.release_opened(id, now, out);
         }
     }
 
@@ -500,8 +502,12 @@ impl JetStream {
 
 /// Removes the messages that a snapshot does not have.
 fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreResult<()> {
-    if store.fast_state().first_seq.max(StreamSequence::new(1)) < state.first {
-        store.compact(state.first)?;
+    let own = store.fast_state();
+    // The positions of sources come with a catch-up, so one sequence must be left to fetch.
+    let needs_positions = own.last_seq < state.last && !store.config().sources.is_empty();
+    let first = if needs_positions { state.first.min(state.last) } else { state.first };
+    if own.first_seq.max(StreamSequence::new(1)) < first {
+        store.compact(first)?;
     }
     store.sync_deleted(&state.deleted)
 }

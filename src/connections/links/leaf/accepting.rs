@@ -246,6 +246,7 @@ impl Leaf {
         let subscribe = lists(configured.and_then(|c| c.subscribe.as_ref()), false);
         let welcome = Info {
             connect_info: true,
+            max_payload: max_payload(&server, &account),
             remote_account: account.name.clone(),
             acc_is_sys: server.is_system_account(&account),
             export: publish.clone(),
@@ -253,8 +254,11 @@ impl Leaf {
             ..self.own_info()
         };
         self.send_info(io, &welcome);
-        let rules =
+        let mut rules =
             rules::Rules::of_acceptor(publish.as_ref(), subscribe.as_ref(), &connect.deny_pub);
+        if options.read_permissions {
+            rules.restrict_mqtt();
+        }
         let answers = permissions.filter(|permissions| permissions.responses().is_some());
         let bound = Bound {
             rules,
