@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 const SERVERS: usize = 4;
 /// A longer run goes on with a new cluster and the next seed. Logs are compacted twice in this time.
 const MAX_ROUND_SECONDS: u64 = 300;
+/// On a busy machine, the first fault can take all the time of a short run.
+const MIN_FAULTS: usize = 2;
 
 type Fault = fn(&mut Round);
 
@@ -49,8 +51,9 @@ fn seeded_faults_lose_nothing() {
 
 /// One cluster. Every fault ends with all servers running and connected, but not yet recovered.
 struct Round {
-    cluster: Cluster,
+    /// Dropped first, so that its counts are printed before the logs of a failure.
     workload: Workload,
+    cluster: Cluster,
     random: Random,
 }
 
@@ -68,14 +71,14 @@ impl Round {
         }
         cluster.start_all();
         let workload = Workload::with_all_features(&cluster);
-        Round { cluster, workload, random: Random::new(seed) }
+        Round { workload, cluster, random: Random::new(seed) }
     }
 
     fn run(mut self, seconds: u64) {
         let until = Instant::now() + Duration::from_secs(seconds);
         let (mut left, mut counts) = (Vec::new(), BTreeMap::<&str, usize>::new());
         self.workload.update_config(&self.cluster);
-        while Instant::now() < until {
+        while Instant::now() < until || counts.values().sum::<usize>() < MIN_FAULTS {
             self.workload.update_config(&self.cluster);
             self.wait_up_to(4_000);
             // Each kind has its turn before any is repeated.
