@@ -196,9 +196,23 @@ impl StreamDecoder {
     }
 }
 
-/// Whether a block's bytes are in the compressed form.
+/// Whether the bytes start like a compressed block. So does a plain block whose first record has
+/// certain lengths: see [`has_block_header`].
 pub fn is_compressed(data: &[u8]) -> bool {
     data.len() >= 5 && data.starts_with(BLOCK_MAGIC)
+}
+
+/// Whether a whole block file has a well-formed compression header. A record could imitate even
+/// that with its sequence and time, so a valid record checksum overrules this.
+pub fn has_block_header(data: &[u8]) -> bool {
+    let Some([algorithm, rest @ ..]) = data.strip_prefix(BLOCK_MAGIC) else { return false };
+    let mut rest = rest;
+    let Some(len) = take_uvarint(&mut rest) else { return false };
+    match *algorithm {
+        ALGORITHM_NONE => rest.len() as u64 == len,
+        // The chunk header of the stream identifier, which S2 and Snappy share.
+        _ => rest.starts_with(&STREAM_IDENTIFIER[..4]),
+    }
 }
 
 /// The compressed form of a block.

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::compression::{self, CompressionError};
 use super::encryption::AssetKey;
+use super::record::{NamedHash, Record};
 use crate::disk::{
     Disk, OpenMode, is_exhausted, is_full, read_full_at, remove_file_if_exists, staging_path,
 };
@@ -104,6 +105,7 @@ pub(super) fn read_block(
     disk: &dyn Disk,
     path: &Path,
     key: Option<&AssetKey>,
+    hash: &NamedHash,
 ) -> io::Result<BlockContent> {
     let file = disk.open(path, OpenMode::Read)?;
     let len = file.len()?;
@@ -117,12 +119,12 @@ pub(super) fn read_block(
     if let Some(key) = key {
         key.apply_keystream(&mut data, 0);
     }
-    Ok(open_content(data))
+    Ok(open_content(data, hash))
 }
 
 /// Decompresses what was read from a block file, if it is compressed.
-pub(super) fn open_content(data: Vec<u8>) -> BlockContent {
-    if !compression::is_compressed(&data) {
+pub(super) fn open_content(data: Vec<u8>, hash: &NamedHash) -> BlockContent {
+    if !compression::has_block_header(&data) || Record::read(&data, hash).is_ok() {
         return BlockContent {
             data: Bytes::from(data),
             compressed: false,

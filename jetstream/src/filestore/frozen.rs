@@ -48,7 +48,7 @@ impl FrozenMessages for FrozenBlocks {
                 return Ok(Some(message));
             }
             let Some(block) = self.blocks.pop_front() else { return Ok(None) };
-            match read_block(self.disk.as_ref(), &block.path, block.key.as_ref()) {
+            match read_block(self.disk.as_ref(), &block.path, block.key.as_ref(), &block.hash) {
                 Ok(content) => self.messages = block.messages(&content.data, self.are_kept)?,
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound && !self.are_kept => {}
                 Err(error) => return Err(super::disk_error("read", &block.path, &error)),

@@ -219,7 +219,7 @@ impl FileStore {
         }
         let Some(block) = self.blocks.back_mut() else { return Ok(false) };
         let path = self.paths.block(block.index);
-        let content = match read_block(self.disk.as_ref(), &path, block.key.as_ref()) {
+        let content = match read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
             Ok(content) => content.data,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
             Err(error) => return Err(disk_error("read", &path, &error)),
@@ -314,7 +314,7 @@ impl FileStore {
         }
         self.windows.forget(block.index);
         let path = self.paths.block(block.index);
-        let content = match read_block(self.disk.as_ref(), &path, block.key.as_ref()) {
+        let content = match read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
             Ok(content) if content.compressed => return Ok(false),
             Ok(content) => content.data,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
@@ -394,7 +394,7 @@ impl FileStore {
     fn tells_durable(&self, block: &Block) -> bool {
         let path = self.paths.block(block.index);
         self.durable == 0
-            || read_block(self.disk.as_ref(), &path, block.key.as_ref())
+            || read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash)
                 .is_ok_and(|content| highest(&content.data, &block.hash) >= self.durable)
     }
 
@@ -454,7 +454,7 @@ fn cut_to_tombstone(
     hash: &NamedHash,
     last: Mark,
 ) -> io::Result<Option<u64>> {
-    let content = read_block(disk, path, None)?;
+    let content = read_block(disk, path, None, hash)?;
     if content.compressed {
         return Ok(None);
     }

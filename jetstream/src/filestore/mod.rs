@@ -393,14 +393,15 @@ impl FileStore {
             self.cache_room = wanted.min(most);
         }
         let path = self.paths.block(block.index);
-        let mut content = match files::read_block(self.disk.as_ref(), &path, block.key.as_ref()) {
-            Ok(content) => {
-                block.packed = content.compressed;
-                content.data
-            }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
-            Err(error) => return Err(disk_error("read", &path, &error)),
-        };
+        let mut content =
+            match files::read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
+                Ok(content) => {
+                    block.packed = content.compressed;
+                    content.data
+                }
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
+                Err(error) => return Err(disk_error("read", &path, &error)),
+            };
         match &mut block.loaded {
             Some(loaded) => {
                 // The newest records are held already; the file gives what is before them.

@@ -81,8 +81,8 @@ impl Source<'_> {
     fn read_ordinary(&self, number: u32, totals: &SubjectTotals) -> Option<Ordinary> {
         let path = self.paths.block(number);
         let BlockKey { key, convert: false } = self.block_key(number).ok()?? else { return None };
-        let content = read_block(self.disk, &path, key.as_ref()).ok()?;
         let hash = NamedHash::for_block(self.stream, number);
+        let content = read_block(self.disk, &path, key.as_ref(), &hash).ok()?;
         let mut findings = Findings::default();
         let mut scan = BlockScan::new(&content.data, number, hash.clone(), Mark::default());
         scan_verified(&content.data, &hash, &mut |item| scan.take(item, &mut findings));
@@ -240,7 +240,7 @@ impl FileStore {
             return Ok(());
         };
         let hash = self.hash_for_block(number);
-        let mut content = read_block(self.disk.as_ref(), &path, key.as_ref())
+        let mut content = read_block(self.disk.as_ref(), &path, key.as_ref(), &hash)
             .map_err(|error| disk_error("read", &path, &error))?;
         if let Some((staged_key, staged)) = self.finish_conversion(number, &content, &key, &hash) {
             content = staged;
@@ -317,14 +317,14 @@ impl FileStore {
         }
         let path = self.paths.block(number);
         let staged = staging_path(&path);
-        if let Ok(found) = read_block(self.disk.as_ref(), &staged, key.as_ref())
+        if let Ok(found) = read_block(self.disk.as_ref(), &staged, key.as_ref(), hash)
             && has_record(&found.data, hash)
             && self.disk.rename(&staged, &path).is_ok()
         {
             self.names_changed = true;
             return Some((key.clone(), found));
         }
-        let plain = read_block(self.disk.as_ref(), &path, None).ok()?;
+        let plain = read_block(self.disk.as_ref(), &path, None, hash).ok()?;
         has_record(&plain.data, hash).then_some((None, plain))
     }
 

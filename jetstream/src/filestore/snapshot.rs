@@ -41,7 +41,7 @@ impl Drop for RunningGuard {
 /// An item still to be added to the archive.
 enum Part {
     Bytes { name: String, content: Bytes },
-    Block { index: u32, path: PathBuf, key: Option<AssetKey> },
+    Block { index: u32, path: PathBuf, key: Option<AssetKey>, hash: NamedHash },
     Index { content: Vec<u8>, last_checksum: [u8; 8] },
     Error(String),
 }
@@ -87,8 +87,8 @@ impl Archive {
         match self.parts.pop_front() {
             Some(Part::Bytes { name, content }) => self.add(&name, &content),
             Some(Part::Error(text)) => self.fail(&text),
-            Some(Part::Block { index, path, key }) => {
-                match read_block(self.disk.as_ref(), &path, key.as_ref()) {
+            Some(Part::Block { index, path, key, hash }) => {
+                match read_block(self.disk.as_ref(), &path, key.as_ref(), &hash) {
                     Ok(content) => {
                         if let Some(damage) = content.damage {
                             let text =
@@ -160,6 +160,7 @@ impl FileStore {
                 index: block.index,
                 path: self.paths.block(block.index),
                 key: block.key.clone(),
+                hash: block.hash.clone(),
             });
         }
         let index = self.index_content();

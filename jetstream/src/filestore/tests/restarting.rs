@@ -767,3 +767,22 @@ fn old_index_of_a_block_that_grew_is_replaced() {
         },
     );
 }
+
+/// A compressed block begins with `cmp`, and so does the length of these records.
+#[test]
+fn a_first_record_whose_length_spells_cmp_is_not_decompressed() {
+    for (len, header) in [(0x0070_6d63, ""), (0x0170_6d63, ""), (0x0070_6d63, "NATS/1.0\r\n\r\n")] {
+        let mut rig = Rig::new();
+        let overhead = crate::filestore::record::stored_len(1, header.len(), 0) as usize;
+        rig.put_with("a", header, &"x".repeat(len - overhead));
+        rig.put_many("b", 3);
+        rig.reopen();
+        assert!(rig.read_file("1.blk").starts_with(b"cmp"));
+        assert_eq!(rig.sequences(), [1, 2, 3, 4]);
+        rig.lose_index();
+        assert_eq!(rig.shape().0, 4);
+        rig.disk.flip_bit(&rig.file("1.blk"), 100, 0);
+        rig.lose_index();
+        assert_eq!(rig.sequences(), [2, 3, 4], "damage costs only that record");
+    }
+}
