@@ -81,6 +81,10 @@ impl Disk for GatedDisk<'_> {
         self.pass(|| self.disk.remove_dir_all(path))
     }
 
+    fn sync_file_system(&self, dir: &Path) -> io::Result<()> {
+        self.disk.sync_file_system(dir)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.disk.sync_dir(dir)
     }

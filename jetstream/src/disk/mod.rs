@@ -133,6 +133,9 @@ pub trait Disk: Debug + Send + Sync {
     /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
+    /// Makes everything on the file system of `dir` durable, whichever process wrote it (`syncfs`).
+    fn sync_file_system(&self, dir: &Path) -> io::Result<()>;
+
     /// The free space in bytes on the file system of `path`, if known.
     fn free_bytes(&self, path: &Path) -> Option<u64> {
         let _ = path;
@@ -248,6 +251,21 @@ fn name_together(disk: &dyn Disk, dir: &Path, paths: &[PathBuf]) -> io::Result<(
         disk.rename(&staging_path(path), path)?;
     }
     disk.sync_dir(dir)
+}
+
+/// Makes a store directory durable as it is found. Call this before anything reads it: a killed
+/// process, a Go server or a copy may have left any file or name in the page cache only.
+///
+/// # Errors
+/// The directory cannot be listed or synced. A missing one is no error.
+pub fn sync_store_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    match disk.list(dir) {
+        // A first start need not wait for what other programs have written.
+        Ok(entries) if entries.is_empty() => Ok(()),
+        Ok(_) => disk.sync_file_system(dir),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Creates a small file. Neither its content nor its directory entry is synced.

@@ -132,6 +132,10 @@ impl Disk for RealDisk {
         fs::remove_dir_all(path)
     }
 
+    fn sync_file_system(&self, dir: &Path) -> io::Result<()> {
+        Ok(nix::unistd::syncfs(File::open(dir)?)?)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         File::open(dir)?.sync_all()
     }

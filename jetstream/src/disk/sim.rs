@@ -27,7 +27,8 @@ pub enum Fault {
     Fail,
     /// This call and all later mutating calls fail with an I/O error.
     FailFromNow,
-    /// The power fails: this call may be partly done, and every later call fails until [`SimDisk::power_loss`].
+    /// The process ends: this call may be partly done, and every later call fails until
+    /// [`SimDisk::power_loss`] or [`SimDisk::kill_process`].
     Crash,
 }
 
@@ -484,6 +485,14 @@ impl SimDisk {
         state.generation += 1;
     }
 
+    /// Simulates the end of the process alone, also after a [`Fault::Crash`]. Unsynced changes stay
+    /// in the page cache: the next process reads them, and a later power loss can still undo them.
+    pub fn kill_process(&self) {
+        let mut state = locked(&self.state);
+        (state.crashed, state.failing, state.fault) = (false, false, None);
+        state.generation += 1;
+    }
+
     /// Makes everything durable, as a clean shutdown of the machine would.
     pub fn sync_all(&self) {
         let mut state = locked(&self.state);
@@ -778,6 +787,12 @@ impl Disk for SimDisk {
                 Err(not_found())
             }
         }
+    }
+
+    fn sync_file_system(&self, _: &Path) -> io::Result<()> {
+        let late = locked(&self.state).change_atomic()?;
+        self.sync_all();
+        late.map_or(Ok(()), Err)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

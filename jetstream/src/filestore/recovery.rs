@@ -174,6 +174,9 @@ impl FileStore {
             Err(prior) => (false, prior),
         };
         if !recovered {
+            if !is_new {
+                store.sync_found()?;
+            }
             store.recover_from_blocks(prior.as_deref(), &options.spread)?;
         }
         if store.config.num_replicas > 1 && !store.lost.sequences.is_empty() {
@@ -191,6 +194,28 @@ impl FileStore {
         }
         store.rest(now);
         Ok(store)
+    }
+
+    /// Syncs the files of a store that was not closed cleanly, because all that recovery finds
+    /// counts as durable. The sync at the server's start does not cover a store that has failed
+    /// since, for a full disk say, and is opened again.
+    fn sync_found(&self) -> StoreResult<()> {
+        let mut job = DiskJob::default();
+        if self.key.is_some() {
+            job.sync_named(self.disk.clone(), self.paths.meta_key());
+        }
+        for number in self.block_numbers()? {
+            job.sync_named(self.disk.clone(), self.paths.block(number));
+        }
+        // `msgs` and the store's own directory. An interrupted creation may also have added to
+        // `streams` or `_js_`, to the account's directory and to the one above.
+        let levels = if self.meta_is_missing() { 5 } else { 2 };
+        for dir in self.paths.msgs.ancestors().take(levels) {
+            if !dir.as_os_str().is_empty() {
+                job.sync_dir(self.disk.clone(), dir.to_owned());
+            }
+        }
+        job.run().map_err(|failure| disk_error("sync", &failure.path, &failure.error()))
     }
 
     /// Creates the missing directories. Returns the directories that gained entries and need a sync.

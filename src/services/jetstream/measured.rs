@@ -101,6 +101,10 @@ impl Disk for MeasuredDisk {
         self.disk.remove_dir_all(path)
     }
 
+    fn sync_file_system(&self, dir: &Path) -> io::Result<()> {
+        self.disk.sync_file_system(dir)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         measured(&self.syncs, || self.disk.sync_dir(dir))
     }

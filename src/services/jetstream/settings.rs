@@ -273,7 +273,7 @@ fn prepare_store_dir(dir: &Path) -> Result<(), StartError> {
             return Err(StartError("storage directory is not a directory".to_owned()));
         }
         Ok(_) => {}
-        Err(_) => std::fs::create_dir_all(dir).map_err(|error| {
+        Err(_) => create_durably(dir).map_err(|error| {
             StartError(format!("could not create storage directory - {}", text(&error)))
         })?,
     }
@@ -283,6 +283,17 @@ fn prepare_store_dir(dir: &Path) -> Result<(), StartError> {
     // A probe that cannot be removed is found, and not minded, at the next start.
     let _ = std::fs::remove_file(&probe);
     Ok(())
+}
+
+/// Creates a directory and its parents, and syncs their names: stores sync only what they create.
+fn create_durably(dir: &Path) -> std::io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let missing = dir.ancestors().take_while(|above| !above.exists()).count();
+    std::fs::create_dir_all(&dir)?;
+    dir.ancestors()
+        .skip(1)
+        .take(missing)
+        .try_for_each(|above| std::fs::File::open(above)?.sync_all())
 }
 
 fn three_quarters(bytes: i64) -> i64 {

@@ -197,6 +197,8 @@ pub(super) fn start(
     let seed = server.random_below(u64::MAX);
     let syncs = Arc::new(Histogram::new(FIRST_NANOS));
     let disk: SharedDisk = Arc::new(MeasuredDisk::new(&syncs));
+    jetstream::disk::sync_store_dir(disk.as_ref(), &settings.store_dir)
+        .map_err(|error| StartError(format!("could not sync storage directory - {error}")))?;
     let clustered = settings.clustered.is_some();
     let engines =
         JetStream::shards(settings::shards(&server.options()), &settings, &disk, &secrets, seed);

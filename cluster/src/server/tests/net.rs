@@ -376,6 +376,9 @@ impl Net {
         let disk: jetstream::disk::SharedDisk = Arc::new(self.disks[server].clone());
         let secrets: jetstream::server::Secrets =
             Arc::new(move || Box::new(Numbers(Random::new(seed))));
+        if jetstream::disk::sync_store_dir(disk.as_ref(), &settings.store_dir).is_err() {
+            return self.kill(server, false);
+        }
         let engines = JetStream::shards(profile.shards, &settings, &disk, &secrets, seed);
         self.members[server] = engines.into_iter().map(Member::alone).collect();
         for (name, limits, is_system) in
@@ -409,6 +412,9 @@ impl Net {
         let shared = self.drive(server, META_SHARD, |engine, now, port| {
             Shared::open(engine, &settings, now, port)
         });
+        if self.disks[server].is_crashed() {
+            return self.kill(server, false);
+        }
         let (shared, mut seeds) = (shared.expect("the disk works"), Random::new(seed));
         self.drive_all(server, |member, now, out| {
             member.join_cluster(settings.clone(), shared.clone(), seeds.next(), now, out);

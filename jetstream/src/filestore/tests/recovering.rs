@@ -564,3 +564,23 @@ fn blocks_read_by_several_threads_make_the_same_store() {
         assert_eq!(opened(threads), (found.clone(), state.clone(), effects.clone()));
     }
 }
+
+/// Blocks and keys that were only in the page cache once counted as synced.
+#[test]
+fn what_an_open_has_found_survives_a_power_loss() {
+    Rig::each(
+        256,
+        |_| {},
+        |rig| {
+            rig.put_many("a", 40);
+            rig.store().flush().unwrap();
+            rig.close_roughly();
+            rig.open();
+            rig.store().sync().unwrap();
+            rig.close_roughly();
+            rig.disk.power_loss();
+            rig.open();
+            assert_eq!(rig.sequences(), Vec::from_iter(1..=40));
+        },
+    );
+}
