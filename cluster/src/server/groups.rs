@@ -223,7 +223,8 @@ impl Groups {
     }
 
     /// Has a group opened under an id that nobody else has. [`News::Opened`] tells when that is done.
-    pub fn open(&mut self, id: u64, config: Config, opening: Opening) {
+    pub fn open(&mut self, id: u64, config: Config, mut opening: Opening) {
+        opening.replay_if_behind(&self.journal);
         let (name, options) = (opening.name().to_owned(), opening.options().clone());
         let account = self.account.clone();
         self.opening.insert(id, Unopened { name, account, config, options });

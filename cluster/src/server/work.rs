@@ -55,6 +55,11 @@ impl Opening {
         Opening { has_failed: true, ..Opening::new(id, options, now) }
     }
 
+    /// Replays the journal into the log first, if that has failed at the server's start.
+    pub fn replay_if_behind(&mut self, journal: &Journal) {
+        self.has_failed |= journal.is_behind(self.name()).is_some();
+    }
+
     /// The group's id.
     pub fn id(&self) -> u64 {
         self.id

@@ -288,6 +288,14 @@ pub fn read_full_at(file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> io::Res
     Ok(done)
 }
 
+/// The length of an appended file's raw content without the zeros at its end. After a power loss, a
+/// file may have its new length without the new bytes. Fewer than four zeros count as written, since
+/// a checksum may end in them.
+pub fn written_len(content: &[u8]) -> usize {
+    let len = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    if content.len() - len < 4 { content.len() } else { len }
+}
+
 /// Removes a file. Returns false if it did not exist.
 pub fn remove_file_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     match disk.remove_file(path) {

@@ -132,6 +132,9 @@ pub struct FileStoreOptions {
     pub unsynced_parents: usize,
     /// The store is opened after a crash only if all of it was synced, so a block's key need not be durable first.
     pub is_temporary: bool,
+    /// Damage behind the last message of a block uses up one sequence, so that it shows as a gap
+    /// like all other damage, even after a crash in recovery. A torn write does not.
+    pub keeps_damage_as_gap: bool,
 }
 
 impl fmt::Debug for FileStoreOptions {
@@ -158,6 +161,7 @@ impl FileStoreOptions {
             block_size: 0,
             unsynced_parents: 0,
             is_temporary: false,
+            keeps_damage_as_gap: false,
             cache_bytes: DEFAULT_CACHE_BYTES,
             cache_expire: DEFAULT_CACHE_EXPIRE,
             encryption: None,
@@ -213,6 +217,8 @@ pub struct FileStore {
     encryption: Option<EncryptionConfig>,
     /// See [`FileStoreOptions::is_temporary`].
     is_temporary: bool,
+    /// See [`FileStoreOptions::keeps_damage_as_gap`].
+    keeps_damage_as_gap: bool,
     /// The stream's own key, when it is encrypted.
     key: Option<AssetKey>,
     block_size: u64,

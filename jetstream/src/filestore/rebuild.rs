@@ -17,12 +17,12 @@ use super::encryption::{AssetKey, EncryptionConfig};
 use super::files::{BlockContent, Paths, disk_error, numbered, read_block, replace_block};
 use super::index_db::{IndexFile, IndexedBlock};
 use super::purge::each_record;
-use super::record::{NamedHash, find_next, trailing_checksum};
+use super::record::{MAX_SEQUENCE, NamedHash, NewRecord, find_next, trailing_checksum};
 use super::remove::Removal;
-use super::scan::scan_verified;
+use super::scan::{last_before_damage, scan_verified};
 use super::subject_totals::SubjectTotals;
 use crate::config::PersistMode;
-use crate::disk::{Disk, Durability, OpenMode, remove_file_if_exists, staging_path};
+use crate::disk::{Disk, Durability, OpenMode, remove_file_if_exists, staging_path, written_len};
 use crate::error::{StoreError, StoreResult};
 use crate::spread::{Spread, all_computed};
 
@@ -246,6 +246,12 @@ impl FileStore {
             content = staged;
             key = staged_key;
         }
+        // A block whose key file is missing only looks damaged.
+        let is_readable = !convert || key.is_some() || has_record(&content.data, &hash);
+        if self.keeps_damage_as_gap && is_readable && !content.compressed {
+            self.skip_damaged_end(number, key.as_ref(), findings.last.seq, &mut content.data)
+                .map_err(|error| disk_error("write", &path, &error))?;
+        }
         let mut scan = BlockScan::new(&content.data, number, hash.clone(), before);
         scan_verified(&content.data, &hash, &mut |item| scan.take(item, findings));
         let is_plain = !content.compressed && content.damage.is_none();
@@ -283,6 +289,30 @@ impl FileStore {
         }
         self.blocks.push_back(block);
         Ok(())
+    }
+
+    /// If a block ends in damage, appends a skip of the next sequence to its file and to `data`.
+    /// `before` is the highest sequence of the earlier blocks.
+    fn skip_damaged_end(
+        &self,
+        number: u32,
+        key: Option<&AssetKey>,
+        before: u64,
+        data: &mut Bytes,
+    ) -> io::Result<()> {
+        let (path, hash) = (self.paths.block(number), self.hash_for_block(number));
+        let written = written_len(&self.disk.read(&path)?);
+        let Some(last) = last_before_damage(data, written, &hash) else { return Ok(()) };
+        let (mut skip, offset) = (Vec::new(), data.len() as u64);
+        let seq = last.max(before).saturating_add(1).min(MAX_SEQUENCE);
+        NewRecord::skip(seq, self.now).encode(&mut skip, &hash);
+        *data = [&data[..], &skip[..]].concat().into();
+        if let Some(key) = key {
+            key.apply_keystream(&mut skip, offset);
+        }
+        let file = self.disk.open(&path, OpenMode::ReadWrite)?;
+        file.write_at(&skip, offset)?;
+        file.sync_data()
     }
 
     /// Cuts off what follows the last record of a block. That takes no room on the disk.

@@ -111,6 +111,7 @@ impl FileStore {
             random: options.random,
             encryption: options.encryption,
             is_temporary: options.is_temporary,
+            keeps_damage_as_gap: options.keeps_damage_as_gap,
             key: None,
             block_size,
             cache_bytes: options.cache_bytes,

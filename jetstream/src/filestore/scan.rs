@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use super::record::{NamedHash, Record, RecordKind, RecordRun, find_next};
+use super::record::{NamedHash, RawRecord, Record, RecordError, RecordKind, RecordRun, find_next};
 
 /// An item found by a scan.
 #[derive(Debug)]
@@ -43,6 +43,40 @@ pub(super) fn scan_verified(data: &[u8], hash: &NamedHash, visit: &mut dyn FnMut
         let end = found.as_ref().map_or(data.len(), |(next, _)| *next);
         visit(ScanItem::Damage(at..end));
         at = end;
+    }
+}
+
+/// If damage other than a torn write follows the last message of a block, returns the highest
+/// sequence in the block, or 0 without one. Only the first `written` bytes have reached the disk.
+pub(super) fn last_before_damage(data: &[u8], written: usize, hash: &NamedHash) -> Option<u64> {
+    let (mut last, mut is_damaged) = (0, false);
+    scan_verified(data, hash, &mut |item| match item {
+        ScanItem::Record(_, record) => {
+            last = last.max(record.seq);
+            is_damaged &= record.kind == RecordKind::Tombstone;
+        }
+        ScanItem::Damage(range) => {
+            let tail = data.get(range.start..written).unwrap_or_default();
+            is_damaged |= range.end < data.len() || !is_torn(tail, hash);
+        }
+    });
+    is_damaged.then_some(last)
+}
+
+/// Whether `tail` is only the start of a record.
+fn is_torn(tail: &[u8], hash: &NamedHash) -> bool {
+    match RawRecord::parse(tail) {
+        Err(RecordError::TooShort) => true,
+        Err(RecordError::Overrun) => {
+            // A whole record with a flipped bit in its length seems to end early too.
+            let mut record = tail.to_vec();
+            !(0..32).any(|bit| {
+                record[..4].copy_from_slice(&tail[..4]);
+                record[bit / 8] ^= 1 << (bit % 8);
+                Record::read(&record, hash).is_ok()
+            })
+        }
+        _ => false,
     }
 }
 

@@ -18,6 +18,7 @@ use jetstream::time::Timestamp;
 use jetstream::types::{StreamSequence, StreamState};
 
 use super::home::Home;
+use super::journal::Recorded;
 use crate::raft::types::{Index, LogSummary, Position, Record};
 
 /// The block sizes of the reference.
@@ -60,6 +61,18 @@ pub(super) struct FoundEntries {
     follows: bool,
     /// The last entry of a log whose snapshot is lost, or (0, 0).
     pub headless: Position,
+}
+
+/// The result of [`Entries::find_tail`].
+pub(super) struct Tail {
+    /// The entries that continue the intact ones, to be appended after [`Entries::cut`].
+    pub entries: Vec<Arc<Record>>,
+    /// Where the log ends with them.
+    pub end: Position,
+    /// The journal lacks some of them, so a crash after the cut would lose those.
+    pub is_only_copy: bool,
+    /// The store went further, but the next entry is unreadable. It may have been confirmed.
+    pub is_incomplete: bool,
 }
 
 impl fmt::Debug for Entries {
@@ -129,6 +142,11 @@ impl Entries {
         Ok((Index(first), Index(last)))
     }
 
+    /// Adds a warning about this log.
+    pub fn warn(&mut self, text: &str) {
+        self.warnings.push(format!("RAFT [{}] {text}", self.home.group));
+    }
+
     /// Takes the warnings collected since the last call.
     pub fn take_warnings(&mut self) -> Vec<String> {
         std::mem::take(&mut self.warnings)
@@ -156,6 +174,29 @@ impl Entries {
         let last = if is_headless { self.read(last, now) } else { None };
         let headless = last.map(|last| last.entry.position()).unwrap_or_default();
         Ok(FoundEntries { log, follows, headless })
+    }
+
+    /// Follows the log beyond its intact entries, through the journal and through the stored
+    /// entries behind the gaps that the journal fills. Changes nothing.
+    pub fn find_tail(
+        &mut self,
+        found: &FoundEntries,
+        recorded: &Recorded,
+        now: Timestamp,
+    ) -> StoreResult<Tail> {
+        let (mut end, last) = (found.log.last(), self.bounds(now)?.1);
+        // A crash while a leader's snapshot was installed leaves entries of another history.
+        let is_obsolete = !found.follows && self.read(end.index.next(), now).is_some();
+        let (mut entries, mut is_only_copy) = (Vec::new(), false);
+        loop {
+            let journaled = recorded.entry_after(end);
+            let stored = self.read(end.index.next(), now).filter(|it| it.entry.previous == end);
+            let Some(next) = stored.map(Arc::new).or_else(|| journaled.cloned()) else { break };
+            end = next.entry.position();
+            is_only_copy |= journaled.is_none_or(|it| it.entry.position() != end);
+            entries.push(next);
+        }
+        Ok(Tail { entries, end, is_only_copy, is_incomplete: end.index < last && !is_obsolete })
     }
 
     /// Removes everything that is not part of the log that was found.
@@ -245,6 +286,14 @@ impl Entries {
         self.call(now, |store| store.compact(upto)).map(|_| ())
     }
 
+    /// Hands buffered entries to the operating system, where they survive the end of the process.
+    pub fn flush(&mut self, now: Timestamp) -> StoreResult<()> {
+        if self.store.is_none() {
+            return Ok(());
+        }
+        self.call(now, |store| store.flush())
+    }
+
     /// Makes everything durable.
     pub fn sync(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.store.is_none() {
@@ -287,6 +336,7 @@ fn open_store(home: &Home, metadata: Metadata, now: Timestamp) -> StoreResult<St
     let mut options = FileStoreOptions::new(disk, dir, now.to_date_time(), random);
     options.block_size = if home.group == "_meta_" { META_BLOCK } else { BLOCK };
     options.cache_bytes = CACHE;
+    options.keeps_damage_as_gap = true;
     options.encryption = super::encryption(home.keys.as_ref(), &home.group);
     let store = FileStore::open(options, config, now).map_err(|error| error.0)?;
     Ok(Stored::File(Box::new(store)))

@@ -19,7 +19,7 @@ use super::mark::MarkFile;
 use super::snapshots::SnapshotFiles;
 use super::votes::{Content, VoteFiles};
 use crate::raft::types::{
-    Damage, Found, HardState, Index, LogRead, LogWrite, Position, Record, Recovered,
+    Condition, Damage, Found, HardState, Index, LogRead, LogWrite, Position, Record, Recovered,
 };
 
 /// How long a log may rely on the journal. With one second, the syncs of 1,000 busy logs took most
@@ -58,15 +58,26 @@ pub(super) enum Rest {
 impl GroupFiles {
     /// Opens a group's directory, or makes it. What is damaged is cut off, and the damage noted.
     pub fn open(options: LogOptions, now: Timestamp) -> StoreResult<(GroupFiles, Recovered)> {
-        GroupFiles::open_with(options, &Recorded::default(), now)
+        let (mut files, recovered, _) = GroupFiles::open_with(options, &Recorded::default(), now)?;
+        // A log in memory is lost with every restart, and a new member has nothing to lose.
+        if recovered.condition != Condition::Sound
+            && recovered.hard_state != HardState::default()
+            && files.home.storage == StorageType::File
+        {
+            files
+                .entries
+                .warn("the log may lack confirmed entries, and needs a leader to repair it");
+        }
+        Ok((files, recovered))
     }
 
-    /// As [`GroupFiles::open`], with what the journal has of the group.
+    /// As [`GroupFiles::open`], with what the journal has of the group. Also returns the number
+    /// of entries appended.
     fn open_with(
         options: LogOptions,
         recorded: &Recorded,
         now: Timestamp,
-    ) -> StoreResult<(GroupFiles, Recovered)> {
+    ) -> StoreResult<(GroupFiles, Recovered, usize)> {
         let LogOptions { metadata, bootstrap, was_member, .. } = options;
         let LogOptions { disk, dir, group, storage, keys, secrets, .. } = options;
         let home = Arc::new(Home { disk, dir, group, storage, keys, secrets });
@@ -83,6 +94,7 @@ impl GroupFiles {
         entries.sync(now)?;
         let found_entries = entries.find(start, now)?;
         let end = found_entries.log.last();
+        let tail = entries.find_tail(&found_entries, recorded, now)?;
         let mut promised = votes.content().clone();
         promised.hard_state = latest(promised.hard_state, recorded.hard_state);
         let has_voted = promised.hard_state.is_some();
@@ -91,16 +103,14 @@ impl GroupFiles {
             hard_state = HardState { term: end.term, vote: None };
         }
         let was_used = was_member || end > Position::START || mark.marked() > Position::START;
-        let votes_lost = !has_voted && was_used;
+        let votes_lost = (!has_voted && was_used) || recorded.is_damaged;
         let mut reached = found_entries.headless.max(found.damaged.unwrap_or_default());
-        let is_cut = reached > end;
         // A mark with a term that the member never saw is left over from an earlier use of this directory.
         if votes_lost || mark.marked().term <= hard_state.term {
             reached = reached.max(mark.marked());
         }
         // The mark also covers entries that were durable only in the journal.
-        let restored_end = recorded.entries_after(end).last().map_or(end, |it| it.entry.position());
-        let log_lost = is_cut || reached > restored_end || (has_voted && !is_kept);
+        let log_lost = tail.is_incomplete || reached > tail.end || (has_voted && !is_kept);
         if votes_lost || log_lost {
             promised.condition = promised.condition.with(Damage { mark: reached, votes_lost });
         }
@@ -108,6 +118,9 @@ impl GroupFiles {
         let members = found.snapshot.map(|snapshot| snapshot.peers).or(promised.peers.clone());
         let committed_peers = promised.peers.clone().unwrap_or_default().peers;
         let (condition, leases) = (promised.condition, Vec::new());
+        if tail.is_only_copy {
+            promised.condition = condition.with(Damage { mark: tail.end, votes_lost: false });
+        }
         let mut files = GroupFiles {
             home,
             entries,
@@ -122,12 +135,20 @@ impl GroupFiles {
         // Record the damage before truncation removes the evidence.
         files.keep_promises()?;
         files.entries.cut(&found_entries, now)?;
+        let mut log = found_entries.log;
+        for record in &tail.entries {
+            files.append(record, now)?;
+            log.push(&record.entry);
+        }
         files.entries.sync(now)?;
+        files.promised.condition = condition;
+        files.keep_promises()?;
         files.entries.rest();
-        let (peers, log) = (members.unwrap_or_default(), found_entries.log);
+        let peers = members.unwrap_or_default();
         Ok((
             files,
             Recovered { hard_state, peers, committed_peers, snapshot: start, log, condition },
+            tail.entries.len(),
         ))
     }
 
@@ -137,14 +158,7 @@ impl GroupFiles {
         recorded: &Recorded,
         now: Timestamp,
     ) -> StoreResult<usize> {
-        let (mut files, _) = GroupFiles::open_with(options, recorded, now)?;
-        let mut taken = 0;
-        for record in recorded.entries_after(files.end) {
-            files.append(record, now)?;
-            taken += 1;
-        }
-        files.sync(now)?;
-        Ok(taken)
+        GroupFiles::open_with(options, recorded, now).map(|(.., taken)| taken)
     }
 
     /// Performs a write. Entries, terms and votes become durable with the next [`GroupFiles::sync`], or when the
@@ -234,6 +248,15 @@ impl GroupFiles {
     pub fn sync(&mut self, now: Timestamp) -> StoreResult<()> {
         self.keep_promises()?;
         self.entries.sync(now)
+    }
+
+    /// Writes what the journal has synced to the group's own files too, without a sync. A Go server
+    /// reads only these, and must find everything after this process was killed.
+    pub fn flush(&mut self, now: Timestamp) -> StoreResult<()> {
+        if let Some(state) = self.promised.hard_state {
+            self.votes.write_unsynced(state)?;
+        }
+        self.entries.flush(now)
     }
 
     /// Relies on the journal for what was written last.
@@ -327,10 +350,11 @@ impl GroupFiles {
     }
 }
 
-/// Of two terms with their votes, the later one; in the same term, the one with a vote.
+/// Of two terms with their votes, the later one; in the same term, the one with a vote. If both
+/// have one, the journal's: an unsynced write of `tav.idx` may be torn.
 fn latest(known: Option<HardState>, recorded: Option<HardState>) -> Option<HardState> {
     let rank = |state: &HardState| (state.term, state.vote.is_some());
-    [recorded, known].into_iter().flatten().max_by_key(rank)
+    [known, recorded].into_iter().flatten().max_by_key(rank)
 }
 
 /// A group in memory has a directory for term, vote and members. Its snapshots went with its log.

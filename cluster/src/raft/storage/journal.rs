@@ -6,8 +6,11 @@
 //! returns its [`Lease`]; a part without leases is removed.
 //!
 //! After a crash, [`Journal::open`] replays missing records into the logs before any group is opened; a clean stop
-//! leaves nothing to replay. A Go server does not read the journal, so it may take over the directory only after a
-//! clean stop.
+//! leaves nothing to replay. A Go server does not read the journal. After a kill it needs none, but
+//! after a power loss the journal must be replayed first.
+//!
+//! A frame is synced before the next one is written, so only the last one of a part can be torn. Any
+//! other bad frame is damage. It may have held entries and votes of any group, so all count as damaged.
 //!
 //! ```text
 //! <number>   0 u64 number · 8 u32 length of key file · 12 key file · XXH64 of what is before
@@ -30,7 +33,10 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::{Buf, BufMut, Bytes};
 use jetstream::config::StorageType;
-use jetstream::disk::{DiskFile, OpenMode, SharedDisk, remove_file_if_exists};
+use jetstream::disk::{
+    DiskFile, Durability, OpenMode, SharedDisk, remove_dir_if_exists, remove_file_if_exists,
+    written_len,
+};
 use jetstream::error::{StoreError, StoreResult};
 use jetstream::filestore::disk_error;
 use jetstream::filestore::encryption::{AssetKey, EncryptionConfig};
@@ -38,7 +44,7 @@ use jetstream::metadata::Metadata;
 use jetstream::server::{Keys, Secrets, Spread};
 use jetstream::store::RandomSource;
 use jetstream::time::Timestamp;
-use xxhash_rust::xxh64::xxh64;
+use xxhash_rust::xxh64::{Xxh64, xxh64};
 
 use super::group::GroupFiles;
 use super::{LogJob, LogOptions, encryption};
@@ -245,6 +251,11 @@ impl Journal {
             taken[at].get_or_init(|| count);
         });
         let (mut warnings, mut behind) = (Vec::new(), BTreeMap::new());
+        if records.iter().any(|(_, recorded)| recorded.is_damaged) {
+            warnings.push(
+                "The RAFT journal is damaged: each group needs its peers to repair it".into(),
+            );
+        }
         for ((group, _), taken) in records.into_iter().zip(taken) {
             match taken.into_inner().expect("all calls were made") {
                 Ok(0) => {}
@@ -259,11 +270,10 @@ impl Journal {
                 }
             }
         }
-        if behind.is_empty() {
-            for (_, path) in &found {
-                remove_file_if_exists(parts.disk.as_ref(), path)
-                    .map_err(|error| disk_error("remove", path, &error))?;
-            }
+        if behind.is_empty() && parts.disk.exists(&parts.dir) {
+            remove_dir_if_exists(parts.disk.as_ref(), &parts.dir)
+                .and_then(|_| parts.disk.sync_dir(&groups))
+                .map_err(|error| disk_error("remove", &parts.dir, &error))?;
         }
         Ok((Journal { parts: Mutex::new(parts), behind }, warnings))
     }
@@ -290,8 +300,8 @@ impl Journal {
         Ok(())
     }
 
-    /// The replay error of a group, if any. Such a group must not be opened before the next start: it lacks
-    /// confirmed entries or votes that only the journal has.
+    /// The replay error of a group, if any. Such a group needs [`Journal::replay_into`] before it is
+    /// opened: it lacks confirmed entries or votes that only the journal has.
     pub fn is_behind(&self, group: &str) -> Option<&StoreError> {
         self.behind.get(group)
     }
@@ -378,14 +388,11 @@ impl Parts {
         head.put_slice(&key_file);
         head.put_u64_le(xxh64(&head, number));
         let made = (|| {
-            if !self.disk.exists(&self.dir) {
-                self.disk.create_dir_all(&self.dir)?;
-                self.dir.parent().map_or(Ok(()), |above| self.disk.sync_dir(above))?;
-            }
-            let file = self.disk.open(&path, OpenMode::CreateTruncate)?;
-            file.write_at(&head, 0)?;
-            self.disk.sync_dir(&self.dir)?;
-            Ok(file)
+            self.disk.create_dir_all(&self.dir)?;
+            self.dir.parent().map_or(Ok(()), |above| self.disk.sync_dir(above))?;
+            // Atomically, so that a bad head is always damage.
+            self.disk.write_atomic(&path, &head, Durability::Synced)?;
+            self.disk.open(&path, OpenMode::ReadWrite)
         })();
         let file = made.map_err(|error| disk_error("create", &path, &error))?;
         self.next_number += 1;
@@ -422,28 +429,39 @@ impl Parts {
         listed: &[(u64, PathBuf)],
         is_wanted: impl Fn(&str) -> bool,
     ) -> StoreResult<BTreeMap<String, Recorded>> {
-        let mut records = BTreeMap::new();
+        let (mut records, mut is_intact) = (BTreeMap::new(), true);
         for (number, path) in listed {
             match self.disk.read(path) {
-                Ok(content) => self.collect(*number, content, &is_wanted, &mut records)?,
+                Ok(content) => {
+                    is_intact &= self.collect(*number, content, &is_wanted, &mut records)?
+                }
                 // It was removed meanwhile, because no log depended on it.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) => return Err(disk_error("read", path, &error)),
             }
         }
+        if !is_intact && let Some(groups) = self.dir.parent() {
+            let groups =
+                self.disk.list(groups).map_err(|error| disk_error("read", groups, &error))?;
+            for group in groups {
+                if group.is_dir && group.name != DIR && is_wanted(&group.name) {
+                    records.entry(group.name).or_default().is_damaged = true;
+                }
+            }
+        }
         Ok(records)
     }
 
-    /// Adds the records of a part to those of the parts before it. A frame that broke off was never
-    /// synced, and ends the part.
+    /// Adds the records of a part to those of the parts before it. Returns false if it is damaged.
     fn collect(
         &self,
         number: u64,
         content: Vec<u8>,
         is_wanted: impl Fn(&str) -> bool,
         records: &mut BTreeMap<String, Recorded>,
-    ) -> StoreResult<()> {
-        let Some((head, key_file)) = read_head(&content, number) else { return Ok(()) };
+    ) -> StoreResult<bool> {
+        let Some((head, key_file)) = read_head(&content, number) else { return Ok(false) };
+        let unwritten = content.len() - written_len(&content);
         let key = match (&self.encryption, key_file) {
             (_, []) => None,
             (None, _) => return Err(StoreError::NoMainKey),
@@ -466,7 +484,8 @@ impl Parts {
                 }
             }
         }
-        Ok(())
+        rest.truncate(rest.len().saturating_sub(unwritten));
+        Ok(is_torn(rest, number))
     }
 }
 
@@ -506,6 +525,26 @@ fn take_frame(rest: &mut Bytes, number: u64) -> Option<Bytes> {
     Some(body)
 }
 
+/// Whether the bytes behind the last valid frame are at most the start of one more.
+fn is_torn(mut tail: Bytes, number: u64) -> bool {
+    if tail.len() <= FRAME_HEAD {
+        return true;
+    }
+    let (len, sum) = (tail.get_u32_le(), tail.get_u64_le());
+    if u64::from(len) <= tail.len() as u64 || !matches!(tail.first(), Some(&(ENTRY | HARD_STATE))) {
+        return false;
+    }
+    // A whole frame with a damaged length seems to end early too, but its records match its sum.
+    let (mut hash, mut rest) = (Xxh64::new(number), tail.clone());
+    while take_record(&mut rest).is_some() {
+        hash.update(&tail.split_to(tail.len() - rest.len()));
+        if hash.digest() == sum {
+            return false;
+        }
+    }
+    true
+}
+
 fn take_record(body: &mut Bytes) -> Option<(u8, String, Bytes)> {
     if body.len() < RECORD_HEAD {
         return None;
@@ -525,19 +564,16 @@ pub(super) struct Recorded {
     /// The last term and vote.
     pub hard_state: Option<HardState>,
     /// Entries with ascending indexes.
-    pub entries: Vec<Record>,
+    pub entries: Vec<Arc<Record>>,
+    /// The journal is damaged, so entries and votes may be missing.
+    pub is_damaged: bool,
 }
 
 impl Recorded {
-    /// The entries that continue a log which ends at `end`, in order.
-    pub fn entries_after(&self, mut end: Position) -> impl Iterator<Item = &Record> {
-        self.entries.iter().filter(move |record| {
-            let continues = record.entry.previous == end;
-            if continues {
-                end = record.entry.position();
-            }
-            continues
-        })
+    /// The entry that continues a log which ends at `end`.
+    pub fn entry_after(&self, end: Position) -> Option<&Arc<Record>> {
+        let at = self.entries.partition_point(|held| held.entry.previous.index < end.index);
+        self.entries.get(at).filter(|record| record.entry.previous == end)
     }
 
     fn add(&mut self, kind: u8, data: Bytes) {
@@ -547,7 +583,7 @@ impl Recorded {
                 let index = record.entry.position().index;
                 let kept = self.entries.partition_point(|held| held.entry.position().index < index);
                 self.entries.truncate(kept);
-                self.entries.push(record);
+                self.entries.push(Arc::new(record));
             }
             HARD_STATE => self.hard_state = HardState::decode(&data).or(self.hard_state),
             _ => {}

@@ -18,8 +18,9 @@
 //! | `mark.idx` | up to where the log was synced | ours |
 //!
 //! We assume that synced data either survives a crash or is detectably damaged. Checksums on entries, snapshots and
-//! our own files detect damage. A log truncated because of damage ends below the mark, and its member then marks
-//! its votes as empty.
+//! our own files detect damage. A member marks its votes as empty if its log ends below the mark, or
+//! at an unreadable entry that the journal does not have. Only a last write that ends early, or in
+//! zeros, counts as torn and so as never confirmed.
 
 mod entries;
 mod group;
@@ -345,8 +346,9 @@ impl LogJob {
 
     /// Completes a journaled job. If the journal write failed, syncs the log's own files instead.
     fn conclude_shared(&mut self, is_in_journal: bool) {
-        if self.written.is_ok() && !is_in_journal {
-            self.written = self.files.sync(self.now);
+        if self.written.is_ok() {
+            let (files, now) = (&mut self.files, self.now);
+            self.written = if is_in_journal { files.flush(now) } else { files.sync(now) };
         }
         self.conclude();
     }

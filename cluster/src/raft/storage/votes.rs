@@ -18,7 +18,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::BufMut;
-use jetstream::disk::replace_together;
+use jetstream::disk::{OpenMode, replace_together};
 use jetstream::error::StoreResult;
 use jetstream::filestore::disk_error;
 use xxhash_rust::xxh64::xxh64;
@@ -35,6 +35,8 @@ const VOTES_LOST: u8 = 2;
 pub(super) struct VoteFiles {
     home: Arc<Home>,
     content: Content,
+    /// What [`VoteFiles::write_unsynced`] has put into `tav.idx` since.
+    unsynced: Option<HardState>,
 }
 
 /// What the files say.
@@ -54,7 +56,8 @@ impl VoteFiles {
     /// # Errors
     /// A file that is there and cannot be read now.
     pub fn open(home: &Arc<Home>) -> StoreResult<VoteFiles> {
-        let mut files = VoteFiles { home: home.clone(), content: Content::default() };
+        let mut files =
+            VoteFiles { home: home.clone(), content: Content::default(), unsynced: None };
         let copy = files.read("checked.idx")?;
         let is_copied = copy.is_some();
         let copy = copy.and_then(|copy| decode(&copy, home.seed()));
@@ -73,7 +76,8 @@ impl VoteFiles {
             condition,
         };
         files.content = Content {
-            hard_state: term_and_vote,
+            // One that is ahead of its copy may be unsynced, so both are written again.
+            hard_state: term_and_vote.filter(|_| !is_copied || term_and_vote == copy.hard_state),
             peers: peers.and_then(|peers| PeerState::decode(&peers).ok()),
             condition,
         };
@@ -113,7 +117,23 @@ impl VoteFiles {
         }
         replace_together(disk.as_ref(), dir, &files)
             .map_err(|error| disk_error("write", dir, &error))?;
-        self.content = content;
+        (self.content, self.unsynced) = (content, None);
+        Ok(())
+    }
+
+    /// Overwrites `tav.idx` without a sync, with a term and vote that the journal has made durable.
+    /// In place, because a power loss may leave a renamed file empty.
+    pub fn write_unsynced(&mut self, state: HardState) -> StoreResult<()> {
+        if self.unsynced.or(self.content.hard_state) == Some(state) {
+            return Ok(());
+        }
+        let (path, bytes) = (self.home.dir.join("tav.idx"), state.encode());
+        let written = self.home.disk.open(&path, OpenMode::Create).and_then(|file| {
+            file.write_at(&bytes, 0)?;
+            file.set_len(bytes.len() as u64)
+        });
+        written.map_err(|error| disk_error("write", &path, &error))?;
+        self.unsynced = Some(state);
         Ok(())
     }
 }

@@ -45,6 +45,9 @@ fn many_groups_share_one_sync() {
     assert_eq!((after.files - before.files, after.directories - before.directories), (1, 0));
 
     disk.power_loss();
+    for name in NAMES {
+        set_len(&disk, &dir(name).join("msgs/1.blk"), 0);
+    }
     let (_, warnings) = self::journal(&disk, None).expect("opened");
     assert_eq!(warnings.len(), 5, "{warnings:?}");
     for name in NAMES {
@@ -73,6 +76,7 @@ fn the_mark_covers_the_journal_without_a_sync_of_the_log() {
         run_upkeep(&mut logs[0]);
         assert_eq!(disk.sync_counts().files, before);
         // The worst case: the mark has reached the disk, and the log's own entries have not.
+        set_len(&disk, &dir(GROUP).join("msgs/1.blk"), 0);
         disk.sync_all();
         disk.power_loss();
         if is_journal_lost {
@@ -179,6 +183,10 @@ fn a_log_that_failed_for_a_full_disk_gets_back_what_only_the_journal_has() {
     logs.iter_mut().for_each(settle);
     assert!(logs.iter().all(|log| log.failure().is_some_and(StoreError::is_passing)));
     drop(logs);
+    for name in NAMES {
+        set_len(&disk, &dir(name).join("msgs/1.blk"), 0);
+    }
+    disk.fill_up();
 
     let read = disk.bytes_read();
     let refused = Journal::replay_into(&options(&disk, NAMES[0]), at(0));
@@ -300,4 +308,115 @@ fn a_crash_at_any_call_loses_nothing_that_was_confirmed() {
 fn nor_does_one_with_encryption() {
     let keys = Keys { current: "key".into(), previous: String::new(), cipher: Cipher::ChaCha };
     crash_everywhere(Some(keys));
+}
+
+fn with_and_without_keys() -> [Option<Keys>; 2] {
+    [None, Some(Keys { current: "key".into(), previous: String::new(), cipher: Cipher::ChaCha })]
+}
+
+/// Syncs a vote and one entry for each of `in_journal`, there or in the log. Writes no mark.
+fn recent_entries(keys: &Option<Keys>, in_journal: &[bool]) -> SimDisk {
+    let disk = SimDisk::new(1);
+    let (journal, _) = journal(&disk, keys.clone()).expect("opened");
+    let mut logs = [open(&disk, GROUP, keys.clone()).expect("opened").0];
+    let writes = entries(in_journal.len() as u64);
+    for (entry, is_shared) in writes[1..].iter().zip(in_journal) {
+        let writes = [writes[0].clone(), entry.clone()];
+        if *is_shared {
+            assert_eq!(write_together(&journal, &mut logs, |_| writes.to_vec()), [true]);
+        } else {
+            assert!(write(&mut logs[0], &writes, at(0)));
+        }
+    }
+    disk
+}
+
+fn recover(disk: &SimDisk, keys: &Option<Keys>) -> StoreResult<Recovered> {
+    journal(disk, keys.clone())?;
+    Ok(open(disk, GROUP, keys.clone())?.1)
+}
+
+fn set_len(disk: &SimDisk, path: &Path, len: u64) {
+    let file = disk.open(path, jetstream::disk::OpenMode::ReadWrite).expect("there");
+    file.set_len(len).expect("resized");
+}
+
+/// Three recent entries that only one file has, the journal or the log's block; and that file.
+fn only_copy(keys: &Option<Keys>, in_journal: bool) -> (SimDisk, PathBuf) {
+    let (disk, block) = (recent_entries(keys, &[in_journal; 3]), dir(GROUP).join("msgs/1.blk"));
+    if !in_journal {
+        return (disk, block);
+    }
+    set_len(&disk, &block, 0);
+    (disk, dir(JOURNAL_DIR).join("1"))
+}
+
+/// A Go server reads no journal, and once missed acknowledged messages after a kill.
+#[test]
+fn after_a_kill_the_log_has_its_entries_and_its_vote_without_the_journal() {
+    for keys in with_and_without_keys() {
+        let (_, found) = open(&recent_entries(&keys, &[true; 3]), GROUP, keys).expect("opened");
+        assert_eq!((found.log.last(), found.hard_state), (Position::new(1, 3), VOTE));
+    }
+}
+
+/// Such a log once passed for a short one, and helped to elect a leader without these entries.
+fn flip_each_byte(in_journal: bool) {
+    for keys in with_and_without_keys() {
+        let (disk, path) = only_copy(&keys, in_journal);
+        for offset in 0..disk.read(&path).expect("there").len() {
+            let disk = disk.fork(offset as u64);
+            disk.flip_bit(&path, offset, (offset % 8) as u8);
+            // Recovery must not remove the evidence before it has recorded the damage.
+            disk.set_fault(offset as u64 % 29, Fault::Crash);
+            let _ = recover(&disk, &keys);
+            disk.power_loss();
+            let found = recover(&disk, &keys).expect("opened");
+            assert_ne!(found.condition, Condition::Sound, "offset {offset}: {found:?}");
+        }
+    }
+}
+
+#[test]
+fn a_flipped_bit_in_the_log_is_damage_without_a_mark() {
+    flip_each_byte(false);
+}
+
+#[test]
+fn a_flipped_bit_in_the_journal_is_damage_without_a_mark() {
+    flip_each_byte(true);
+}
+
+#[test]
+fn a_last_write_that_ends_early_or_in_zeros_is_no_damage() {
+    for keys in with_and_without_keys() {
+        for (in_journal, has_zeros) in [(false, false), (false, true), (true, false), (true, true)]
+        {
+            let (disk, path) = only_copy(&keys, in_journal);
+            let len = disk.metadata(&path).expect("there").len;
+            for missing in 8..80 {
+                let disk = disk.fork(0);
+                set_len(&disk, &path, len - missing);
+                if has_zeros {
+                    set_len(&disk, &path, len);
+                }
+                let found = recover(&disk, &keys).expect("opened");
+                let expected = (Position::new(1, 2), Condition::Sound);
+                assert_eq!((found.log.last(), found.condition), expected, "{path:?}, {missing}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_gap_that_the_journal_fills_costs_no_entry_behind_it() {
+    let disk = recent_entries(&None, &[true, true, false, false]);
+    let block = dir(GROUP).join("msgs/1.blk");
+    for offset in 0..disk.read(&block).expect("there").len() / 2 {
+        let disk = disk.fork(0);
+        disk.flip_bit(&block, offset, 0);
+        let found = recover(&disk, &None).expect("opened");
+        let expected = (Position::new(1, 4), Condition::Sound);
+        assert_eq!((found.log.last(), found.condition), expected, "offset {offset}");
+    }
 }
