@@ -319,14 +319,24 @@ impl FileStore {
         let random = &mut self.random;
         let (key, file) = encryption.generate(&context, &mut |bytes| random.fill(bytes));
         let path = dir.join(format!("{index}.key"));
-        let written = if self.is_temporary {
-            write_new(self.disk.as_ref(), &path, &file)
-                .inspect(|()| self.first.sync_named(self.disk.clone(), path.clone()))
-        } else {
-            self.disk.write_atomic(&path, &file, Durability::Lazy)
-        };
-        written.map_err(|error| disk_error("write", &path, &error))?;
+        self.write_key_file(&path, &file)?;
         Ok(Some(key))
+    }
+
+    /// Writes a key file so that a power loss leaves all of it or none: a Go server cannot open a
+    /// store with an empty one.
+    pub(super) fn write_key_file(
+        &mut self,
+        path: &std::path::Path,
+        file: &[u8],
+    ) -> StoreResult<()> {
+        let written = if self.is_temporary {
+            write_new(self.disk.as_ref(), path, file)
+                .inspect(|()| self.first.sync_named(self.disk.clone(), path.to_owned()))
+        } else {
+            self.disk.write_atomic(path, file, Durability::Lazy)
+        };
+        written.map_err(|error| disk_error("write", path, &error))
     }
 
     /// Makes the files of a new block in `dir`; the block's name ends like `suffix`. `key` is the block's key if its

@@ -5,7 +5,7 @@ use super::FileStore;
 use super::MAX_BLOCK_SIZE;
 use super::files::disk_error;
 use crate::config::{RetentionPolicy, StreamConfig, StreamMeta};
-use crate::disk::{Durability, remove_file_if_exists, replace_together, stage_together, write_new};
+use crate::disk::{Durability, remove_file_if_exists, replace_together, stage_together};
 use crate::error::{StoreError, StoreResult};
 use std::path::PathBuf;
 
@@ -89,7 +89,7 @@ impl FileStore {
     }
 
     /// Writes the meta files of a new stream, with a key if it is encrypted. The next sync makes the stream
-    /// durable: it syncs the key before it renames `meta.inf`, so that no unreadable stream exists.
+    /// durable: the key is synced before `meta.inf` is renamed, so that no unreadable stream exists.
     pub(super) fn write_new_meta(&mut self) -> StoreResult<()> {
         if let Some(encryption) = &self.encryption {
             let random = &mut self.random;
@@ -97,9 +97,7 @@ impl FileStore {
                 encryption.generate(&self.config.name, &mut |bytes| random.fill(bytes));
             self.key = Some(key);
             let path = self.paths.meta_key();
-            write_new(self.disk.as_ref(), &path, &file)
-                .map_err(|error| disk_error("write", &path, &error))?;
-            self.first.sync_named(self.disk.clone(), path);
+            self.write_key_file(&path, &file)?;
         }
         self.stage_meta()
     }

@@ -202,9 +202,6 @@ impl FileStore {
     /// since, for a full disk say, and is opened again.
     fn sync_found(&self) -> StoreResult<()> {
         let mut job = DiskJob::default();
-        if self.key.is_some() {
-            job.sync_named(self.disk.clone(), self.paths.meta_key());
-        }
         for number in self.block_numbers()? {
             job.sync_named(self.disk.clone(), self.paths.block(number));
         }

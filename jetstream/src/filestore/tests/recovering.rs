@@ -584,3 +584,17 @@ fn what_an_open_has_found_survives_a_power_loss() {
         },
     );
 }
+
+#[test]
+fn a_power_loss_leaves_the_key_of_a_new_store_whole_or_absent() {
+    for seed in 0..100 {
+        let mut rig = Rig::new();
+        rig.disk = SimDisk::new(seed);
+        rig.encryption = Some(EncryptionConfig::new("key", "A", Cipher::ChaCha));
+        rig.open();
+        let path = Rig::dir().join("meta.key");
+        let key = rig.disk.read(&path).unwrap();
+        rig.disk.power_loss();
+        assert!(rig.disk.read(&path).ok().is_none_or(|found| found == key), "seed {seed}");
+    }
+}
