@@ -4,7 +4,7 @@ mod check;
 mod migration;
 
 pub use check::check;
-pub use migration::check_migration;
+pub use migration::{check_migration, recover};
 
 use crate::base::config::cli::Exit;
 use crate::base::config::options::auth::ConnectionType;

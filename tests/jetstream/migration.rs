@@ -125,3 +125,27 @@ fn what_a_start_refuses_fails_this_check_too() {
     assert_eq!(code, Some(1));
     assert!(line(&lines, "", "cannot be higher than max_pending").is_some(), "{lines:#?}");
 }
+
+#[test]
+fn recover_refuses_a_store_in_use_and_names_damaged_logs() {
+    let store = tempfile::tempdir().expect("a directory");
+    let config = config(store.path(), "", "");
+    let recover = |status, text: &str| {
+        let (code, output) = Server::launch(Some(&config), &["--recover"]).wait_for_exit();
+        assert!(code == Some(status) && output.contains(text), "{code:?}: {output}");
+    };
+    recover(1, "No such file");
+    let server = start(store.path(), "", "");
+    recover(1, "is in use");
+    drop(server);
+    recover(0, "is ready for a Go server");
+    for file in ["_journal_/1", "S-R3F-group/meta.inf"] {
+        let path = store.path().join("jetstream/$SYS/_js_").join(file);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("made");
+        fs::write(path, "garbage").expect("written");
+    }
+    expect(&checked(&config).1, &[("way back", "`--recover`")]);
+    for _ in 0..2 {
+        recover(1, "logs S-R3F-group may lack confirmed entries");
+    }
+}

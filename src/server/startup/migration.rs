@@ -1,5 +1,6 @@
 //! `--migrate`: what an operator should know before this server replaces a Go server, and before going back
-//! (docs/replacing.md). It reads the configuration and the store directory, and changes neither.
+//! (docs/replacing.md). It reads the configuration and the store directory, and changes neither. `--recover`
+//! prepares the directory for a Go server after a power loss.
 
 use super::{check, has_plaintext_password};
 use crate::base::config::cli::{Exit, Startup};
@@ -13,6 +14,7 @@ use crate::base::ocsp::staple::Policy;
 use crate::base::process::limits;
 use crate::base::tls::{ServerTls, certificates, server::expiry};
 use crate::connections::links::tls::NO_STAPLE_WHEN_DIALING;
+use crate::services::jetstream::recovery::recover_store;
 use crate::services::jetstream::survey::{Asset, Config, Survey};
 use jetstream::api_level;
 use jetstream::consumers::config::extensions::{DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT};
@@ -110,6 +112,18 @@ pub fn check_migration(startup: Startup) -> Exit {
         exit.code = 1;
     }
     exit
+}
+
+/// Recovers the store directory, and prints what was done. The status is 1 unless a Go server may
+/// take it over.
+pub fn recover(startup: Startup) -> Exit {
+    let (mut options, mut lines) = (startup.options, Vec::new());
+    options.set_baseline();
+    let exit = match recover_store(&options, &mut lines) {
+        Ok(()) => Exit::default(),
+        Err(error) => Exit::failure(&error.to_string()),
+    };
+    Exit { stdout: lines.into_iter().map(|line| line + "\n").collect(), ..exit }
 }
 
 fn is_clustered(options: &Options) -> bool {
@@ -230,8 +244,8 @@ fn store(survey: &Survey, options: &Options, notes: &mut Notes) {
         }
     }
     if survey.has_journal {
-        let text = "the RAFT journal has entries that a Go server would not read; start this server if it is \
-                    not running, and stop it with SIGTERM or lame duck mode";
+        let text = "a Go server does not read the RAFT journal; if the machine lost power or crashed while this \
+                    server ran, or since it was killed, run `--recover` first";
         notes.add(Kind::WayBack, STORE_KEYS, text);
     }
 }

@@ -10,6 +10,7 @@ mod backlog;
 mod domain;
 mod driver;
 mod measured;
+pub mod recovery;
 mod relocation;
 mod requester;
 mod routing;
@@ -386,6 +387,7 @@ pub fn start(server: &Arc<ServerServices>) -> Result<Option<Arc<Handle>>, StartE
     if let Some(domain) = &settings.domain {
         server.map_domain(domain::of_system(domain), domain::mappings(domain));
     }
-    let lock = store_lock::take(server, &settings.store_dir)?;
+    let lock =
+        store_lock::take(&settings.store_dir, |text| server.log.warnf(format_args!("{text}")))?;
     worker::start(server, settings, lock).map(Some)
 }

@@ -190,7 +190,7 @@ fn batches(o: &JetStreamOptions) -> BatchLimits {
     }
 }
 
-fn keys(o: &JetStreamOptions) -> Option<Keys> {
+pub(super) fn keys(o: &JetStreamOptions) -> Option<Keys> {
     let key = o.key.expose();
     (!key.is_empty()).then(|| Keys {
         current: key.to_owned(),

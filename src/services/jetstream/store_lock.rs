@@ -6,7 +6,6 @@
 //! for writing, as far as `/proc` shows them.
 
 use super::StartError;
-use crate::core::server::ServerCore;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use std::ffi::OsStr;
@@ -27,7 +26,7 @@ pub(super) struct StoreLock {
 ///
 /// # Errors
 /// When another process has it.
-pub(super) fn take(server: &ServerCore, dir: &Path) -> Result<Option<StoreLock>, StartError> {
+pub(super) fn take(dir: &Path, warn: impl FnOnce(String)) -> Result<Option<StoreLock>, StartError> {
     let locked = File::open(dir)
         .map_err(|error| error.raw_os_error().map_or(Errno::EIO, Errno::from_raw))
         .and_then(|directory| {
@@ -37,7 +36,7 @@ pub(super) fn take(server: &ServerCore, dir: &Path) -> Result<Option<StoreLock>,
         Ok(directory) => Some(StoreLock { _directory: directory }),
         Err(Errno::EWOULDBLOCK) => return Err(in_use(dir, holder(dir))),
         Err(errno) => {
-            server.log.warnf(format_args!(
+            warn(format!(
                 "The store directory could not be locked against other servers: {}",
                 errno.desc()
             ));

@@ -67,7 +67,7 @@ const HOLD_CHECK: Duration = Duration::from_millis(1);
 const THREADS: usize = 12;
 
 /// Randomness of the system.
-struct SystemRandom;
+pub(super) struct SystemRandom;
 
 impl RandomSource for SystemRandom {
     fn fill(&mut self, buffer: &mut [u8]) {

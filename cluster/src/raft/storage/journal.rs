@@ -48,7 +48,7 @@ use xxhash_rust::xxh64::{Xxh64, xxh64};
 
 use super::group::GroupFiles;
 use super::{LogJob, LogOptions, encryption};
-use crate::raft::types::{HardState, Position, Record};
+use crate::raft::types::{Condition, HardState, Position, Record};
 
 /// A part that has grown to this is followed by a new one.
 const PART_LEN: u64 = 16 << 20;
@@ -135,6 +135,7 @@ impl Frame {
 }
 
 /// How a journal is opened.
+#[derive(Clone)]
 pub struct JournalOptions {
     /// The disk.
     pub disk: SharedDisk,
@@ -146,6 +147,26 @@ pub struct JournalOptions {
     pub secrets: Secrets,
     /// The threads that replay the journal after a crash.
     pub spread: Spread,
+}
+
+impl JournalOptions {
+    /// How to open an existing log without knowing its assignment.
+    fn of_log(&self, group: &str) -> LogOptions {
+        let dir = self.dir.join(group);
+        // Not `msgs`, which is away for a moment when a log is emptied.
+        let is_in_files = self.disk.exists(&dir.join("meta.inf"));
+        LogOptions {
+            disk: self.disk.clone(),
+            dir,
+            group: group.to_owned(),
+            storage: if is_in_files { StorageType::File } else { StorageType::Memory },
+            keys: self.keys.clone(),
+            metadata: Metadata::default(),
+            secrets: self.secrets.clone(),
+            bootstrap: None,
+            was_member: false,
+        }
+    }
 }
 
 impl fmt::Debug for JournalOptions {
@@ -215,35 +236,19 @@ impl Journal {
     /// # Errors
     /// A journal that cannot be read now. It stays for another try.
     pub fn open(options: JournalOptions, now: Timestamp) -> StoreResult<(Journal, Vec<String>)> {
-        let JournalOptions { disk, dir: groups, keys, secrets, spread } = options;
+        let JournalOptions { disk, dir: groups, keys, secrets, spread } = options.clone();
         let dir = groups.join(DIR);
         let mut parts = Parts::new(disk, dir, keys.as_ref(), &secrets);
         let found = parts.listed()?;
         parts.next_number = found.last().map_or(1, |(number, _)| number.saturating_add(1));
         let records = parts.read(&found, |_| true)?;
-        let options = |group: &str| {
-            let dir = groups.join(group);
-            // Not `msgs`, which is away for a moment when a log is emptied.
-            let is_in_files = parts.disk.exists(&dir.join("meta.inf"));
-            LogOptions {
-                disk: parts.disk.clone(),
-                dir,
-                group: group.to_owned(),
-                storage: if is_in_files { StorageType::File } else { StorageType::Memory },
-                keys: keys.clone(),
-                metadata: Metadata::default(),
-                secrets: secrets.clone(),
-                bootstrap: None,
-                was_member: false,
-            }
-        };
         let is_name = |group: &str| !group.contains('/') && !group.starts_with('.');
         let records: Vec<(String, Recorded)> =
             records.into_iter().filter(|(group, _)| is_name(group)).collect();
         let taken: Vec<OnceLock<StoreResult<usize>>> = vec![OnceLock::new(); records.len()];
         spread(records.len(), &|at| {
             let (group, recorded) = &records[at];
-            let options = options(group);
+            let options = options.of_log(group);
             // A group that is gone, or of which nothing was durable yet.
             let is_there = options.disk.exists(&options.dir);
             let count =
@@ -276,6 +281,36 @@ impl Journal {
                 .map_err(|error| disk_error("remove", &parts.dir, &error))?;
         }
         Ok((Journal { parts: Mutex::new(parts), behind }, warnings))
+    }
+
+    /// Replays and removes the journal of a stopped server, and verifies all logs in files. Returns
+    /// the names of the damaged ones, and adds to `warnings`.
+    ///
+    /// # Errors
+    /// The journal or a log cannot be read or written. What is not replayed stays in the journal.
+    pub fn recover_logs(
+        options: &JournalOptions,
+        now: Timestamp,
+        warnings: &mut Vec<String>,
+    ) -> StoreResult<Vec<String>> {
+        let (journal, replayed) = Journal::open(options.clone(), now)?;
+        warnings.extend(replayed);
+        if let Some(error) = journal.behind.into_values().next() {
+            return Err(error);
+        }
+        let JournalOptions { disk, dir, .. } = options;
+        let mut damaged = Vec::new();
+        for group in disk.list(dir).map_err(|error| disk_error("read", dir, &error))? {
+            let log = options.of_log(&group.name);
+            if log.storage == StorageType::File && !group.name.starts_with('.') {
+                let (mut files, recovered) = GroupFiles::open(log, now)?;
+                warnings.extend(files.take_warnings());
+                if recovered.condition != Condition::Sound {
+                    damaged.push(group.name);
+                }
+            }
+        }
+        Ok(damaged)
     }
 
     /// Replays the journal into one log that has failed, before it is opened again. Such a log has kept its leases,

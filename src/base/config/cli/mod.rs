@@ -39,6 +39,8 @@ pub enum Action {
     Check(Box<Startup>),
     /// Check that, and list what to know before it replaces a Go server or is replaced by one.
     CheckMigration(Box<Startup>),
+    /// Recover the store directory without serving.
+    Recover(Box<Startup>),
 }
 
 /// Texts to print, and the status to end with.
@@ -108,9 +110,11 @@ pub fn load_again(
     match try_evaluate(arguments, environment, claims)? {
         Action::Run(startup) => Ok(startup.options),
         // The same arguments have started the server.
-        Action::Exit(_) | Action::Signal(_) | Action::Check(_) | Action::CheckMigration(_) => {
-            Err("no server is to be started".to_owned())
-        }
+        Action::Exit(_)
+        | Action::Signal(_)
+        | Action::Check(_)
+        | Action::CheckMigration(_)
+        | Action::Recover(_) => Err("no server is to be started".to_owned()),
     }
 }
 
@@ -148,7 +152,10 @@ fn try_evaluate(
         return Err(text.to_owned());
     }
     apply_groups(&mut flags, &parsed, environment)?;
-    let (options, migrate) = (flags.options, flags.migrate);
+    let (options, migrate, recover) = (flags.options, flags.migrate, flags.recover);
+    if recover && (migrate || check) {
+        return Err("--recover changes the store directory: use it without -t and --migrate".into());
+    }
     if !options.routes_text.is_empty()
         && options.cluster.listen_text.is_empty()
         && options.cluster.host.is_empty()
@@ -161,6 +168,7 @@ fn try_evaluate(
     Ok(match (migrate, check) {
         (true, _) => Action::CheckMigration(startup),
         (false, true) => Action::Check(startup),
+        (false, false) if recover => Action::Recover(startup),
         (false, false) => Action::Run(startup),
     })
 }

@@ -420,3 +420,21 @@ fn a_gap_that_the_journal_fills_costs_no_entry_behind_it() {
         assert_eq!((found.log.last(), found.condition), expected, "offset {offset}");
     }
 }
+
+#[test]
+fn offline_recovery_moves_the_journal_into_the_logs() {
+    for keys in with_and_without_keys() {
+        let (disk, part) = only_copy(&keys, true);
+        let options = JournalOptions {
+            disk: Arc::new(disk.clone()),
+            dir: GROUPS.into(),
+            keys: keys.clone(),
+            secrets: secrets(),
+            spread: spread(),
+        };
+        assert_eq!(Journal::recover_logs(&options, at(0), &mut Vec::new()), Ok(Vec::new()));
+        disk.power_loss();
+        assert!(!disk.exists(&part));
+        assert_eq!(open(&disk, GROUP, keys).expect("opened").1.log.last(), Position::new(1, 3));
+    }
+}
