@@ -2,7 +2,7 @@
 //!
 //! Only one server, the unlucky one, ever loses what it has synced: the promise holds while a majority keeps its disks.
 
-use super::Coverage;
+use super::{Coverage, recovery};
 use crate::server::tests::net::{Net, Profile};
 use jetstream::disk::{Disk, Fault as DiskFault};
 use jetstream::random::Random;
@@ -26,9 +26,19 @@ enum Fault {
     WipedDisk,
     FlippedBit,
     StepDown,
+    RepeatedOutage,
+    DamagedLogTail,
+    KillWithoutJournal,
 }
 
-const ALL: [Fault; 13] = {
+impl Fault {
+    /// Whether it stops and starts all servers itself, so that no other fault may be under way.
+    fn is_exclusive(self) -> bool {
+        matches!(self, Fault::RepeatedOutage | Fault::DamagedLogTail | Fault::KillWithoutJournal)
+    }
+}
+
+const ALL: [Fault; 16] = {
     use Fault::*;
     [
         Kill,
@@ -44,11 +54,14 @@ const ALL: [Fault; 13] = {
         WipedDisk,
         FlippedBit,
         StepDown,
+        RepeatedOutage,
+        DamagedLogTail,
+        KillWithoutJournal,
     ]
 };
 
 /// The names of the faults in the coverage, in the order of [`ALL`].
-pub(super) const NAMES: [&str; 13] = [
+pub(super) const NAMES: [&str; 16] = [
     "kill",
     "power loss",
     "power loss everywhere",
@@ -62,6 +75,9 @@ pub(super) const NAMES: [&str; 13] = [
     "wiped disk",
     "flipped bit",
     "step-down",
+    "repeated outage",
+    "damaged log tail",
+    "kill without journal",
 ];
 
 /// The changes of peers in the coverage.
@@ -88,6 +104,7 @@ pub(super) struct Faults {
     spares_memory: bool,
     /// Faults that last, with their servers and their ends.
     lasting: Vec<(Timestamp, Fault, usize)>,
+    fresh_streams: recovery::FreshStreams,
 }
 
 impl Faults {
@@ -95,10 +112,20 @@ impl Faults {
         let spares_memory = random.below(6) == 0;
         let mut chosen: Vec<Fault> =
             (0..4).map(|_| ALL[random.below(ALL.len() as u64) as usize]).collect();
-        chosen.retain(|fault| !spares_memory || *fault != Fault::PowerLossEverywhere);
+        chosen.retain(|fault| {
+            !spares_memory || !(*fault == Fault::PowerLossEverywhere || fault.is_exclusive())
+        });
         chosen.push(Fault::Kill);
         let unlucky = random.below(servers as u64) as usize;
-        Faults { random, servers, chosen, unlucky, spares_memory, lasting: Vec::new() }
+        Faults {
+            random,
+            servers,
+            chosen,
+            unlucky,
+            spares_memory,
+            lasting: Vec::new(),
+            fresh_streams: recovery::FreshStreams::default(),
+        }
     }
 
     pub fn spares_memory(&self) -> bool {
@@ -129,10 +156,14 @@ impl Faults {
                 self.lasting.push((end, fault, server));
             }
         }
-        if self.lasting.len() >= 2 || self.random.below(25) > 0 {
+        let is_excluded = self.lasting.iter().any(|(_, fault, _)| fault.is_exclusive());
+        if is_excluded || self.lasting.len() >= 2 || self.random.below(25) > 0 {
             return;
         }
         let fault = self.chosen[self.random.below(self.chosen.len() as u64) as usize];
+        if fault.is_exclusive() {
+            self.heal(net);
+        }
         let stops = matches!(
             fault,
             Fault::Kill
@@ -154,6 +185,11 @@ impl Faults {
         }
     }
 
+    /// The server that misses the entries which [`Fault::DamagedLogTail`] damages.
+    fn lagging(&self) -> usize {
+        (self.unlucky + 1) % self.servers
+    }
+
     fn start(&mut self, net: &mut Net, fault: Fault, server: usize) {
         match fault {
             Fault::Kill => net.kill(server, false),
@@ -166,6 +202,12 @@ impl Faults {
                 disk.set_fault(disk.calls() + self.random.below(60), DiskFault::Crash);
             }
             Fault::Restart => net.stop(server),
+            Fault::RepeatedOutage => {
+                self.fresh_streams.add(net);
+                recovery::repeat_outages(net, &mut self.random);
+            }
+            Fault::DamagedLogTail => net.kill(self.lagging(), false),
+            Fault::KillWithoutJournal => recovery::restart_without_journal(net),
             Fault::Isolation => net.cut_off(server, true),
             Fault::CutLink => {
                 let other = (server + 1) % self.servers;
@@ -213,6 +255,9 @@ impl Faults {
         match fault {
             Fault::Isolation => net.cut_off(server, false),
             Fault::CutLink => net.transit().cuts.clear(),
+            Fault::DamagedLogTail => {
+                recovery::damage_log_tail(net, self.unlucky, self.lagging(), &mut self.random);
+            }
             Fault::LostMessages => net.transit().loss = 0,
             Fault::SlowDisk => drop(net.transit().job_time.insert(server, USUAL_JOB)),
             Fault::FullDisk => net.disk(server).set_capacity(None),
@@ -261,6 +306,11 @@ impl Faults {
         net.note(&format!("{} {stream}: {body}", MOVES[choice]));
         *coverage.entry(MOVES[choice]).or_default() += 1;
         net.publish(leader, &format!("$JS.API.STREAM.{call}.{stream}"), "nobody", "", &body);
+    }
+
+    /// An error unless the streams that faults have created are complete.
+    pub fn check_end(&self, net: &mut Net) -> Result<(), String> {
+        self.fresh_streams.check_end(net)
     }
 
     /// Ends all faults.

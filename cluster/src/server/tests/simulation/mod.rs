@@ -6,6 +6,7 @@
 
 mod clients;
 mod faults;
+mod recovery;
 
 use super::net::{Net, Profile};
 use crate::raft::Parameters;
@@ -121,6 +122,9 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
     if seed % 4 == 3 && !moves {
         profiles[0].is_like_go = true;
     }
+    if seed % 5 == 2 {
+        profiles.iter_mut().for_each(|profile| profile.configure = recovery::encrypt);
+    }
     let mut net = Net::of(profiles, settings(&mut random), seed << 16);
     if seed % 4 == 3 {
         net.shorten_turns();
@@ -141,7 +145,10 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
         }
         faults.heal(&mut net);
         let until = net.now.saturating_add(HEALED_WITHIN);
-        while let Err(why) = check_peers(&net).and_then(|()| clients.check_end(&mut net)) {
+        while let Err(why) = check_peers(&net)
+            .and_then(|()| faults.check_end(&mut net))
+            .and_then(|()| clients.check_end(&mut net))
+        {
             assert!(net.now < until, "not healed: {why}");
             for _ in 0..10 {
                 clients.act(&mut net, false, coverage);

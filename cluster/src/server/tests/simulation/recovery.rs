@@ -1,0 +1,160 @@
+//! Faults that strike while servers recover from an earlier one.
+//!
+//! They hit all servers, because an intact replica would hide the loss by repairing it. Clients
+//! pause meanwhile, because their next write would sync the files that recovery has left unsynced.
+
+use crate::raft::storage::JOURNAL_DIR;
+use crate::server::tests::net::Net;
+use jetstream::disk::{Disk, Fault, SimDisk, remove_dir_if_exists, remove_file_if_exists};
+use jetstream::filestore::encryption::Cipher;
+use jetstream::random::Random;
+use jetstream::server::{Keys, Settings};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const LOGS: &str = "/js/$SYS/_js_";
+/// Long enough for an election and a replay.
+const RECOVERY: Duration = Duration::from_millis(1_500);
+
+/// Turns on encryption at rest.
+pub(super) fn encrypt(settings: &mut Settings) {
+    settings.keys =
+        Some(Keys { current: "key".into(), previous: String::new(), cipher: Cipher::ChaCha });
+}
+
+/// Streams that are created and filled just before an outage. Their keys and their full blocks are
+/// then in the page cache only, whereas the clients' small messages never fill a block.
+#[derive(Default)]
+pub(super) struct FreshStreams {
+    /// The acknowledged payloads of each stream, by sequence.
+    acknowledged: BTreeMap<String, BTreeMap<u64, String>>,
+}
+
+impl FreshStreams {
+    /// Adds a stream with a few blocks, as far as the cluster replies in time.
+    pub fn add(&mut self, net: &mut Net) {
+        let name = format!("FRESH{}", self.acknowledged.len());
+        let acknowledged = self.acknowledged.entry(name.clone()).or_default();
+        // So small a limit means blocks of 32 kB.
+        let config =
+            json!({ "name": name, "num_replicas": 3, "max_bytes": 120_000, "discard": "new" });
+        let (reply, payload) = (format!("acks.{name}"), "x".repeat(17_000));
+        let inbox = net.subscribe(0, &reply);
+        for round in 0..20 {
+            if acknowledged.is_empty() && round % 5 == 0 {
+                let subject = format!("$JS.API.STREAM.CREATE.{name}");
+                net.publish(0, &subject, "nobody", "", &config.to_string());
+            }
+            net.publish(0, &name, &reply, "", &payload);
+            net.run_for(Duration::from_millis(100));
+            for (_, ack) in net.take_routed(inbox) {
+                let ack: Value = serde_json::from_slice(&ack.payload).unwrap_or_default();
+                let sequence = ack["seq"].as_u64().filter(|_| ack["error"].is_null());
+                acknowledged.extend(sequence.map(|sequence| (sequence, payload.clone())));
+            }
+            if acknowledged.len() >= 4 {
+                return;
+            }
+        }
+    }
+
+    /// An error unless all replicas have every acknowledged message.
+    pub fn check_end(&self, net: &mut Net) -> Result<(), String> {
+        for (name, acknowledged) in self.acknowledged.iter().filter(|(_, acks)| !acks.is_empty()) {
+            let stored = net.agreed_content(name)?;
+            if let Some(lost) =
+                acknowledged.keys().find(|it| stored.get(it) != acknowledged.get(it))
+            {
+                return Err(format!("{name} has lost sequence {lost}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Ends and starts all servers two or three times in a row. Some starts find a full disk, and some
+/// crash at a random disk call.
+pub(super) fn repeat_outages(net: &mut Net, random: &mut Random) {
+    let last = 1 + random.below(2);
+    for outage in 0..=last {
+        let is_clean = outage > 0 && random.below(3) > 0;
+        let loses_power = outage == last || random.below(3) == 0;
+        net.note(&format!("outage: clean stop {is_clean}, power loss {loses_power}"));
+        for server in 0..net.servers() {
+            if is_clean {
+                net.stop(server);
+            }
+            net.kill(server, loses_power);
+            net.disk(server).kill_process();
+        }
+        let is_full = random.below(4) == 0;
+        for server in 0..net.servers() {
+            let disk = net.disk(server).clone();
+            if is_full {
+                disk.fill_up();
+            } else if outage < last && random.below(3) == 0 {
+                disk.set_fault(disk.calls() + random.below(200), Fault::Crash);
+            }
+            net.start(server);
+            disk.set_capacity(None);
+        }
+        if outage < last {
+            run_until_crashes(net, random.duration(2 * RECOVERY));
+        }
+    }
+}
+
+/// Lets time pass, and ends each server whose disk has reached its [`Fault::Crash`].
+fn run_until_crashes(net: &mut Net, duration: Duration) {
+    let until = net.now.saturating_add(duration);
+    while net.now < until {
+        net.run_for(Duration::from_millis(25));
+        for server in 0..net.servers() {
+            if net.disk(server).is_crashed() {
+                net.kill(server, false);
+            }
+        }
+    }
+}
+
+/// Cuts the power everywhere, and flips a bit near the end of the journal or of each log of the
+/// server `damaged`. It returns first, with `lagging`. The caller starts the other servers.
+pub(super) fn damage_log_tail(net: &mut Net, damaged: usize, lagging: usize, random: &mut Random) {
+    (0..net.servers()).for_each(|server| net.kill(server, true));
+    let disk = net.disk(damaged).clone();
+    let files = if random.below(2) == 0 {
+        children(&disk, &Path::new(LOGS).join(JOURNAL_DIR))
+    } else {
+        let groups = children(&disk, Path::new(LOGS));
+        let files = groups.iter().flat_map(|group| children(&disk, &group.join("msgs")));
+        files.filter(|file| file.extension().is_some_and(|suffix| suffix == "blk")).collect()
+    };
+    for file in files {
+        let len = disk.metadata(&file).expect("it was listed").len;
+        let offset = len.saturating_sub(1 + random.below(1_500));
+        disk.flip_bit(&file, offset as usize, random.below(8) as u8);
+        net.note(&format!("flipped a bit at {offset} of {len} in {}", file.display()));
+    }
+    net.start(damaged);
+    net.start(lagging);
+    net.run_for(RECOVERY);
+}
+
+/// Kills all servers, and starts them without the journal and marks, which Go servers do not read.
+pub(super) fn restart_without_journal(net: &mut Net) {
+    for server in 0..net.servers() {
+        net.kill(server, false);
+        let disk = net.disk(server);
+        remove_dir_if_exists(disk, &Path::new(LOGS).join(JOURNAL_DIR)).expect("the disk works");
+        for group in children(disk, Path::new(LOGS)) {
+            remove_file_if_exists(disk, &group.join("mark.idx")).expect("the disk works");
+        }
+    }
+    (0..net.servers()).for_each(|server| net.start(server));
+}
+
+fn children(disk: &SimDisk, dir: &Path) -> Vec<PathBuf> {
+    disk.list(dir).unwrap_or_default().iter().map(|entry| dir.join(&entry.name)).collect()
+}
