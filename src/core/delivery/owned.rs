@@ -1,15 +1,14 @@
 //! A message that owns its payload, for when its headers differ from those it arrived with.
 
-use super::Message;
+use super::{Message, Share};
+use crate::core::message_trace::{DESTINATION, DISABLED};
 use bytes::Bytes;
-use parser::encode::Decimal;
+use parser::headers;
 
-/// Headers, body and line end in one buffer, with their sizes as protocol digits.
+/// Headers, body and line end in one buffer.
 pub struct OwnedMessage {
     payload_crlf: Bytes,
     header_len: usize,
-    header_digits: Decimal,
-    size_digits: Decimal,
 }
 
 impl OwnedMessage {
@@ -24,13 +23,7 @@ impl OwnedMessage {
     }
 
     fn of(header: &[u8], payload_crlf: Bytes) -> OwnedMessage {
-        let size = payload_crlf.len().saturating_sub(2);
-        OwnedMessage {
-            header_len: header.len(),
-            header_digits: Decimal::new(header.len() as u64),
-            size_digits: Decimal::new(size as u64),
-            payload_crlf,
-        }
+        OwnedMessage { header_len: header.len(), payload_crlf }
     }
 
     /// The message under that subject.
@@ -41,8 +34,7 @@ impl OwnedMessage {
             reply,
             far_reply: None,
             header_len: self.header_len,
-            header_digits: self.header_digits.as_bytes(),
-            size_digits: self.size_digits.as_bytes(),
+            digits: None,
             payload_crlf: &self.payload_crlf,
             tail: None,
         }
@@ -57,4 +49,24 @@ impl OwnedMessage {
     pub fn payload(&self) -> Bytes {
         self.payload_crlf.clone()
     }
+}
+
+/// Calls `deliver` with a message that enters another account, its trace disabled unless `allow_trace`.
+///
+/// The next server would publish a trace to the message's destination, in whichever account the
+/// message is by then.
+pub(super) fn confine_trace<R>(
+    allow_trace: bool,
+    message: &Message<'_>,
+    share: Share<'_>,
+    deliver: impl FnOnce(&Message<'_>, Share<'_>) -> R,
+) -> R {
+    let (header, rest) = message.payload_crlf.split_at(message.header_len);
+    if allow_trace || headers::key_index(header, DESTINATION.as_bytes()).is_none() {
+        return deliver(message, share);
+    }
+    let header = headers::set_unique(header, DESTINATION.as_bytes(), DISABLED.as_bytes());
+    let owned = OwnedMessage::with_rest(&header, rest);
+    let message = Message { far_reply: message.far_reply, ..owned.instead_of(message) };
+    deliver(&message, &mut || owned.payload())
 }

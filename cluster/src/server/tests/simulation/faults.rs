@@ -313,6 +313,13 @@ impl Faults {
         self.fresh_streams.check_end(net)
     }
 
+    /// Leaves out the faults that destroy synced data, which a single replica cannot survive.
+    pub fn keep_synced_data(&mut self) {
+        self.chosen.retain(|fault| {
+            !matches!(fault, Fault::WipedDisk | Fault::FlippedBit | Fault::DamagedLogTail)
+        });
+    }
+
     /// Ends all faults.
     pub fn heal(&mut self, net: &mut Net) {
         while let Some((_, fault, server)) = self.lasting.pop() {

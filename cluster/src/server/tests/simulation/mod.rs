@@ -7,6 +7,7 @@
 mod clients;
 mod faults;
 mod recovery;
+mod transfers;
 
 use super::net::{Net, Profile};
 use crate::raft::Parameters;
