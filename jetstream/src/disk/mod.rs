@@ -133,6 +133,9 @@ pub trait Disk: Debug + Send + Sync {
     /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
+    /// Makes everything on the file system of `dir` durable, whichever process wrote it (`syncfs`).
+    fn sync_file_system(&self, dir: &Path) -> io::Result<()>;
+
     /// The free space in bytes on the file system of `path`, if known.
     fn free_bytes(&self, path: &Path) -> Option<u64> {
         let _ = path;
@@ -250,6 +253,21 @@ fn name_together(disk: &dyn Disk, dir: &Path, paths: &[PathBuf]) -> io::Result<(
     disk.sync_dir(dir)
 }
 
+/// Makes a store directory durable as it is found. Call this before anything reads it: a killed
+/// process, a Go server or a copy may have left any file or name in the page cache only.
+///
+/// # Errors
+/// The directory cannot be listed or synced. A missing one is no error.
+pub fn sync_store_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    match disk.list(dir) {
+        // A first start need not wait for what other programs have written.
+        Ok(entries) if entries.is_empty() => Ok(()),
+        Ok(_) => disk.sync_file_system(dir),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
 /// Creates a small file. Neither its content nor its directory entry is synced.
 pub fn write_new(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
     disk.open(path, OpenMode::CreateTruncate)?.write_at(content, 0)
@@ -268,6 +286,14 @@ pub fn read_full_at(file: &dyn DiskFile, buf: &mut [u8], offset: u64) -> io::Res
         }
     }
     Ok(done)
+}
+
+/// The length of an appended file's raw content without the zeros at its end. After a power loss, a
+/// file may have its new length without the new bytes. Fewer than four zeros count as written, since
+/// a checksum may end in them.
+pub fn written_len(content: &[u8]) -> usize {
+    let len = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    if content.len() - len < 4 { content.len() } else { len }
 }
 
 /// Removes a file. Returns false if it did not exist.

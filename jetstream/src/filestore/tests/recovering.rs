@@ -564,3 +564,37 @@ fn blocks_read_by_several_threads_make_the_same_store() {
         assert_eq!(opened(threads), (found.clone(), state.clone(), effects.clone()));
     }
 }
+
+/// Blocks and keys that were only in the page cache once counted as synced.
+#[test]
+fn what_an_open_has_found_survives_a_power_loss() {
+    Rig::each(
+        256,
+        |_| {},
+        |rig| {
+            rig.put_many("a", 40);
+            rig.store().flush().unwrap();
+            rig.close_roughly();
+            rig.open();
+            rig.store().sync().unwrap();
+            rig.close_roughly();
+            rig.disk.power_loss();
+            rig.open();
+            assert_eq!(rig.sequences(), Vec::from_iter(1..=40));
+        },
+    );
+}
+
+#[test]
+fn a_power_loss_leaves_the_key_of_a_new_store_whole_or_absent() {
+    for seed in 0..100 {
+        let mut rig = Rig::new();
+        rig.disk = SimDisk::new(seed);
+        rig.encryption = Some(EncryptionConfig::new("key", "A", Cipher::ChaCha));
+        rig.open();
+        let path = Rig::dir().join("meta.key");
+        let key = rig.disk.read(&path).unwrap();
+        rig.disk.power_loss();
+        assert!(rig.disk.read(&path).ok().is_none_or(|found| found == key), "seed {seed}");
+    }
+}
