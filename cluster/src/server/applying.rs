@@ -34,6 +34,8 @@ pub(super) struct Progress {
     pub is_open: bool,
     /// The log's last entry when it was opened. Publishers of entries up to it are already answered, or have given up.
     pub replayed_through: Index,
+    /// Replay has ended. Until then the store may be truncated, or hold messages removed long ago.
+    pub is_replayed: bool,
     /// The last entry that was committed while this server led. It answers those even after it has stepped down.
     pub led_through: Index,
     /// A snapshot that the store must install before anything else.

@@ -18,6 +18,9 @@ use std::sync::Arc;
 
 /// When to ask again for a consumer to be deleted.
 const ASK_AGAIN: Time = Time::from_secs(30);
+/// How long a leader waits for pending messages that a current stream replica lacks. They never
+/// come if all replicas have lost them.
+const MAX_PENDING_WAIT: Time = Time::from_secs(10);
 
 /// This server's replica of a consumer, keyed by group id.
 pub(super) struct ConsumerCopy {
@@ -136,9 +139,11 @@ impl Cluster {
         let id = copy.consumer;
         let Some(stream) = turn.engine.stream_of_consumer(id) else { return };
         let standing = turn.engine.stream(stream).map(Stream::standing).unwrap_or_default();
+        let has_waited = standing.is_current && copy.elected_at + MAX_PENDING_WAIT <= turn.time;
         // Where a new consumer starts depends on the stream's last message.
         let is_ready = copy.decoding.is_none()
             && standing.is_consistent
+            && (has_waited || !turn.engine.lacks_pending_subjects(id))
             && (standing.is_current || turn.engine.knows_consumer(id));
         if copy.leads.is_none() || copy.delivers || copy.failure.is_some() || !is_ready {
             return;

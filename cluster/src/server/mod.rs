@@ -482,6 +482,10 @@ impl Cluster {
             if is_whole {
                 self.groups.applied(id, turn.time, turn.out);
                 self.compact_if_long(id, turn);
+                if self.copies.get(&id).is_some_and(|copy| copy.progress.current_at.is_none()) {
+                    // Readers wait for this.
+                    self.update_standing(id, turn);
+                }
             }
             self.forget_sent_replies(id, turn.engine);
         }

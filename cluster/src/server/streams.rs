@@ -129,6 +129,7 @@ impl Cluster {
                 jetstream::server::Target::Cluster,
             );
             self.close_group(group, &copy.group, turn);
+            self.control.resume_deferred(&copy.account, &copy.name);
         }
     }
 

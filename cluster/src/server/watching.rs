@@ -290,7 +290,16 @@ impl Cluster {
         let Some(copy) = self.copies.get_mut(&id) else { return };
         let Some(stream) = turn.engine.stream(copy.stream) else { return };
         let progress = &mut copy.progress;
-        let is_whole = progress.is_open
+        if !progress.is_replayed && progress.is_open && progress.is_idle() {
+            progress.is_replayed = self.groups.raft(id).is_some_and(|raft| {
+                let applied = raft.progress().1;
+                // The end of the log may never be committed. But a new leader knows what is
+                // committed only once an entry of its own term is.
+                (applied >= progress.replayed_through && !stream.is_ahead_of_log())
+                    || (is_up_to_date && (copy.leads.is_some() || raft.is_of_current_term(applied)))
+            });
+        }
+        let is_whole = progress.is_replayed
             && progress.snapshot.is_none()
             && progress.catch_up.is_none()
             && stream.lost().is_none();
@@ -312,7 +321,11 @@ impl Cluster {
                     && !self.control.is_blocked(&copy.account, &copy.name)
             };
         let standing = Standing { is_consistent, is_current, knows_consumers };
+        let before = stream.standing();
         turn.engine.set_standing(copy.stream, standing, turn.out);
+        if (is_consistent && !before.is_consistent) || (is_current && !before.is_current) {
+            self.control.resume_deferred(&copy.account, &copy.name);
+        }
     }
 
     /// Whether [`Cluster::review_streams`] has something to do.

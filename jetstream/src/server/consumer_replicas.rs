@@ -446,6 +446,15 @@ impl JetStream {
         self.streams.consumer(id).is_some_and(|entry| entry.consumer.agreed_state().is_some())
     }
 
+    /// Whether a consumer keeps order per key, and has pending messages that the local replica of
+    /// its stream has not reached.
+    pub fn lacks_pending_subjects(&self, id: u64) -> bool {
+        let Some(entry) = self.streams.consumer(id) else { return false };
+        let pending = entry.consumer.agreed_state().and_then(|it| it.pending.last_key_value());
+        entry.consumer.config().max_ack_pending_per_subject().is_some()
+            && pending.map(|(last, _)| *last) > self.stream(entry.stream).map(Stream::last_sequence)
+    }
+
     /// A consumer's committed state, for a snapshot.
     pub fn state_of_consumer(&mut self, id: u64, now: Timestamp) -> Option<Bytes> {
         let consumer = &mut self.streams.consumer_mut(id)?.consumer;

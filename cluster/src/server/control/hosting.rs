@@ -62,6 +62,9 @@ pub(super) struct Changes {
     reopening: VecDeque<(u64, VecDeque<Change>)>,
     /// By stream.
     blocked: BTreeMap<Asset, Blocked>,
+    /// By stream and name: the latest change of each consumer that waits for the stream's replica.
+    /// These block no other change, because that may be the one that restores the stream's quorum.
+    deferred: BTreeMap<Asset, BTreeMap<String, (Change, Origin)>>,
     /// Accounts with streams on this server that are not loaded, and when to ask for each again.
     missing_accounts: BTreeMap<String, Time>,
     /// Accounts with running streams.
@@ -82,6 +85,14 @@ impl Changes {
     /// Whether changes of a stream or of its consumers wait.
     pub fn is_blocked(&self, account: &str, stream: &str) -> bool {
         self.has_blocked() && self.blocked.contains_key(&asset(account, stream, None))
+    }
+
+    /// Puts the deferred changes of a stream's consumers before all later ones.
+    pub fn resume_deferred(&mut self, stream: &Asset) {
+        let Some(deferred) = self.deferred.remove(stream) else { return };
+        let blocked = self.blocked.get_mut(stream).map(|blocked| &mut blocked.changes);
+        let queue = blocked.unwrap_or(&mut self.queued);
+        deferred.into_values().for_each(|change| queue.push_front(change));
     }
 
     fn block(&mut self, stream: Asset, change: Change, origin: Origin, now: Time) {
@@ -296,6 +307,41 @@ impl Cluster {
         failures.remove(&changed)
     }
 
+    /// Defers the start of an unreplicated consumer while its stream's replica cannot be read.
+    /// Returns whether it did. Replicated consumers wait in [`Cluster::start_delivering`].
+    fn defers(&mut self, change: &Change, origin: Origin, turn: &mut Turn<'_>) -> bool {
+        let (Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _)) = change else {
+            return false;
+        };
+        let (stream, name) = (stream_of(change), &consumer.name);
+        let earlier = self.control.changes.deferred.get_mut(&stream).and_then(|it| it.remove(name));
+        if matches!(change, Change::NoConsumer(..)) || !consumer.group.has(self.own) {
+            if earlier.is_some() {
+                turn.engine.remove_stored_consumer(&stream.account, &stream.stream, name, turn.out);
+            }
+            return false;
+        }
+        let Some(id) = turn.engine.hosted(&stream.account, &stream.stream) else { return false };
+        let Some(group) = self.groups_of.get(&id).copied() else { return false };
+        if consumer.group.is_replicated() || turn.engine.hosted_consumer(id, name).is_some() {
+            return false;
+        }
+        self.update_standing(group, turn);
+        let Some(replica) = turn.engine.stream(id) else { return false };
+        // A stored consumer has chosen its start, so it can run without a leader, unless it must
+        // read its pending messages. A stream that removes what no consumer needs must know it.
+        let is_ordered = consumer.consumer.config.max_ack_pending_per_subject().is_some();
+        let can_resume =
+            (replica.standing().is_consistent && !is_ordered) || replica.removes_acknowledged();
+        let stored = || turn.engine.stored_consumer(&stream.account, &stream.stream, name);
+        if replica.standing().is_current || (can_resume && stored().is_some()) {
+            return false;
+        }
+        let deferred = self.control.changes.deferred.entry(stream).or_default();
+        deferred.insert(name.clone(), (change.clone(), origin));
+        true
+    }
+
     fn follow(&mut self, change: &Change, origin: Origin, turn: &mut Turn<'_>) {
         // Rate limits apply on the publisher's server, whichever servers host the stream.
         if let Change::Stream(stream, _) | Change::NoStream(stream, _) = change {
@@ -303,6 +349,9 @@ impl Cluster {
             turn.out.limit_rate(stream.account(), stream.name(), config);
         }
         let failure = self.forget_failures(change);
+        if self.defers(change, origin, turn) {
+            return;
+        }
         match change {
             Change::Stream(new, old) => {
                 self.follow_stream(new, old.as_deref(), origin, turn);

@@ -147,6 +147,11 @@ impl Control {
         self.changes.is_blocked(account, stream)
     }
 
+    /// Retries the consumers that wait for a stream's replica to become readable.
+    pub fn resume_deferred(&mut self, account: &str, stream: &str) {
+        self.changes.resume_deferred(&asset(account, stream, None));
+    }
+
     /// When [`Cluster::tick_control`] has something to do.
     pub fn deadline(&self) -> Time {
         let waits =

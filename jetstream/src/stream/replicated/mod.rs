@@ -113,7 +113,7 @@ pub enum NotApplied {
 /// The state of a replica, as the cluster layer sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Standing {
-    /// The store is a prefix of the stream without holes, so consumers may read it.
+    /// Replay has ended and the store is a prefix of the stream without holes, so consumers may read it.
     pub is_consistent: bool,
     /// The replica is up to date with its leader, so it answers direct gets.
     pub is_current: bool,
