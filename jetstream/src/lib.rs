@@ -22,6 +22,7 @@ pub mod filter;
 pub mod gojson;
 pub mod headers;
 mod lent;
+pub mod limits;
 pub mod markers;
 pub mod memstore;
 pub mod message;

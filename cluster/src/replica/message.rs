@@ -3,14 +3,17 @@
 //! ```text
 //! u64 place · i64 time in ns · u16 length, subject · u16 length, reply · u16 length, header
 //!     · u32 length, payload · uvarint flags
+//!     [ · uvarint max messages · uvarint max bytes · uvarint max per subject · u16 length, stored subject ]
 //! ```
 //!
 //! In a log, the place is the number of messages proposed before; in a catch-up it is the sequence itself.
+//! The part in brackets is ours, and a flag announces it; the reference reads nothing after the flags.
 //! A long message is compressed as an S2 block.
 
 use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};
-use jetstream::stream::{Agreed, Verdict};
+use jetstream::limits::Limits;
+use jetstream::stream::{Agreed, StoreRules, Verdict};
 use jetstream::time::Timestamp;
 use jetstream::varint::{put_uvarint, take_uvarint};
 
@@ -27,13 +30,15 @@ const FROM_MIRROR: u64 = 1;
 /// Flags of our own, far from the reference's: it ignores them.
 const VERDICT_STORE: u64 = 1 << 5;
 const VERDICT_NO_INTEREST: u64 = 1 << 6;
+const HAS_RULES: u64 = 1 << 12;
+const ALLOWS_ROLLUP: u64 = 1 << 13;
 
 /// Appends a message with its operation.
 ///
 /// # Errors
 /// When a part is too long for its length to be written.
 pub fn encode(message: &Agreed, out: &mut Vec<u8>) -> Result<(), Malformed> {
-    let Agreed { after, timestamp, subject, reply, header, payload, from_mirror, verdict } =
+    let Agreed { after, timestamp, subject, reply, header, payload, from_mirror, verdict, rules } =
         message;
     let long = || Malformed("a part of the message is too long".to_owned());
     let size = subject.len() + reply.len() + header.len() + payload.len();
@@ -53,7 +58,17 @@ pub fn encode(message: &Agreed, out: &mut Vec<u8>) -> Result<(), Malformed> {
         Verdict::Store => VERDICT_STORE,
         Verdict::NoInterest => VERDICT_NO_INTEREST,
     };
-    put_uvarint(out, verdict | if *from_mirror { FROM_MIRROR } else { 0 });
+    let flags = verdict | if *from_mirror { FROM_MIRROR } else { 0 };
+    if let Some(StoreRules { limits, allows_rollup, subject }) = rules {
+        let flags = flags | HAS_RULES | if *allows_rollup { ALLOWS_ROLLUP } else { 0 };
+        for number in [flags, limits.messages, limits.bytes, limits.per_subject] {
+            put_uvarint(out, number);
+        }
+        out.put_u16_le(u16::try_from(subject.len()).map_err(|_| long())?);
+        out.extend_from_slice(subject);
+    } else {
+        put_uvarint(out, flags);
+    }
     if size > COMPRESS_ABOVE {
         let body = out.get(start + 1..).unwrap_or_default();
         let packed = minlz::encode(body);
@@ -94,14 +109,32 @@ pub fn decode(operation: u8, body: Bytes) -> Result<Agreed, Malformed> {
         return Err(bad());
     }
     let payload = rest.split_to(length);
-    let flags = take_uvarint(&mut &*rest).unwrap_or(0);
+    let flags = take_number(&mut rest).unwrap_or(0);
+    let rules = (flags & HAS_RULES != 0)
+        .then(|| take_rules(&mut rest, flags).ok_or_else(bad))
+        .transpose()?;
     let from_mirror = flags & FROM_MIRROR != 0;
     let verdict = match flags & (VERDICT_STORE | VERDICT_NO_INTEREST) {
         VERDICT_STORE => Verdict::Store,
         VERDICT_NO_INTEREST => Verdict::NoInterest,
         _ => Verdict::Open,
     };
-    Ok(Agreed { after, timestamp, subject, reply, header, payload, from_mirror, verdict })
+    Ok(Agreed { after, timestamp, subject, reply, header, payload, from_mirror, verdict, rules })
+}
+
+fn take_rules(rest: &mut Bytes, flags: u64) -> Option<StoreRules> {
+    let (messages, bytes) = (take_number(rest)?, take_number(rest)?);
+    let limits = Limits { messages, bytes, per_subject: take_number(rest)? };
+    let (subject, allows_rollup) = (take_short(rest)?, flags & ALLOWS_ROLLUP != 0);
+    limits.is_valid().then_some(StoreRules { limits, allows_rollup, subject })
+}
+
+fn take_number(rest: &mut Bytes) -> Option<u64> {
+    let mut after = &**rest;
+    let number = take_uvarint(&mut after)?;
+    let length = rest.len() - after.len();
+    rest.advance(length);
+    Some(number)
 }
 
 fn take_short(rest: &mut Bytes) -> Option<Bytes> {

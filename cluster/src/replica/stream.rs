@@ -5,6 +5,7 @@ use crate::meta::Malformed;
 use crate::meta::assignment::Requester;
 use crate::meta::json::{Fields, Object};
 use bytes::{Buf, BufMut, Bytes};
+use jetstream::limits::Limits;
 use jetstream::stream::{Agreed, BatchPlace, Change};
 use jetstream::varint::{put_uvarint, take_uvarint};
 use serde::{Deserialize, Serialize};
@@ -26,12 +27,44 @@ pub enum StreamOp {
     Purge(Purge),
     /// One message is removed.
     Delete(Delete),
+    /// An operation that the reference does not have.
+    Marker(Marker),
     /// A range of sequences is skipped.
     Gap {
         /// The first of them.
         first: u64,
         /// How many.
         count: u64,
+    },
+}
+
+/// An operation of our own. It is written as the field `marker` in the deletion of sequence 0, which
+/// changes nothing on a reference server; an unknown operation code would stop that server's replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Marker {
+    /// An update of the stream's limits takes effect.
+    Limits {
+        /// The new limits.
+        limits: Limits,
+        /// The leader's first sequence. What has expired below it stays gone if `max_age` was raised.
+        first: u64,
+    },
+    /// Every replica computes the digest of a bounded part of its messages.
+    Digest {
+        /// Names this comparison.
+        id: u64,
+        /// The first sequence of the part.
+        from: u64,
+        /// Only messages from this time on count, in nanoseconds since the Unix epoch.
+        since: i64,
+    },
+    /// Every replica compares its digest with the leader's.
+    Compare {
+        /// As in [`Marker::Digest`].
+        id: u64,
+        /// The leader's hash.
+        hash: u64,
     },
 }
 
@@ -161,6 +194,9 @@ impl StreamOp {
             Change::Purge(last) => {
                 StreamOp::Purge(Purge { asked: asked(), last: last.get(), request: None })
             }
+            Change::Limits(limits, first) => {
+                StreamOp::Marker(Marker::Limits { limits, first: first.get() })
+            }
             Change::Gap { first, count } => StreamOp::Gap { first, count },
         }
     }
@@ -191,6 +227,13 @@ impl StreamOp {
             }
             DELETE => {
                 let mut fields = Fields::of(&body)?;
+                match fields.take("marker")? {
+                    Some(Marker::Limits { limits, .. }) if !limits.is_valid() => {
+                        return Err(Malformed("stream limits are out of range".to_owned()));
+                    }
+                    Some(marker) => return Ok(StreamOp::Marker(marker)),
+                    None => {}
+                }
                 StreamOp::Delete(Delete {
                     asked: Asked::take(&mut fields)?,
                     sequence: fields.take("seq")?,
@@ -237,6 +280,12 @@ impl StreamOp {
                 let mut object = asked.begin();
                 object.field("seq", sequence).unless_default("no_erase", no_erase);
                 (DELETE, asked.end(&mut object))
+            }
+            StreamOp::Marker(marker) => {
+                // The reference uses `client` when it logs that there is no such message.
+                let mut object = Object::new();
+                object.raw("client", b"{}").field("seq", &0).field("no_erase", &true);
+                (DELETE, object.field("marker", marker).end())
             }
             StreamOp::Gap { first, count } => {
                 let range = Range { first: *first, count: *count };

@@ -29,6 +29,7 @@ fn messages_have_the_references_bytes() {
 
 #[test]
 fn operations_come_back() {
+    let limits = jetstream::limits::Limits { messages: 300, bytes: 0, per_subject: 1 };
     let message = |payload: Vec<u8>| Agreed {
         after: 7,
         timestamp: Timestamp::from_nanos(1_700_000_000_000_000_001),
@@ -38,6 +39,11 @@ fn operations_come_back() {
         payload: payload.into(),
         from_mirror: true,
         verdict: Verdict::NoInterest,
+        rules: Some(jetstream::stream::StoreRules {
+            limits,
+            allows_rollup: true,
+            subject: bytes("c"),
+        }),
     };
     let asked = Asked { stream: "S".into(), reply: "r".into(), ..Asked::default() };
     let request = PurgeRequest { sequence: 3, ..PurgeRequest::default() };
@@ -48,6 +54,7 @@ fn operations_come_back() {
         StreamOp::Purge(Purge { asked: asked.clone(), last: 9, request: None }),
         StreamOp::Delete(Delete { asked, sequence: 4, no_erase: true }),
         StreamOp::Gap { first: 3, count: 4 },
+        StreamOp::Marker(super::stream::Marker::Limits { limits, first: 2 }),
     ] {
         let encoded = op.encode().expect("short");
         assert!(encoded.len() < 1_000, "long messages are compressed");

@@ -5,10 +5,11 @@
 //! Such a replica is *stalled*, and is looked at again in every turn.
 
 use super::catching_up::CatchUp;
+use super::digests::ReplicaDigest;
 use super::{Cluster, Turn, is_over_after};
 use crate::raft::types::{Entry, EntryKind, Index, Record};
 use crate::raft::{State, Time};
-use crate::replica::stream::{Asked, Purge, PurgeRequest, StreamOp};
+use crate::replica::stream::{Asked, Marker, Purge, PurgeRequest, StreamOp};
 use bytes::Bytes;
 use jetstream::api::responses::{Purged, Response, Success};
 use jetstream::api::subjects::{Call, StreamCall};
@@ -16,6 +17,7 @@ use jetstream::api_error::ApiError;
 use jetstream::deletes::ReplicatedState;
 use jetstream::error::StoreError;
 use jetstream::filter::SubjectFilter;
+use jetstream::limits::Limits;
 use jetstream::server::{JetStream, Level};
 use jetstream::store;
 use jetstream::stream::{Agreed, NotApplied, Stream};
@@ -55,6 +57,13 @@ pub(super) struct Progress {
     pub retries: bool,
     /// When the replica was last seen up to date with a leader. For an idle one, up to a second in the future.
     pub current_at: Option<Time>,
+    /// When `current_at` was last set after a replay, a catch-up or a repair.
+    pub whole_since: Time,
+    pub digest: ReplicaDigest,
+    /// When this server last began to lead.
+    pub elected_at: Time,
+    /// The configuration has changed: under a reference leader, a snapshot is due.
+    pub is_updated: bool,
 }
 
 impl Progress {
@@ -308,6 +317,7 @@ impl Cluster {
             }
             // The purge may lend the store to another thread, so earlier entries must be finished first.
             Ok(StreamOp::Purge(purge)) => return self.begin_purge(id, stream, purge, turn),
+            Ok(StreamOp::Marker(marker)) => return self.apply_marker(id, stream, marker, turn),
             Err(error) => {
                 self.fail_copy(id, error.to_string(), turn);
                 return Step::Stalled;
@@ -325,9 +335,60 @@ impl Cluster {
         match why {
             NotApplied::Missing(last) => self.start_catch_up(id, last, turn),
             NotApplied::Failed(error) => self.store_failed(id, &error, turn),
+            NotApplied::Limits(limits) => self.enforce_limits(id, limits, turn),
             NotApplied::Busy => {}
         }
         Step::Stalled
+    }
+
+    /// Starts to give a replica's store other limits.
+    pub(super) fn enforce_limits(&mut self, id: u64, limits: Limits, turn: &mut Turn<'_>) {
+        let Some(copy) = self.copies.get(&id) else { return };
+        if let Err(error) = turn.engine.enforce_limits(copy.stream, limits, turn.now, turn.out) {
+            self.store_failed(id, &error, turn);
+        }
+    }
+
+    fn apply_marker(&mut self, id: u64, stream: u64, marker: Marker, turn: &mut Turn<'_>) -> Step {
+        turn.engine.end_applying(stream, turn.now, turn.out);
+        if !turn.engine.can_apply(stream) {
+            return Step::Stalled;
+        }
+        let Some(replica) = turn.engine.replica(stream) else { return Step::Done };
+        replica.abandon_batch();
+        match marker {
+            Marker::Limits { limits, first } => {
+                // Like a purge, lower limits must see the store as it was at this entry.
+                if let Err(why) = replica.begin_purge(turn.now) {
+                    return self.not_applied(id, why, turn);
+                }
+                if replica.limits_in_force() != limits {
+                    return self.not_applied(id, NotApplied::Limits(limits), turn);
+                }
+                replica.limits_applied();
+                let last = first.saturating_sub(1).min(replica.last_sequence().get());
+                if last < replica.state().first_seq.get().max(1) {
+                    return Step::Done;
+                }
+                self.begin_purge(id, stream, Purge { last, ..Purge::default() }, turn)
+            }
+            Marker::Digest { id: part, from, since } => {
+                let Some(copy) = self.copies.get_mut(&id) else { return Step::Done };
+                // Replay, catch-up and repair leave out messages that later entries remove.
+                let settled_at = copy.progress.whole_since + 2 * self.settings.raft.heartbeat;
+                let is_settled = replica.standing().is_current && settled_at <= turn.time;
+                if !(is_settled || copy.leads.is_some()) || !replica.matches_log() {
+                    return Step::Done;
+                }
+                let work = copy.progress.digest.begin(part, from, since, turn.now);
+                turn.engine.read_in_task(stream, work);
+                Step::Began
+            }
+            Marker::Compare { id: part, hash } => {
+                self.compare_digest(id, part, hash, turn);
+                Step::Done
+            }
+        }
     }
 
     fn begin_purge(&mut self, id: u64, stream: u64, purge: Purge, turn: &mut Turn<'_>) -> Step {

@@ -14,10 +14,11 @@ use crate::replica::stream::StreamOp;
 use bytes::Bytes;
 use jetstream::error::StoreError;
 use jetstream::filter::SubjectFilter;
+use jetstream::limits::Limits;
 use jetstream::message::StoredMessage;
 use jetstream::server::{ClientId, Incoming, Level, Outgoing, Target};
 use jetstream::store::{Access, Lookup};
-use jetstream::stream::{Agreed, Stream};
+use jetstream::stream::{Agreed, StoreRules, Stream};
 use jetstream::types::StreamSequence;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -97,13 +98,14 @@ struct SyncRequest {
 }
 
 /// A stored message as a catch-up carries it.
-fn entry_of(message: &StoredMessage) -> StreamOp {
+fn entry_of(message: &StoredMessage, limits: Limits) -> StreamOp {
     StreamOp::Message(Agreed {
         after: message.sequence().get(),
         timestamp: message.timestamp(),
         subject: message.subject_bytes(),
         header: message.header_bytes(),
         payload: message.payload_bytes(),
+        rules: Some(StoreRules { limits, ..StoreRules::default() }),
         ..Agreed::default()
     })
 }
@@ -274,9 +276,16 @@ impl Cluster {
         {
             if let Ok(StreamOp::Message(agreed)) = &op
                 && catch_up.repair.is_none()
-                && awaits_blocks(copy.stream, agreed, turn)
             {
-                break;
+                let replica = turn.engine.stream(copy.stream);
+                if let Some(limits) = replica.and_then(|it| it.limits_needed_for(agreed)) {
+                    failure =
+                        turn.engine.enforce_limits(copy.stream, limits, turn.now, turn.out).err();
+                    break;
+                }
+                if awaits_blocks(copy.stream, agreed, turn) {
+                    break;
+                }
             }
             let Some(Incoming { reply, payload, .. }) = catch_up.messages.pop_front() else {
                 break;
@@ -551,7 +560,9 @@ impl Served {
         };
         let first = self.next.get();
         let (op, count) = match found {
-            Lookup::Found(message) if message.sequence() == self.next => (entry_of(&message), 1),
+            Lookup::Found(message) if message.sequence() == self.next => {
+                (entry_of(&message, stream.limits_in_force()), 1)
+            }
             _ if !self.takes_ranges => {
                 (StreamOp::Message(Agreed { after: first, ..Agreed::default() }), 1)
             }

@@ -16,6 +16,7 @@
 //! - [`compaction`]: snapshots that replace those logs;
 //! - [`catching_up`]: messages that a replica fetches from its leader's store;
 //! - [`repair`]: messages that a replica has lost, and the scrub that finds them;
+//! - [`digests`]: the background comparison of replicas;
 //! - [`pull_requests`]: pull requests across a leader change;
 //! - [`watching`]: periodic checks of all replicas;
 //! - [`requests`]: which server answers which request;
@@ -30,6 +31,7 @@ mod catching_up;
 mod compaction;
 mod consumers;
 mod control;
+mod digests;
 mod groups;
 mod lists;
 mod meta;

@@ -74,7 +74,7 @@ impl Cluster {
     }
 
     /// Proposes all changes that a stream has gathered, and then `last`.
-    fn propose_for_stream(
+    pub(super) fn propose_for_stream(
         &mut self,
         id: u64,
         stream: u64,

@@ -26,7 +26,7 @@ const SPAN: u64 = 4_096;
 /// The first byte of a message by which a peer says that it has lost a sequence too; no log has this operation.
 const ALSO_LOST: u8 = 0xff;
 
-/// How fast a server reads all its replicas to find damage.
+/// How fast a server reads all its replicas to find damage, and how fast it compares those it leads.
 #[derive(Clone, Copy, Debug)]
 pub struct Scrub {
     /// The wait after the server's start.
@@ -55,6 +55,10 @@ pub struct RepairCounts {
     pub unrecoverable: u64,
     /// Bytes that the scrub has read.
     pub scrubbed_bytes: u64,
+    /// Parts of streams whose digests a follower has compared with its leader's.
+    pub compared: u64,
+    /// Those of them that differed.
+    pub mismatched: u64,
 }
 
 impl RepairCounts {
@@ -66,6 +70,8 @@ impl RepairCounts {
             restored: self.restored + other.restored,
             unrecoverable: self.unrecoverable + other.unrecoverable,
             scrubbed_bytes: self.scrubbed_bytes + other.scrubbed_bytes,
+            compared: self.compared + other.compared,
+            mismatched: self.mismatched + other.mismatched,
         }
     }
 }
@@ -190,6 +196,48 @@ impl Cluster {
         self.replication.repairs.unrecoverable += unrecoverable;
         let facts = json!({ "restored": restored, "unrecoverable": unrecoverable });
         self.advise_repair(id, "REPLICA_REPAIRED", facts, turn);
+    }
+
+    /// Takes the next step in comparing the replicas of the streams that this shard leads.
+    pub(super) fn propose_digests(&mut self, turn: &mut Turn<'_>) {
+        let pace = self.settings.scrub;
+        let Some(first) = self.replication.digests.due_group(pace, turn.time) else { return };
+        let can_compare = |peer: &PeerId| *peer != self.own && self.has_extensions(*peer, turn);
+        let mut led = self.copies.range(first..).filter(|(_, copy)| copy.leads.is_some());
+        let next = led.find(|(id, _)| self.groups.peers(**id).iter().any(can_compare));
+        let pass = &mut self.replication.digests;
+        let Some((&id, copy)) = next else { return pass.finish(pace, turn.time) };
+        let marker = if pass.is_waiting_for(id) {
+            let rate = pace.bytes_per_second / self.shard.stream_shards().len() as u64;
+            pass.end_part(&copy.progress.digest, rate, turn.time)
+        } else {
+            let (stream, part) = (turn.engine.stream(copy.stream), self.random.next());
+            stream.map(|stream| pass.begin_part(id, stream, part, turn.time, turn.now))
+        };
+        if let Some(marker) = marker {
+            self.propose_for_stream(id, copy.stream, Some(StreamOp::Marker(marker)), turn);
+        }
+    }
+
+    /// Compares a follower's digest with its leader's; logs, counts and announces a difference.
+    pub(super) fn compare_digest(&mut self, id: u64, part: u64, hash: u64, turn: &mut Turn<'_>) {
+        let Some(copy) = self.copies.get_mut(&id).filter(|copy| copy.leads.is_none()) else {
+            return;
+        };
+        let Some((digest, matches)) = copy.progress.digest.compare(part, hash) else { return };
+        self.replication.repairs.compared += 1;
+        self.replication.repairs.mismatched += u64::from(!matches);
+        if matches || !copy.progress.digest.may_report(turn.time) {
+            return;
+        }
+        let (label, first, last) = (copy.label(), digest.first, digest.last);
+        let text = format!(
+            "JetStream stream {label} on this server differs from its leader between sequences \
+             {first} and {last}"
+        );
+        turn.out.log(Level::Error, &text);
+        let facts = json!({ "first_seq": first, "last_seq": last });
+        self.advise_repair(id, "REPLICA_DIVERGED", facts, turn);
     }
 
     /// Publishes an advisory of our own in the stream's account and in the system account.

@@ -143,6 +143,7 @@ impl Cluster {
         let (Some(group), time) = (self.groups_of.get(&stream).copied(), turn.time) else { return };
         let peers = assignment.group.peers.clone();
         self.groups.call(group, time, turn.out, |raft, effects| raft.assign(peers, time, effects));
+        self.follow_limits(group, turn);
     }
 
     pub(super) fn stream_news(&mut self, id: u64, news: News, turn: &mut Turn<'_>) {
@@ -166,6 +167,7 @@ impl Cluster {
             News::Restore(snapshot) => self.restore_stream(id, &snapshot.data, turn),
             News::Leads(term) => {
                 (copy.leads, copy.leader) = (Some(term), Some(self.own));
+                copy.progress.elected_at = turn.time;
                 let sync = copy.sync.clone();
                 self.start_leading_stream(id, term, turn);
                 let client = jetstream::server::ClientId(id);

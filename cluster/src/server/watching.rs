@@ -10,11 +10,13 @@
 
 use super::catching_up::Served;
 use super::compaction::PendingSnapshot;
-use super::repair::{RepairCounts, ScrubCursor};
+use super::digests::DigestPass;
+use super::repair::{self, RepairCounts, ScrubCursor};
 use super::{Cluster, Turn};
 use crate::raft::types::PeerId;
-use crate::raft::{State, Time};
+use crate::raft::{Raft, State, Time};
 use jetstream::config::RetentionPolicy;
+use jetstream::limits::Limits;
 use jetstream::server::Level;
 use jetstream::stream::Standing;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -60,6 +62,7 @@ pub(super) struct Replication {
     pub requests_due: Time,
     pub repairs: RepairCounts,
     pub scrub: ScrubCursor,
+    pub digests: DigestPass,
     /// The value of `trusts_assignments()` that streams were last given.
     trusts_assignments: bool,
     check_due: Time,
@@ -107,6 +110,7 @@ impl Cluster {
         self.check_catch_ups(turn);
         self.end_scrub(turn);
         self.scrub(turn);
+        self.propose_digests(turn);
         let active = self.groups.take_active();
         let watched = std::mem::replace(&mut self.replication.watched, active.clone());
         if is_sweep {
@@ -193,9 +197,58 @@ impl Cluster {
             self.pass_leadership_on(id, turn);
         }
         self.repair_if_damaged(id, turn);
+        self.follow_limits(id, turn);
         self.update_standing(id, turn);
         self.copies.get(&id).is_some_and(|copy| copy.progress.current_at.is_some())
             && self.is_up_to_date(id, turn.time)
+    }
+
+    /// Brings the limits in force in line with the configuration, where no client's update does.
+    pub(super) fn follow_limits(&mut self, id: u64, turn: &mut Turn<'_>) {
+        let Some(copy) = self.copies.get(&id) else { return };
+        let Some(stream) = turn.engine.stream(copy.stream) else { return };
+        if copy.leads.is_some() {
+            // A new leader may have missed an update that the log has, and must not undo it. Within
+            // three heartbeats it either gets the update or notices that it is behind.
+            let is_settled =
+                copy.progress.elected_at + 3 * self.settings.raft.heartbeat <= turn.time;
+            if is_settled
+                && self.trusts_assignments()
+                && !self.control.is_blocked(&copy.account, &copy.name)
+            {
+                turn.engine.propose_limits(copy.stream);
+            }
+            return;
+        }
+        let limits = Limits::of(stream.config());
+        let differs = limits != stream.limits_in_force();
+        if !((differs || copy.progress.is_updated)
+            && stream.standing().is_current
+            && self.can_apply(id, turn.engine)
+            && self.is_led_by_reference(id, turn))
+        {
+            return;
+        }
+        if differs {
+            self.enforce_limits(id, limits, turn);
+        } else if let Some(copy) = self.copies.get_mut(&id) {
+            // Its entries carry no rules, so they must not be replayed under the new configuration.
+            copy.progress.is_updated = false;
+            self.compact(id, turn);
+        }
+    }
+
+    /// Whether a group's leader is reachable, and lacks the subscriptions of our servers.
+    fn is_led_by_reference(&self, id: u64, turn: &Turn<'_>) -> bool {
+        self.groups.raft(id).and_then(Raft::leader_inbox).is_some_and(|(leader, inbox)| {
+            !self.has_extensions(leader, turn)
+                && turn.out.has_interest(self.groups.traffic_account(id), &inbox.0)
+        })
+    }
+
+    /// Whether a peer is reachable, and no reference server.
+    pub(super) fn has_extensions(&self, peer: PeerId, turn: &Turn<'_>) -> bool {
+        turn.out.has_interest(&self.settings.system_account, repair::subject(peer).as_bytes())
     }
 
     /// Returns whether the replica follows, or leads and is able to.
@@ -307,6 +360,9 @@ impl Cluster {
             progress.current_at = None;
             self.replication.watched.insert(id);
         } else if is_up_to_date {
+            if progress.current_at.is_none() {
+                progress.whole_since = turn.time;
+            }
             progress.current_at = progress.current_at.max(Some(turn.time));
         }
         let is_current = progress.current_at.is_some_and(|at| turn.time < at + CURRENT_FOR);

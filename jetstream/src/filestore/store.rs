@@ -317,6 +317,10 @@ impl Store for FileStore {
         if config.max_msgs_per_subject < -1 {
             config.max_msgs_per_subject = -1;
         }
+        if crate::limits::raises_any(&self.config, &config) {
+            // Recovery could not derive these removals from the new limits.
+            self.bury_displaced()?;
+        }
         let old = std::mem::replace(&mut self.config, config);
         if let Err(error) = self.change_meta() {
             self.config = old;

@@ -10,6 +10,7 @@ use crate::disk::{Durability, SharedDisk, staging_path};
 use crate::error::StoreResult;
 use crate::filestore::record::NamedHash;
 use crate::filestore::{FileStore, FileStoreOptions};
+use crate::limits::{Limits, raises_age};
 use crate::memstore::MemoryStore;
 use crate::spread::{Spread, all_of, on_half};
 use crate::store::Store;
@@ -149,11 +150,20 @@ impl Files<'_> {
         account: &str,
         stored: &StreamMeta,
         wanted: &StreamConfig,
+        is_replica: bool,
         now: Timestamp,
     ) -> StoreResult<Box<dyn Store>> {
-        let mut store = self.open_store(account, &stored.config, stored.created, now)?;
-        if stored.config != *wanted {
-            store.update_config(wanted.clone(), now)?;
+        let (mut first, mut wanted) = (stored.config.clone(), wanted.clone());
+        if is_replica {
+            // Its log says where the limits changed, and what had expired by then.
+            wanted = Limits::of(&first).applied_to(&wanted);
+            if raises_age(&first, &wanted) {
+                first.max_age = wanted.max_age;
+            }
+        }
+        let mut store = self.open_store(account, &first, stored.created, now)?;
+        if stored.config != wanted {
+            store.update_config(wanted, now)?;
         }
         Ok(store)
     }

@@ -16,6 +16,7 @@ use crate::consumer::state::ConsumerState;
 use crate::consumers::{AlwaysInterested, Consumer, ConsumerInfo};
 use crate::error::{StoreError, StoreResult};
 use crate::headers;
+use crate::limits::{Limits, raises_age};
 use crate::store::Store;
 use crate::stream::Action;
 use crate::time::{DateTime, Timestamp};
@@ -137,8 +138,8 @@ impl JetStream {
         };
         let mut opened = self.take_opened(account, &config.name).unwrap_or_default();
         let store = opened.take_stream(account, &config);
-        let store =
-            store.unwrap_or_else(|| self.files().reopen(account, &found.meta, &config, now));
+        let store = store
+            .unwrap_or_else(|| self.files().reopen(account, &found.meta, &config, is_copy, now));
         let store = store.map_err(|error| {
             let text = format!("Error recreating stream '{account} > {}': {error}", config.name);
             out.log(Level::Error, &text);
@@ -172,6 +173,7 @@ impl JetStream {
 
     /// Applies a committed configuration to a stream. A task does that for one that is large or in files: the result
     /// is then `false`, and the call must be repeated once the stream [`can_apply`](JetStream::can_apply).
+    /// The store of a replica that `stays_replicated` keeps its [`Limits`] until its log changes them.
     ///
     /// # Errors
     /// When its store fails.
@@ -179,6 +181,7 @@ impl JetStream {
         &mut self,
         id: u64,
         config: StreamConfig,
+        stays_replicated: bool,
         now: Timestamp,
         out: &mut dyn Outside,
     ) -> Result<bool, ApiError> {
@@ -187,16 +190,28 @@ impl JetStream {
             return Err(ErrorKind::StreamUpdate.with(error));
         }
         let old = entry.stream.config();
-        if *old == config {
+        let in_force = entry.stream.limits_in_force();
+        let follows_log = stays_replicated && entry.stream.is_replicated();
+        let limits = if follows_log { in_force } else { Limits::of(&config) };
+        if *old == config && limits == in_force {
             return Ok(true);
         }
-        let wanted = config.clone();
+        let wanted = limits.applied_to(&config);
+        let expires_first = follows_log && entry.stream.leads() && raises_age(old, &config);
+        let update = move |store: &mut dyn Store| {
+            if expires_first {
+                // An update expires what is due, which a follower's timer may have done already.
+                store.update_config(store.config().clone(), now)?;
+            }
+            store.update_config(wanted, now)?;
+            // A replica may not sync for minutes, and recovery expires by the age that it finds.
+            if follows_log { store.sync().map(drop) } else { Ok(()) }
+        };
         if !entry.changes_slowly() || entry.rests() {
-            let updated = entry.stream.store().update_config(wanted, now);
+            let updated = update(entry.stream.store());
             self.adopt_config(id, config, now, out);
             return updated.map(|()| true).map_err(|error| ErrorKind::StreamUpdate.with(error));
         }
-        let update = move |store: &mut dyn Store| store.update_config(wanted, now);
         self.with_lent_store(id, update, move |engine, updated: StoreResult<()>, now, out| {
             engine.adopt_config(id, config, now, out);
             if let Some(entry) = engine.streams.get_mut(&id) {

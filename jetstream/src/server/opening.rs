@@ -123,6 +123,7 @@ impl JetStream {
         account: &str,
         config: &StreamConfig,
         created: DateTime,
+        is_replica: bool,
         now: Timestamp,
     ) -> bool {
         let key = (account.to_owned(), config.name.clone());
@@ -157,7 +158,7 @@ impl JetStream {
             else {
                 return Opened::default();
             };
-            let store = files.reopen(&owner, &meta, &wanted, now);
+            let store = files.reopen(&owner, &meta, &wanted, is_replica, now);
             Opened::stream(&owner, wanted, store, now)
         });
         self.start_opening(key, task);

@@ -11,6 +11,7 @@ use crate::api_error::{ApiError, ErrorKind};
 use crate::config::StorageType;
 use crate::deletes::ReplicatedState;
 use crate::error::{StoreError, StoreResult};
+use crate::limits::Limits;
 use crate::store::{Access, PurgeRequest, Scrubbed, Store};
 use crate::stream::{Demand, NotApplied, PurgedStore, QueueLimits, Repairs, Standing, Stream};
 use crate::time::Timestamp;
@@ -373,6 +374,51 @@ impl JetStream {
             _ => remove_absent(entry.stream.store(), state),
         };
         Some(removed.map(|()| entry.stream.follow_snapshot(state, now)))
+    }
+
+    /// Has a stream's leader propose the limits of its configuration, unless the log has them.
+    pub fn propose_limits(&mut self, id: u64) {
+        if self.replica(id).is_some_and(Stream::propose_limits) {
+            self.for_cluster.proposers.insert(id);
+        }
+    }
+
+    /// Starts a task that gives a replica's store other limits, unless the stream is busy. The caller
+    /// checks [`Stream::limits_in_force`] once the stream [`can_apply`](JetStream::can_apply).
+    ///
+    /// # Errors
+    /// The stream's write error, which is how a failure of the task shows.
+    pub fn enforce_limits(
+        &mut self,
+        id: u64,
+        limits: Limits,
+        now: Timestamp,
+        out: &mut dyn Outside,
+    ) -> StoreResult<()> {
+        self.end_applying(id, now, out);
+        let Some(stream) = self.stream(id).filter(|_| self.can_apply(id)) else { return Ok(()) };
+        if let Some(error) = stream.write_error() {
+            return Err(error.clone());
+        }
+        let config = limits.applied_to(stream.config());
+        // Recovery enforces the limits that it finds, so they must be durable before later messages.
+        let update = move |store: &mut dyn Store| {
+            store.update_config(config, now)?;
+            store.sync()
+        };
+        self.with_lent_store(id, update, move |engine, updated, now, out| {
+            if let Some((stream, error)) = engine.replica(id).zip(updated.err()) {
+                stream.limits_failed(error, now);
+            }
+            engine.end_applying(id, now, out);
+        });
+        Ok(())
+    }
+
+    /// Starts a task that reads a replica, which applies nothing meanwhile. Must be called only while
+    /// the stream [`can_apply`](JetStream::can_apply).
+    pub fn read_in_task(&mut self, id: u64, read: impl FnOnce(&mut dyn Store) + Send + 'static) {
+        self.with_lent_store_at(Cost::Waits, id, read, |_, (), _, _| {});
     }
 
     /// Whether clients may purge a stream, or delete one of its messages.

@@ -227,9 +227,24 @@ impl Stream {
         what_follows: &Consequences<'_>,
         keep: u64,
     ) -> Result<(), StoreError> {
-        if !self.config.allow_rollup_hdrs || self.config.deny_purge {
-            return Ok(());
+        if self.allows_rollup() {
+            self.remove_replaced(subject, what_follows, keep)
+        } else {
+            Ok(())
         }
+    }
+
+    pub(super) fn allows_rollup(&self) -> bool {
+        self.config.allow_rollup_hdrs && !self.config.deny_purge
+    }
+
+    /// As [`Stream::roll_up`], whatever the configuration allows.
+    pub(super) fn remove_replaced(
+        &mut self,
+        subject: &[u8],
+        what_follows: &Consequences<'_>,
+        keep: u64,
+    ) -> Result<(), StoreError> {
         let filter = match what_follows.rollup {
             Some(Rollup::Subject) => Some(SubjectFilter::new(subject)),
             Some(Rollup::All) => Some(SubjectFilter::All),

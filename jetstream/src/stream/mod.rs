@@ -53,7 +53,8 @@ pub use direct_get::{DirectGet, GetRequest, Reading};
 pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
 pub use removal::{LARGE, PurgedStore};
 pub use replicated::{
-    Agreed, BatchPlace, Change, Demand, NotApplied, QueueLimits, Repairs, Standing, Verdict,
+    Agreed, BatchPlace, Change, Demand, NotApplied, QueueLimits, Repairs, Standing, StoreRules,
+    Verdict,
 };
 pub use rules::stored_size;
 pub use tracing::Traced;

@@ -5,6 +5,7 @@ use super::advisory::Action;
 use super::republish::Republish;
 use crate::config::StreamConfig;
 use crate::error::StoreResult;
+use crate::limits::Limits;
 use crate::time::Timestamp;
 use sublist::transform::SubjectTransform;
 
@@ -31,6 +32,10 @@ impl Stream {
     /// As [`update_config`](Stream::update_config), when the store has the configuration already.
     pub fn adopt_config(&mut self, config: StreamConfig, now: Timestamp) {
         let old = std::mem::replace(&mut self.config, config);
+        if let Some(replica) = &mut self.replica {
+            replica.has_new_limits |=
+                Limits::of(&old) != Limits::of(&self.config) || old.max_age != self.config.max_age;
+        }
         self.transform = transform_of(&self.config);
         self.republish = Republish::of(&self.config);
         if self.config.duplicate_window != old.duplicate_window {

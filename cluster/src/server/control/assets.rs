@@ -11,6 +11,7 @@ use crate::server::groups::News;
 use crate::server::requests::RequestInfo;
 use crate::server::{Cluster, Turn};
 use jetstream::server::{Announcement, Asked, JetStream, Level};
+use jetstream::stream::Stream;
 use jetstream::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -247,7 +248,7 @@ impl Cluster {
     }
 
     /// Sends the waiting replies of the groups that this server leads; for a consumer, once its start is committed and
-    /// its messages are counted.
+    /// its messages are counted; for a stream, once its new limits are committed and enforced.
     pub(super) fn send_replies(&mut self, turn: &mut Turn<'_>) {
         for id in std::mem::take(&mut self.control.assets.replying) {
             let assets = &mut self.control.assets;
@@ -255,9 +256,13 @@ impl Cluster {
                 continue;
             };
             let consumer = self.consumers.get(&id);
+            if group.replies.iter().any(|reply| reply.announcement == Announcement::Updated) {
+                turn.engine.propose_limits(group.local);
+            }
             if consumer
                 .is_some_and(|found| !found.delivers || !turn.engine.knows_consumer(group.local))
                 || turn.engine.is_counting(group.local)
+                || turn.engine.stream(group.local).is_some_and(Stream::has_limits_in_flight)
             {
                 assets.replying.insert(id);
                 continue;

@@ -405,8 +405,15 @@ impl Cluster {
             }
             return;
         }
+        let is_replica = new.group.is_replicated() || self.with_unreplayed_log(new, turn).is_some();
         if turn.engine.is_enabled(account)
-            && turn.engine.open_ahead(account, &new.running_config(), new.created, turn.now)
+            && turn.engine.open_ahead(
+                account,
+                &new.running_config(),
+                new.created,
+                is_replica,
+                turn.now,
+            )
         {
             return;
         }
@@ -442,7 +449,17 @@ impl Cluster {
         let (account, group, config) = (new.account(), &new.group, new.running_config());
         let id = match turn.engine.hosted(account, new.name()) {
             Some(id) => {
-                if !turn.engine.change_hosted_stream(id, config, turn.now, turn.out)? {
+                let is_update = turn.engine.stream(id).is_some_and(|it| *it.config() != config);
+                if let Some(copy) = self.groups_of.get(&id).and_then(|it| self.copies.get_mut(it)) {
+                    copy.progress.is_updated |= is_update;
+                }
+                if !turn.engine.change_hosted_stream(
+                    id,
+                    config,
+                    group.is_replicated(),
+                    turn.now,
+                    turn.out,
+                )? {
                     return Ok(None);
                 }
                 id

@@ -290,6 +290,9 @@ impl Stream {
             return Ok(());
         }
         self.cut_to(sequence.previous(), now)?;
+        if let Some(limits) = self.limits_needed_for(agreed) {
+            return Err(NotApplied::Limits(limits));
+        }
         let member = if in_batch { Stream::atomic_member(&fields) } else { Member::No };
         match self.store_agreed(agreed, &fields, member, answers, now) {
             Ok(true) => self.advance_to(sequence, 0),
@@ -369,8 +372,15 @@ impl Stream {
             self.drain_store();
             return Ok(true);
         }
+        let (subject, allows_rollup) = match &agreed.rules {
+            Some(rules) if rules.subject.is_empty() => {
+                (agreed.subject.clone(), rules.allows_rollup)
+            }
+            Some(rules) => (rules.subject.clone(), rules.allows_rollup),
+            None => (self.transformed(agreed.subject.clone()), self.allows_rollup()),
+        };
         let proposal = Proposal {
-            subject: self.transformed(agreed.subject.clone()),
+            subject,
             reply: if answers { agreed.reply.clone() } else { Bytes::new() },
             header: agreed.header.clone(),
             payload: agreed.payload.clone(),
@@ -386,13 +396,18 @@ impl Stream {
             self.last_sequence = self.store.skip_no_interest(sequence, agreed.timestamp)?;
             self.remember(what_follows.message_id, sequence, agreed.timestamp);
             self.drain_store();
-            self.roll_up(&proposal.subject, &what_follows, 0)?;
+            if allows_rollup {
+                self.remove_replaced(&proposal.subject, &what_follows, 0)?;
+            }
         } else {
             let republish = answers.then(|| self.republish_destination(&proposal.subject));
             // The leader has refused a time to live that cannot be read.
-            let (ttl, header) = self
-                .time_to_live(fields, &proposal.header)
-                .unwrap_or_else(|_| (MessageTtl::Unset, proposal.header.clone()));
+            let timed = match agreed.rules {
+                Some(_) => rules::ttl(fields).map(|ttl| (ttl, proposal.header.clone())),
+                None => self.time_to_live(fields, &proposal.header),
+            };
+            let (ttl, header) =
+                timed.unwrap_or_else(|_| (MessageTtl::Unset, proposal.header.clone()));
             let (subject, payload) = (&proposal.subject, &proposal.payload);
             let message = NewMessage { subject, header: &header, payload, ttl };
             // The leader has looked at the limits.
@@ -418,7 +433,9 @@ impl Stream {
             if self.lacks_interest(&proposal.subject) {
                 self.request_review(sequence, sequence);
             }
-            self.roll_up(&proposal.subject, &what_follows, 1)?;
+            if allows_rollup {
+                self.remove_replaced(&proposal.subject, &what_follows, 1)?;
+            }
             if let Some((destination, last)) = republish.flatten() {
                 let message = self.republished(destination, last, &proposal, &header, &stored);
                 self.outbox.hold(sequence, message, OnFailure::Drop);
@@ -508,6 +525,12 @@ impl Stream {
     /// Notes an error of the store that kept a committed removal from being applied.
     pub fn removal_failed(&mut self, error: StoreError) -> NotApplied {
         self.not_applied(error)
+    }
+
+    /// Notes an error of the store that kept it from taking other limits.
+    pub(crate) fn limits_failed(&mut self, error: StoreError, now: Timestamp) {
+        self.try_again_later(now);
+        self.store_failed(error);
     }
 
     /// Lets acknowledgements and consumers see what was applied, and takes in messages that waited for it.

@@ -7,6 +7,8 @@
 //! Invariants:
 //! - The store holds only committed messages. After a restart it may be ahead of the log entries applied so far
 //!   (the `position`); replay then compares entries with the store instead of storing them again.
+//! - What an entry does to the store does not depend on the replica's configuration, which the meta
+//!   group changes at a different point of the log on each server: see [`StoreRules`].
 //! - A leader answers nothing that depends on a proposal before that proposal is applied.
 
 mod applying;
@@ -15,6 +17,7 @@ mod review;
 
 use super::Stream;
 use crate::error::StoreError;
+use crate::limits::Limits;
 use crate::positions::SourcePosition;
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
@@ -47,6 +50,19 @@ pub struct Agreed {
     pub from_mirror: bool,
     /// What the leader has decided.
     pub verdict: Verdict,
+    /// `None` from a reference server: the replica's own configuration decides.
+    pub rules: Option<StoreRules>,
+}
+
+/// How a message is stored, according to the leader's configuration when it proposed the message.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct StoreRules {
+    /// The limits in force.
+    pub limits: Limits,
+    /// Whether its headers may remove other messages.
+    pub allows_rollup: bool,
+    /// The subject after the stream's transform; empty if that is the same.
+    pub subject: Bytes,
 }
 
 impl Agreed {
@@ -90,6 +106,8 @@ pub enum Change {
     Removal(StreamSequence),
     /// Remove all messages up to this one: an interest stream has no consumers.
     Purge(StreamSequence),
+    /// Enforce these limits, and remove the messages below this sequence, which have expired.
+    Limits(Limits, StreamSequence),
     /// Use up sequences that the origin of a mirror has no messages for.
     Gap {
         /// The first of them.
@@ -104,6 +122,8 @@ pub enum Change {
 pub enum NotApplied {
     /// The store lacks the messages before the entry, up to this sequence.
     Missing(StreamSequence),
+    /// The store must first be given these limits.
+    Limits(Limits),
     /// The store failed.
     Failed(StoreError),
     /// The stream has slow work to do first: see [`Stream::has_more`].
@@ -140,6 +160,8 @@ pub(super) struct Replica {
     review: Option<(StreamSequence, StreamSequence)>,
     /// The last message came from a reference server, which proposes no removals for lack of interest.
     follows_reference: bool,
+    /// A limit of the configuration has changed, and this server has not proposed that.
+    pub(super) has_new_limits: bool,
 }
 
 impl Stream {
@@ -176,7 +198,9 @@ impl Stream {
         if leads {
             replica.position = self.last_sequence;
             replica.follows_reference = false;
-            replica.leader = Some(Box::new(Leader::new(self.store.fast_state().last_time)));
+            let (latest, limits) =
+                (self.store.fast_state().last_time, Limits::of(self.store.config()));
+            replica.leader = Some(Box::new(Leader::new(latest, limits)));
             self.store.reset_proposals();
             self.start_sourcing(now);
             self.resume_fast();
@@ -216,6 +240,17 @@ impl Stream {
             && self.write_error.is_none()
             && !self.has_rollup()
             && self.lost().is_none()
+    }
+
+    /// The limits that the store enforces. A replica's follow its log, not its configuration.
+    pub fn limits_in_force(&self) -> Limits {
+        Limits::of(self.store.config())
+    }
+
+    /// The limits that the store must be given before it stores `agreed`, if it has others.
+    pub fn limits_needed_for(&self, agreed: &Agreed) -> Option<Limits> {
+        let limits = agreed.rules.as_ref().map_or_else(|| Limits::of(&self.config), |it| it.limits);
+        (limits != self.limits_in_force()).then_some(limits)
     }
 
     /// Whether this follower must itself remove messages that no consumer takes.

@@ -4,10 +4,11 @@
 //! proposal is applied, and so do the messages behind it. Most messages depend on none. The reference refuses
 //! such messages (10158, 10164); here the publisher gets the answer that an unreplicated stream would give.
 
-use super::{Agreed, BatchPlace, Change, Verdict};
+use super::{Agreed, BatchPlace, Change, StoreRules, Verdict};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::config::DiscardPolicy;
 use crate::error::StoreError;
+use crate::limits::Limits;
 use crate::store::Access;
 use crate::stream::apply::{Member, Place};
 use crate::stream::batch::FastReply;
@@ -88,6 +89,10 @@ pub(super) struct Leader {
     /// The latest time stamp in the stream or in flight.
     latest: Timestamp,
     has_warned_of_clock: bool,
+    /// The limits that were proposed last, or were in force at the election.
+    limits: Limits,
+    /// Changes of limits in flight.
+    limit_changes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -110,8 +115,8 @@ struct SubjectInFlight {
 }
 
 impl Leader {
-    pub fn new(latest: Timestamp) -> Leader {
-        Leader { latest, ..Leader::default() }
+    pub fn new(latest: Timestamp, limits: Limits) -> Leader {
+        Leader { latest, limits, ..Leader::default() }
     }
 
     /// Forgets the proposals that are applied, which are those before `next`.
@@ -469,7 +474,19 @@ impl Stream {
         let after = self.expected_last().saturating_add(failed);
         let is_unwanted = self.standing().knows_consumers && self.lacks_interest(&proposal.subject);
         let bytes = self.stored_size(&proposal);
-        let Proposal { subject: stored_subject, reply, header, payload, .. } = proposal;
+        let Proposal { subject: stored_subject, reply, mut header, payload, .. } = proposal;
+        if self.config.subject_delete_marker_ttl > 0
+            && let Ok((_, raised)) = self.time_to_live(&PublishHeaders::parse(&header), &header)
+        {
+            header = raised;
+        }
+        let configured = Limits::of(&self.config);
+        let rules = Some(StoreRules {
+            // Either may be out of date at a new leader, and a removal cannot be undone.
+            limits: self.leader().map_or(configured, |leader| leader.limits.loosest(configured)),
+            allows_rollup: self.allows_rollup(),
+            subject: if stored_subject == subject { Bytes::new() } else { stored_subject.clone() },
+        });
         let fields = PublishHeaders::parse(&header);
         let counts = self.config.allow_msg_counter;
         let in_flight = InFlight {
@@ -483,8 +500,17 @@ impl Stream {
         };
         let verdict = if is_unwanted { Verdict::NoInterest } else { Verdict::Store };
         let from_mirror = false;
-        let agreed =
-            Agreed { after, timestamp, subject, reply, header, payload, from_mirror, verdict };
+        let agreed = Agreed {
+            after,
+            timestamp,
+            subject,
+            reply,
+            header,
+            payload,
+            from_mirror,
+            verdict,
+            rules,
+        };
         (in_flight, agreed)
     }
 
@@ -547,6 +573,35 @@ impl Stream {
         }
     }
 
+    /// Proposes the limits of the configuration, unless the log has them. Returns whether it did.
+    pub(crate) fn propose_limits(&mut self) -> bool {
+        let limits = Limits::of(&self.config);
+        let Some(replica) = self.replica.as_deref_mut() else { return false };
+        let Some(leader) = &mut replica.leader else { return false };
+        if !std::mem::take(&mut replica.has_new_limits) && leader.limits == limits {
+            return false;
+        }
+        // Other replicas must keep what this one has only lost.
+        let first = self.store.fast_state().first_seq;
+        let first = self.store.lost().map_or(first, |(lost, _)| lost.min(first));
+        leader.limits = limits;
+        leader.limit_changes += 1;
+        leader.proposals.push(Change::Limits(limits, first));
+        true
+    }
+
+    /// Notes that a [`Change::Limits`] is applied.
+    pub fn limits_applied(&mut self) {
+        if let Some(leader) = self.leader_mut() {
+            leader.limit_changes = leader.limit_changes.saturating_sub(1);
+        }
+    }
+
+    /// Whether a [`Change::Limits`] of this leader is not applied yet.
+    pub fn has_limits_in_flight(&self) -> bool {
+        self.leader().is_some_and(|leader| leader.limit_changes > 0)
+    }
+
     /// Proposes to remove all stored messages.
     pub(super) fn propose_purge(&mut self) {
         let last = self.last_sequence;
@@ -564,7 +619,7 @@ impl Stream {
 
 /// A log entry has 16 bits for the length of each subject.
 fn check_lengths(proposal: &Proposal, subject: &[u8]) -> Result<(), ApiError> {
-    if subject.len().max(proposal.reply.len()) > usize::from(u16::MAX) {
+    if subject.len().max(proposal.subject.len()).max(proposal.reply.len()) > usize::from(u16::MAX) {
         return Err(ErrorKind::StreamStoreFailed.with(StoreError::MessageTooLarge));
     }
     if proposal.header.len() > usize::from(u16::MAX) {

@@ -74,6 +74,8 @@ pub(super) fn all(
         ("repair_restored_messages", repairs.restored),
         ("repair_unrecoverable_messages", repairs.unrecoverable),
         ("scrub_read_bytes", repairs.scrubbed_bytes),
+        ("digest_comparisons", repairs.compared),
+        ("digest_mismatches", repairs.mismatched),
     ];
     for (name, value) in of_repairs {
         families.counter(PREFIX, name, &labels, value);

@@ -6,6 +6,7 @@
 
 mod clients;
 mod faults;
+mod replay;
 
 use super::net::{Net, Profile};
 use crate::raft::Parameters;
@@ -148,6 +149,7 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
                 net.run_for(ROUND);
             }
         }
+        assert!(!net.log().contains("differs from its leader"), "digests have differed");
     }));
     let log = net.log();
     if outcome.is_err() {

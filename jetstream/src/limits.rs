@@ -1,0 +1,67 @@
+//! The limits by which a store removes old messages when it stores new ones.
+
+use crate::config::{DiscardPolicy, StreamConfig};
+use serde::{Deserialize, Serialize};
+
+/// The limits by count and size that remove messages; 0 for none.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Limits {
+    /// Messages in the stream.
+    pub messages: u64,
+    /// Bytes in the stream.
+    pub bytes: u64,
+    /// Messages of one subject.
+    pub per_subject: u64,
+}
+
+impl Limits {
+    /// The limits of a configuration. Those that only refuse new messages do not count.
+    pub fn of(config: &StreamConfig) -> Limits {
+        let limit = |value: i64| u64::try_from(value).unwrap_or(0);
+        let of_stream = |value| if config.discard == DiscardPolicy::Old { limit(value) } else { 0 };
+        Limits {
+            messages: of_stream(config.max_msgs),
+            bytes: of_stream(config.max_bytes),
+            per_subject: limit(config.max_msgs_per_subject),
+        }
+    }
+
+    /// `config` with these limits, which must not exceed `i64::MAX`.
+    pub fn applied_to(self, config: &StreamConfig) -> StreamConfig {
+        let mut config = config.clone();
+        if Limits::of(&config) != self {
+            let value = |limit: u64| i64::try_from(limit).ok().filter(|it| *it > 0).unwrap_or(-1);
+            config.discard = DiscardPolicy::Old;
+            config.max_msgs = value(self.messages);
+            config.max_bytes = value(self.bytes);
+            config.max_msgs_per_subject = value(self.per_subject);
+        }
+        config
+    }
+
+    /// Whether a configuration can hold these limits.
+    pub fn is_valid(self) -> bool {
+        i64::try_from(self.messages | self.bytes | self.per_subject).is_ok()
+    }
+
+    /// The higher of each limit.
+    #[must_use]
+    pub fn loosest(self, other: Limits) -> Limits {
+        let higher = |a: u64, b: u64| if a == 0 || b == 0 { 0 } else { a.max(b) };
+        Limits {
+            messages: higher(self.messages, other.messages),
+            bytes: higher(self.bytes, other.bytes),
+            per_subject: higher(self.per_subject, other.per_subject),
+        }
+    }
+}
+
+/// Whether `new` lets messages grow older than `old` does.
+pub(crate) fn raises_age(old: &StreamConfig, new: &StreamConfig) -> bool {
+    old.max_age > 0 && (new.max_age <= 0 || new.max_age > old.max_age)
+}
+
+/// Whether `new` would keep a message that a limit of `old` removes.
+pub(crate) fn raises_any(old: &StreamConfig, new: &StreamConfig) -> bool {
+    raises_age(old, new) || Limits::of(old).loosest(Limits::of(new)) != Limits::of(old)
+}
