@@ -39,6 +39,7 @@ mod simulation;
 mod stream_api;
 mod tiers;
 mod traffic;
+mod transfers;
 mod transit;
 mod volume;
 mod waiting;
