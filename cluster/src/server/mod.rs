@@ -16,6 +16,7 @@
 //! - [`compaction`]: snapshots that replace those logs;
 //! - [`catching_up`]: messages that a replica fetches from its leader's store;
 //! - [`repair`]: messages that a replica has lost, and the scrub that finds them;
+//! - [`digests`]: the background comparison of replicas;
 //! - [`pull_requests`]: pull requests across a leader change;
 //! - [`watching`]: periodic checks of all replicas;
 //! - [`disk_reserve`]: space for reading and purging when disks are full;
@@ -32,6 +33,7 @@ mod catching_up;
 mod compaction;
 mod consumers;
 mod control;
+mod digests;
 mod disk_reserve;
 mod groups;
 mod lists;
@@ -496,6 +498,10 @@ impl Cluster {
             if is_whole {
                 self.groups.applied(id, turn.time, turn.out);
                 self.compact_if_long(id, turn);
+                if self.copies.get(&id).is_some_and(|copy| copy.progress.current_at.is_none()) {
+                    // Readers wait for this.
+                    self.update_standing(id, turn);
+                }
             }
             self.forget_sent_replies(id, turn.engine);
         }

@@ -7,6 +7,7 @@
 mod clients;
 mod faults;
 mod recovery;
+mod replay;
 mod transfers;
 
 use super::net::{Net, Profile};
@@ -156,6 +157,7 @@ fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
                 net.run_for(ROUND);
             }
         }
+        assert!(!net.log().contains("differs from its leader"), "digests have differed");
     }));
     let log = net.log();
     if outcome.is_err() {
