@@ -16,8 +16,10 @@
 //! - [`compaction`]: snapshots that replace those logs;
 //! - [`catching_up`]: messages that a replica fetches from its leader's store;
 //! - [`repair`]: messages that a replica has lost, and the scrub that finds them;
+//! - [`digests`]: the background comparison of replicas;
 //! - [`pull_requests`]: pull requests across a leader change;
 //! - [`watching`]: periodic checks of all replicas;
+//! - [`disk_reserve`]: space for reading and purging when disks are full;
 //! - [`requests`]: which server answers which request;
 //! - [`relay`]: how requests of clients reach the other servers, and answers come back;
 //! - [`lists`]: gathering info from other servers for stream and consumer lists.
@@ -31,6 +33,8 @@ mod catching_up;
 mod compaction;
 mod consumers;
 mod control;
+mod digests;
+mod disk_reserve;
 mod groups;
 mod lists;
 mod meta;
@@ -64,6 +68,7 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use consumers::ConsumerCopy;
 use control::Control;
+use disk_reserve::{DiskReserve, FULL_SUBJECT, FullServers};
 use groups::Groups;
 use jetstream::clock::ClockStep;
 use jetstream::random::Random;
@@ -111,6 +116,9 @@ struct Cluster {
     /// Group ids, by the engine's id of the stream or consumer.
     groups_of: BTreeMap<u64, u64>,
     replication: Replication,
+    /// Only the meta shard has it.
+    disk_reserve: Option<DiskReserve>,
+    full_servers: FullServers,
     /// The group from which on entries are applied next, so that groups take turns.
     next_to_apply: u64,
     /// Inactive consumers, and when to request their deletion again.
@@ -192,6 +200,8 @@ impl Member {
             consumers: BTreeMap::new(),
             groups_of: BTreeMap::new(),
             replication: Replication::default(),
+            disk_reserve: None,
+            full_servers: FullServers::default(),
             next_to_apply: 0,
             unused: BTreeMap::new(),
         };
@@ -417,6 +427,7 @@ impl Member {
     /// As [`JetStream::stop`].
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Outside) {
         if let Some((cluster, mut turn)) = self.split(now, out) {
+            cluster.disk_reserve.take().iter_mut().for_each(DiskReserve::release);
             cluster.resume_cut(&mut turn);
             while cluster.enter_lame_duck(&mut turn) {}
             // Former leaders end their pull requests and reject queued work.
@@ -438,7 +449,9 @@ impl Cluster {
         if self.is_meta_shard() {
             subjects.extend([self.relay.subject(), self.lists.subject()].map(str::to_owned));
         } else {
-            subjects.extend(["$JSC.SI.>", "$JSC.CI.>", self.lists.subject()].map(str::to_owned));
+            subjects.extend(
+                ["$JSC.SI.>", "$JSC.CI.>", FULL_SUBJECT, self.lists.subject()].map(str::to_owned),
+            );
             subjects.extend([pull_requests::subject(self.own), repair::subject(self.own)]);
         }
         // A client never receives its own messages, yet this server answers its own clients: use a separate client id.
@@ -454,6 +467,7 @@ impl Cluster {
             Target::Forwarded,
         );
         if self.is_meta_shard() {
+            self.disk_reserve = Some(self.settings.disk_reserve(turn.engine));
             self.start_meta(turn);
             self.start_control(turn);
         }
@@ -484,6 +498,10 @@ impl Cluster {
             if is_whole {
                 self.groups.applied(id, turn.time, turn.out);
                 self.compact_if_long(id, turn);
+                if self.copies.get(&id).is_some_and(|copy| copy.progress.current_at.is_none()) {
+                    // Readers wait for this.
+                    self.update_standing(id, turn);
+                }
             }
             self.forget_sent_replies(id, turn.engine);
         }
@@ -570,6 +588,9 @@ impl Cluster {
             || self.control_message(subject, message, turn)
         {
             return;
+        }
+        if subject == FULL_SUBJECT {
+            return self.note_full_server(&message.payload, turn);
         }
         if self.lists.is_for(subject) {
             self.control.requests.iter_mut().for_each(|it| it.received(subject, &message.payload));

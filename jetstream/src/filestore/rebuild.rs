@@ -17,12 +17,12 @@ use super::encryption::{AssetKey, EncryptionConfig};
 use super::files::{BlockContent, Paths, disk_error, numbered, read_block, replace_block};
 use super::index_db::{IndexFile, IndexedBlock};
 use super::purge::each_record;
-use super::record::{NamedHash, find_next, trailing_checksum};
+use super::record::{MAX_SEQUENCE, NamedHash, NewRecord, find_next, trailing_checksum};
 use super::remove::Removal;
-use super::scan::scan_verified;
+use super::scan::{last_before_damage, scan_verified};
 use super::subject_totals::SubjectTotals;
 use crate::config::PersistMode;
-use crate::disk::{Disk, Durability, OpenMode, remove_file_if_exists, staging_path};
+use crate::disk::{Disk, Durability, OpenMode, remove_file_if_exists, staging_path, written_len};
 use crate::error::{StoreError, StoreResult};
 use crate::spread::{Spread, all_computed};
 
@@ -81,8 +81,8 @@ impl Source<'_> {
     fn read_ordinary(&self, number: u32, totals: &SubjectTotals) -> Option<Ordinary> {
         let path = self.paths.block(number);
         let BlockKey { key, convert: false } = self.block_key(number).ok()?? else { return None };
-        let content = read_block(self.disk, &path, key.as_ref()).ok()?;
         let hash = NamedHash::for_block(self.stream, number);
+        let content = read_block(self.disk, &path, key.as_ref(), &hash).ok()?;
         let mut findings = Findings::default();
         let mut scan = BlockScan::new(&content.data, number, hash.clone(), Mark::default());
         scan_verified(&content.data, &hash, &mut |item| scan.take(item, &mut findings));
@@ -240,11 +240,17 @@ impl FileStore {
             return Ok(());
         };
         let hash = self.hash_for_block(number);
-        let mut content = read_block(self.disk.as_ref(), &path, key.as_ref())
+        let mut content = read_block(self.disk.as_ref(), &path, key.as_ref(), &hash)
             .map_err(|error| disk_error("read", &path, &error))?;
         if let Some((staged_key, staged)) = self.finish_conversion(number, &content, &key, &hash) {
             content = staged;
             key = staged_key;
+        }
+        // A block whose key file is missing only looks damaged.
+        let is_readable = !convert || key.is_some() || has_record(&content.data, &hash);
+        if self.keeps_damage_as_gap && is_readable && !content.compressed {
+            self.skip_damaged_end(number, key.as_ref(), findings.last.seq, &mut content.data)
+                .map_err(|error| disk_error("write", &path, &error))?;
         }
         let mut scan = BlockScan::new(&content.data, number, hash.clone(), before);
         scan_verified(&content.data, &hash, &mut |item| scan.take(item, findings));
@@ -285,6 +291,30 @@ impl FileStore {
         Ok(())
     }
 
+    /// If a block ends in damage, appends a skip of the next sequence to its file and to `data`.
+    /// `before` is the highest sequence of the earlier blocks.
+    fn skip_damaged_end(
+        &self,
+        number: u32,
+        key: Option<&AssetKey>,
+        before: u64,
+        data: &mut Bytes,
+    ) -> io::Result<()> {
+        let (path, hash) = (self.paths.block(number), self.hash_for_block(number));
+        let written = written_len(&self.disk.read(&path)?);
+        let Some(last) = last_before_damage(data, written, &hash) else { return Ok(()) };
+        let (mut skip, offset) = (Vec::new(), data.len() as u64);
+        let seq = last.max(before).saturating_add(1).min(MAX_SEQUENCE);
+        NewRecord::skip(seq, self.now).encode(&mut skip, &hash);
+        *data = [&data[..], &skip[..]].concat().into();
+        if let Some(key) = key {
+            key.apply_keystream(&mut skip, offset);
+        }
+        let file = self.disk.open(&path, OpenMode::ReadWrite)?;
+        file.write_at(&skip, offset)?;
+        file.sync_data()
+    }
+
     /// Cuts off what follows the last record of a block. That takes no room on the disk.
     fn cut_end(&mut self, block: &mut Block, content: &Bytes, end: usize) {
         let path = self.paths.block(block.index);
@@ -317,14 +347,14 @@ impl FileStore {
         }
         let path = self.paths.block(number);
         let staged = staging_path(&path);
-        if let Ok(found) = read_block(self.disk.as_ref(), &staged, key.as_ref())
+        if let Ok(found) = read_block(self.disk.as_ref(), &staged, key.as_ref(), hash)
             && has_record(&found.data, hash)
             && self.disk.rename(&staged, &path).is_ok()
         {
             self.names_changed = true;
             return Some((key.clone(), found));
         }
-        let plain = read_block(self.disk.as_ref(), &path, None).ok()?;
+        let plain = read_block(self.disk.as_ref(), &path, None, hash).ok()?;
         has_record(&plain.data, hash).then_some((None, plain))
     }
 

@@ -6,8 +6,11 @@
 //! returns its [`Lease`]; a part without leases is removed.
 //!
 //! After a crash, [`Journal::open`] replays missing records into the logs before any group is opened; a clean stop
-//! leaves nothing to replay. A Go server does not read the journal, so it may take over the directory only after a
-//! clean stop.
+//! leaves nothing to replay. A Go server does not read the journal. After a kill it needs none, but
+//! after a power loss the journal must be replayed first.
+//!
+//! A frame is synced before the next one is written, so only the last one of a part can be torn. Any
+//! other bad frame is damage. It may have held entries and votes of any group, so all count as damaged.
 //!
 //! ```text
 //! <number>   0 u64 number · 8 u32 length of key file · 12 key file · XXH64 of what is before
@@ -30,7 +33,10 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::{Buf, BufMut, Bytes};
 use jetstream::config::StorageType;
-use jetstream::disk::{DiskFile, OpenMode, SharedDisk, remove_file_if_exists};
+use jetstream::disk::{
+    DiskFile, Durability, OpenMode, SharedDisk, remove_dir_if_exists, remove_file_if_exists,
+    written_len,
+};
 use jetstream::error::{StoreError, StoreResult};
 use jetstream::filestore::disk_error;
 use jetstream::filestore::encryption::{AssetKey, EncryptionConfig};
@@ -38,11 +44,11 @@ use jetstream::metadata::Metadata;
 use jetstream::server::{Keys, Secrets, Spread};
 use jetstream::store::RandomSource;
 use jetstream::time::Timestamp;
-use xxhash_rust::xxh64::xxh64;
+use xxhash_rust::xxh64::{Xxh64, xxh64};
 
 use super::group::GroupFiles;
 use super::{LogJob, LogOptions, encryption};
-use crate::raft::types::{HardState, Position, Record};
+use crate::raft::types::{Condition, HardState, Position, Record};
 
 /// A part that has grown to this is followed by a new one.
 const PART_LEN: u64 = 16 << 20;
@@ -129,6 +135,7 @@ impl Frame {
 }
 
 /// How a journal is opened.
+#[derive(Clone)]
 pub struct JournalOptions {
     /// The disk.
     pub disk: SharedDisk,
@@ -140,6 +147,26 @@ pub struct JournalOptions {
     pub secrets: Secrets,
     /// The threads that replay the journal after a crash.
     pub spread: Spread,
+}
+
+impl JournalOptions {
+    /// How to open an existing log without knowing its assignment.
+    fn of_log(&self, group: &str) -> LogOptions {
+        let dir = self.dir.join(group);
+        // Not `msgs`, which is away for a moment when a log is emptied.
+        let is_in_files = self.disk.exists(&dir.join("meta.inf"));
+        LogOptions {
+            disk: self.disk.clone(),
+            dir,
+            group: group.to_owned(),
+            storage: if is_in_files { StorageType::File } else { StorageType::Memory },
+            keys: self.keys.clone(),
+            metadata: Metadata::default(),
+            secrets: self.secrets.clone(),
+            bootstrap: None,
+            was_member: false,
+        }
+    }
 }
 
 impl fmt::Debug for JournalOptions {
@@ -209,35 +236,19 @@ impl Journal {
     /// # Errors
     /// A journal that cannot be read now. It stays for another try.
     pub fn open(options: JournalOptions, now: Timestamp) -> StoreResult<(Journal, Vec<String>)> {
-        let JournalOptions { disk, dir: groups, keys, secrets, spread } = options;
+        let JournalOptions { disk, dir: groups, keys, secrets, spread } = options.clone();
         let dir = groups.join(DIR);
         let mut parts = Parts::new(disk, dir, keys.as_ref(), &secrets);
         let found = parts.listed()?;
         parts.next_number = found.last().map_or(1, |(number, _)| number.saturating_add(1));
         let records = parts.read(&found, |_| true)?;
-        let options = |group: &str| {
-            let dir = groups.join(group);
-            // Not `msgs`, which is away for a moment when a log is emptied.
-            let is_in_files = parts.disk.exists(&dir.join("meta.inf"));
-            LogOptions {
-                disk: parts.disk.clone(),
-                dir,
-                group: group.to_owned(),
-                storage: if is_in_files { StorageType::File } else { StorageType::Memory },
-                keys: keys.clone(),
-                metadata: Metadata::default(),
-                secrets: secrets.clone(),
-                bootstrap: None,
-                was_member: false,
-            }
-        };
         let is_name = |group: &str| !group.contains('/') && !group.starts_with('.');
         let records: Vec<(String, Recorded)> =
             records.into_iter().filter(|(group, _)| is_name(group)).collect();
         let taken: Vec<OnceLock<StoreResult<usize>>> = vec![OnceLock::new(); records.len()];
         spread(records.len(), &|at| {
             let (group, recorded) = &records[at];
-            let options = options(group);
+            let options = options.of_log(group);
             // A group that is gone, or of which nothing was durable yet.
             let is_there = options.disk.exists(&options.dir);
             let count =
@@ -245,6 +256,11 @@ impl Journal {
             taken[at].get_or_init(|| count);
         });
         let (mut warnings, mut behind) = (Vec::new(), BTreeMap::new());
+        if records.iter().any(|(_, recorded)| recorded.is_damaged) {
+            warnings.push(
+                "The RAFT journal is damaged: each group needs its peers to repair it".into(),
+            );
+        }
         for ((group, _), taken) in records.into_iter().zip(taken) {
             match taken.into_inner().expect("all calls were made") {
                 Ok(0) => {}
@@ -259,13 +275,42 @@ impl Journal {
                 }
             }
         }
-        if behind.is_empty() {
-            for (_, path) in &found {
-                remove_file_if_exists(parts.disk.as_ref(), path)
-                    .map_err(|error| disk_error("remove", path, &error))?;
-            }
+        if behind.is_empty() && parts.disk.exists(&parts.dir) {
+            remove_dir_if_exists(parts.disk.as_ref(), &parts.dir)
+                .and_then(|_| parts.disk.sync_dir(&groups))
+                .map_err(|error| disk_error("remove", &parts.dir, &error))?;
         }
         Ok((Journal { parts: Mutex::new(parts), behind }, warnings))
+    }
+
+    /// Replays and removes the journal of a stopped server, and verifies all logs in files. Returns
+    /// the names of the damaged ones, and adds to `warnings`.
+    ///
+    /// # Errors
+    /// The journal or a log cannot be read or written. What is not replayed stays in the journal.
+    pub fn recover_logs(
+        options: &JournalOptions,
+        now: Timestamp,
+        warnings: &mut Vec<String>,
+    ) -> StoreResult<Vec<String>> {
+        let (journal, replayed) = Journal::open(options.clone(), now)?;
+        warnings.extend(replayed);
+        if let Some(error) = journal.behind.into_values().next() {
+            return Err(error);
+        }
+        let JournalOptions { disk, dir, .. } = options;
+        let mut damaged = Vec::new();
+        for group in disk.list(dir).map_err(|error| disk_error("read", dir, &error))? {
+            let log = options.of_log(&group.name);
+            if log.storage == StorageType::File && !group.name.starts_with('.') {
+                let (mut files, recovered) = GroupFiles::open(log, now)?;
+                warnings.extend(files.take_warnings());
+                if recovered.condition != Condition::Sound {
+                    damaged.push(group.name);
+                }
+            }
+        }
+        Ok(damaged)
     }
 
     /// Replays the journal into one log that has failed, before it is opened again. Such a log has kept its leases,
@@ -290,8 +335,8 @@ impl Journal {
         Ok(())
     }
 
-    /// The replay error of a group, if any. Such a group must not be opened before the next start: it lacks
-    /// confirmed entries or votes that only the journal has.
+    /// The replay error of a group, if any. Such a group needs [`Journal::replay_into`] before it is
+    /// opened: it lacks confirmed entries or votes that only the journal has.
     pub fn is_behind(&self, group: &str) -> Option<&StoreError> {
         self.behind.get(group)
     }
@@ -378,14 +423,11 @@ impl Parts {
         head.put_slice(&key_file);
         head.put_u64_le(xxh64(&head, number));
         let made = (|| {
-            if !self.disk.exists(&self.dir) {
-                self.disk.create_dir_all(&self.dir)?;
-                self.dir.parent().map_or(Ok(()), |above| self.disk.sync_dir(above))?;
-            }
-            let file = self.disk.open(&path, OpenMode::CreateTruncate)?;
-            file.write_at(&head, 0)?;
-            self.disk.sync_dir(&self.dir)?;
-            Ok(file)
+            self.disk.create_dir_all(&self.dir)?;
+            self.dir.parent().map_or(Ok(()), |above| self.disk.sync_dir(above))?;
+            // Atomically, so that a bad head is always damage.
+            self.disk.write_atomic(&path, &head, Durability::Synced)?;
+            self.disk.open(&path, OpenMode::ReadWrite)
         })();
         let file = made.map_err(|error| disk_error("create", &path, &error))?;
         self.next_number += 1;
@@ -422,28 +464,39 @@ impl Parts {
         listed: &[(u64, PathBuf)],
         is_wanted: impl Fn(&str) -> bool,
     ) -> StoreResult<BTreeMap<String, Recorded>> {
-        let mut records = BTreeMap::new();
+        let (mut records, mut is_intact) = (BTreeMap::new(), true);
         for (number, path) in listed {
             match self.disk.read(path) {
-                Ok(content) => self.collect(*number, content, &is_wanted, &mut records)?,
+                Ok(content) => {
+                    is_intact &= self.collect(*number, content, &is_wanted, &mut records)?
+                }
                 // It was removed meanwhile, because no log depended on it.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) => return Err(disk_error("read", path, &error)),
             }
         }
+        if !is_intact && let Some(groups) = self.dir.parent() {
+            let groups =
+                self.disk.list(groups).map_err(|error| disk_error("read", groups, &error))?;
+            for group in groups {
+                if group.is_dir && group.name != DIR && is_wanted(&group.name) {
+                    records.entry(group.name).or_default().is_damaged = true;
+                }
+            }
+        }
         Ok(records)
     }
 
-    /// Adds the records of a part to those of the parts before it. A frame that broke off was never
-    /// synced, and ends the part.
+    /// Adds the records of a part to those of the parts before it. Returns false if it is damaged.
     fn collect(
         &self,
         number: u64,
         content: Vec<u8>,
         is_wanted: impl Fn(&str) -> bool,
         records: &mut BTreeMap<String, Recorded>,
-    ) -> StoreResult<()> {
-        let Some((head, key_file)) = read_head(&content, number) else { return Ok(()) };
+    ) -> StoreResult<bool> {
+        let Some((head, key_file)) = read_head(&content, number) else { return Ok(false) };
+        let unwritten = content.len() - written_len(&content);
         let key = match (&self.encryption, key_file) {
             (_, []) => None,
             (None, _) => return Err(StoreError::NoMainKey),
@@ -466,7 +519,8 @@ impl Parts {
                 }
             }
         }
-        Ok(())
+        rest.truncate(rest.len().saturating_sub(unwritten));
+        Ok(is_torn(rest, number))
     }
 }
 
@@ -506,6 +560,26 @@ fn take_frame(rest: &mut Bytes, number: u64) -> Option<Bytes> {
     Some(body)
 }
 
+/// Whether the bytes behind the last valid frame are at most the start of one more.
+fn is_torn(mut tail: Bytes, number: u64) -> bool {
+    if tail.len() <= FRAME_HEAD {
+        return true;
+    }
+    let (len, sum) = (tail.get_u32_le(), tail.get_u64_le());
+    if u64::from(len) <= tail.len() as u64 || !matches!(tail.first(), Some(&(ENTRY | HARD_STATE))) {
+        return false;
+    }
+    // A whole frame with a damaged length seems to end early too, but its records match its sum.
+    let (mut hash, mut rest) = (Xxh64::new(number), tail.clone());
+    while take_record(&mut rest).is_some() {
+        hash.update(&tail.split_to(tail.len() - rest.len()));
+        if hash.digest() == sum {
+            return false;
+        }
+    }
+    true
+}
+
 fn take_record(body: &mut Bytes) -> Option<(u8, String, Bytes)> {
     if body.len() < RECORD_HEAD {
         return None;
@@ -525,19 +599,16 @@ pub(super) struct Recorded {
     /// The last term and vote.
     pub hard_state: Option<HardState>,
     /// Entries with ascending indexes.
-    pub entries: Vec<Record>,
+    pub entries: Vec<Arc<Record>>,
+    /// The journal is damaged, so entries and votes may be missing.
+    pub is_damaged: bool,
 }
 
 impl Recorded {
-    /// The entries that continue a log which ends at `end`, in order.
-    pub fn entries_after(&self, mut end: Position) -> impl Iterator<Item = &Record> {
-        self.entries.iter().filter(move |record| {
-            let continues = record.entry.previous == end;
-            if continues {
-                end = record.entry.position();
-            }
-            continues
-        })
+    /// The entry that continues a log which ends at `end`.
+    pub fn entry_after(&self, end: Position) -> Option<&Arc<Record>> {
+        let at = self.entries.partition_point(|held| held.entry.previous.index < end.index);
+        self.entries.get(at).filter(|record| record.entry.previous == end)
     }
 
     fn add(&mut self, kind: u8, data: Bytes) {
@@ -547,7 +618,7 @@ impl Recorded {
                 let index = record.entry.position().index;
                 let kept = self.entries.partition_point(|held| held.entry.position().index < index);
                 self.entries.truncate(kept);
-                self.entries.push(record);
+                self.entries.push(Arc::new(record));
             }
             HARD_STATE => self.hard_state = HardState::decode(&data).or(self.hard_state),
             _ => {}

@@ -147,6 +147,11 @@ impl Control {
         self.changes.is_blocked(account, stream)
     }
 
+    /// Retries the consumers that wait for a stream's replica to become readable.
+    pub fn resume_deferred(&mut self, account: &str, stream: &str) {
+        self.changes.resume_deferred(&asset(account, stream, None));
+    }
+
     /// When [`Cluster::tick_control`] has something to do.
     pub fn deadline(&self) -> Time {
         let waits =
@@ -208,7 +213,8 @@ impl Cluster {
         self.control.next_tick = turn.time + TICK;
         if self.is_meta_shard() {
             self.groups.notice_lost_leaders(turn.time, turn.out);
-            self.groups.reopen_due(turn.time, turn.now);
+            self.groups.reopen_due(turn.time, turn.now, turn.out);
+            self.check_disk_reserve(turn);
             self.tick_servers(turn);
             self.tick_old_leaders(turn);
             self.sweep_orphans(turn);
