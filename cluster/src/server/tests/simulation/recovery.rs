@@ -5,7 +5,9 @@
 
 use crate::raft::storage::JOURNAL_DIR;
 use crate::server::tests::net::Net;
-use jetstream::disk::{Disk, Fault, SimDisk, remove_dir_if_exists, remove_file_if_exists};
+use jetstream::disk::{
+    Disk, Fault, OpenMode, SimDisk, remove_dir_if_exists, remove_file_if_exists,
+};
 use jetstream::filestore::encryption::Cipher;
 use jetstream::random::Random;
 use jetstream::server::{Keys, Settings};
@@ -157,4 +159,38 @@ pub(super) fn restart_without_journal(net: &mut Net) {
 
 fn children(disk: &SimDisk, dir: &Path) -> Vec<PathBuf> {
     disk.list(dir).unwrap_or_default().iter().map(|entry| dir.join(&entry.name)).collect()
+}
+
+/// Such logs were once opened without the entries that only the journal had.
+#[test]
+fn a_log_whose_replay_failed_at_the_start_is_replayed_before_it_is_opened() {
+    let mut net = Net::new(3);
+    for name in ["S", "T"] {
+        let config = json!({ "name": name, "num_replicas": 3 });
+        net.api(0, &format!("STREAM.CREATE.{name}"), &config.to_string());
+    }
+    net.run_for(Duration::from_secs(20));
+    let mut synced = Vec::new();
+    for disk in [0, 1, 2].map(|server| net.disk(server).clone()) {
+        for group in children(&disk, Path::new(LOGS)) {
+            let block = disk.open(&group.join("msgs/1.blk"), OpenMode::ReadWrite).ok();
+            synced.extend(block.map(|block| (block.len().expect("a length"), block)));
+        }
+    }
+    for name in ["S", "T"] {
+        net.publish(0, name, "nobody", "", "kept");
+    }
+    net.run_for(Duration::from_millis(10));
+    (0..3).for_each(|server| net.kill(server, false));
+    synced.iter().for_each(|(len, block)| block.set_len(*len).expect("cut"));
+    for server in 0..3 {
+        net.disk(server).fill_up();
+        net.start(server);
+        net.disk(server).set_capacity(None);
+    }
+    assert!(net.log().contains("Could not take over 'S-"), "{}", net.log());
+    net.run_for(Duration::from_secs(30));
+    for name in ["S", "T"] {
+        assert_eq!(net.agreed_content(name), Ok(BTreeMap::from([(1, "kept".to_owned())])));
+    }
 }
