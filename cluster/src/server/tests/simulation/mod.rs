@@ -109,7 +109,7 @@ fn describe(net: &Net) -> String {
 /// server lost its disk, and with it the only other copy.
 #[test]
 fn seeds_with_a_full_and_a_wiped_disk_lose_nothing() {
-    for seed in [1266, 1401] {
+    for seed in [1222, 1487] {
         run(seed, false, &mut Coverage::default());
     }
 }
