@@ -5,7 +5,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use sublist::subject::{is_subset_match, is_valid_literal_subject};
-use sublist::transform::{SubjectTransform, validate_mapping};
+use sublist::transform::{SubjectTransform, TransformError, validate_mapping};
 
 fuzz_target!(|input: (Vec<u8>, Vec<u8>, Vec<u8>, u32)| {
     let (source, destination, subject, bits) = input;
@@ -23,7 +23,8 @@ fuzz_target!(|input: (Vec<u8>, Vec<u8>, Vec<u8>, u32)| {
     let applies =
         is_valid_literal_subject(&subject) && is_subset_match(&subject, transform.source());
     let result = transform.match_subject(&subject, || bits);
-    assert_eq!(result.is_ok(), applies || takes_all);
+    let matched = matches!(result, Ok(_) | Err(TransformError::ResultTooLong));
+    assert_eq!(matched, applies || takes_all);
     // Tokens of the source that read like functions, or match more than themselves, do not survive
     // the way back.
     let plain = source.split(|&b| b == b'.').all(|token| {

@@ -9,6 +9,9 @@ pub enum TransformError {
     InvalidSubject,
     /// The subject does not match the source.
     NoMatchingTransform,
+    /// The result would exceed [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES), or its functions
+    /// would read more than eight times as much.
+    ResultTooLong,
     /// The destination is wrong.
     Destination {
         /// The offending token, as the error text shows it; empty if there is none.
@@ -35,6 +38,8 @@ pub enum DestinationFault {
     InvalidArgument,
     /// A strict transform leaves a wildcard of the source unused.
     NotUsingAllWildcards,
+    /// A strict transform uses wildcards more than 64 times.
+    TooManyWildcards,
     /// A strict transform uses a function that cannot be reversed.
     NotSupportedForImport,
 }
@@ -50,6 +55,7 @@ impl fmt::Display for TransformError {
         match self {
             Self::InvalidSubject => f.write_str("invalid subject"),
             Self::NoMatchingTransform => f.write_str("no matching transforms available"),
+            Self::ResultTooLong => f.write_str("transformed subject is too long"),
             Self::Destination { token, fault } if token.is_empty() => fault.fmt(f),
             Self::Destination { token, fault } => write!(f, "{fault} in {token}"),
         }
@@ -68,6 +74,7 @@ impl fmt::Display for DestinationFault {
             Self::TooManyArguments => "too many arguments passed to the function",
             Self::InvalidArgument => "function argument is invalid or in the wrong format",
             Self::NotUsingAllWildcards => "not using all of the token wildcard(s)",
+            Self::TooManyWildcards => "too many wildcards",
             Self::NotSupportedForImport => {
                 "the only mapping function allowed for import transforms is {{Wildcard()}}"
             }

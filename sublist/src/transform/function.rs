@@ -237,11 +237,18 @@ fn arguments(token: &[u8], name: Name) -> Option<Vec<&[u8]>> {
 /// The text between the parentheses of the first `{{name(...)}}` in a token. White space is allowed around the name
 /// and the parentheses. The match is greedy and does not span lines.
 fn argument_text(token: &[u8], name: Name) -> Option<&[u8]> {
+    // A line without a closing `)}}` has none for a later opening either. Searching it again for
+    // each of them would take quadratic time.
+    let mut unsearched = usize::MAX;
     memchr::memmem::find_iter(token, b"{{").find_map(|start| {
         let rest = trim_whitespace_start(&token[start + 2..]);
         let rest = trim_whitespace_start(strip_name(rest, name)?);
         let rest = rest.strip_prefix(b"(")?;
+        if rest.len() >= unsearched {
+            return None;
+        }
         let line = &rest[..memchr::memchr(b'\n', rest).unwrap_or(rest.len())];
+        unsearched = rest.len() - line.len();
         memchr::memrchr_iter(b')', line)
             .find(|&close| trim_whitespace_start(&rest[close + 1..]).starts_with(b"}}"))
             .map(|close| &rest[..close])

@@ -4,7 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use super::{SubjectTransform, TokenList, TransformError, transform_tokenize, validate_mapping};
+use super::{
+    MAX_RESULT_BYTES, SubjectTransform, TokenList, TransformError, transform_tokenize,
+    validate_mapping,
+};
 use crate::subject;
 
 /// Weights are percentages.
@@ -183,7 +186,8 @@ pub enum Mapped {
     Unchanged,
     /// The new subject was appended to the buffer; it may equal the old one.
     Changed,
-    /// A mapping applies, and the message is not to be delivered.
+    /// A mapping applies, and the message is not to be delivered: the weights say so, or the new
+    /// subject would be too long.
     Dropped,
 }
 
@@ -240,7 +244,9 @@ impl SubjectMappings {
         } else {
             subject::tokens(subject).collect()
         };
-        transform.transform_tokens_into(&tokens, random, out);
-        Mapped::Changed
+        match transform.transform_tokens_into(&tokens, random, MAX_RESULT_BYTES, out) {
+            Ok(()) => Mapped::Changed,
+            Err(_) => Mapped::Dropped,
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Subject transforms: from a subject that matches a source to a destination made of its tokens
 //! (spec 03 §15.2), and the weighted mappings of an account built on them (spec 03 §15.1).
 //!
-//! A transform is checked and resolved when it is made; applying it cannot fail, touches no state,
+//! A transform is checked and resolved when it is made; applying it touches no state,
 //! and writes into a buffer of the caller. Randomness comes from the caller: a source of 32 uniformly
 //! distributed bits per call.
 
@@ -21,6 +21,14 @@ use function::{Cut, Placeholder};
 
 const FULL: &[u8] = &[FULL_WILDCARD];
 const PARTIAL: &[u8] = &[PARTIAL_WILDCARD];
+
+/// The longest subject that a stream's transform or an account's mapping produces.
+pub const MAX_RESULT_BYTES: usize = 32 * 1024;
+/// Functions may read this multiple of the longest result. A partition or a split can read a long
+/// token again and again and add next to nothing to the result.
+const MAX_READ_FACTOR: usize = 8;
+/// Bounds the results of imports, which cannot refuse a message.
+const MAX_STRICT_WILDCARDS: usize = 64;
 
 /// The tokens of one subject, on the stack unless there are many.
 type TokenList<'a> = SmallVec<[&'a [u8]; 32]>;
@@ -101,6 +109,9 @@ impl SubjectTransform {
         if strict && used_wildcards < from.wildcard_positions.len() {
             return Err(TransformError::at(destination, DestinationFault::NotUsingAllWildcards));
         }
+        if strict && used_wildcards > MAX_STRICT_WILDCARDS {
+            return Err(TransformError::at(b"", DestinationFault::TooManyWildcards));
+        }
         Ok(Some(Self {
             source: source.into(),
             destination: destination.into(),
@@ -125,7 +136,8 @@ impl SubjectTransform {
     ///
     /// [`TransformError::NoMatchingTransform`] if the subject does not match, and
     /// [`TransformError::InvalidSubject`] if it is not literal; the identity transform from `>` to `>` skips that
-    /// check. On error, `out` is unchanged.
+    /// check. [`TransformError::ResultTooLong`] beyond [`MAX_RESULT_BYTES`].
+    /// On error, `out` is unchanged.
     pub fn match_into(
         &self,
         subject: &[u8],
@@ -143,8 +155,8 @@ impl SubjectTransform {
         if !takes_all && !subject::is_subset_match(subject, &self.source) {
             return Err(TransformError::NoMatchingTransform);
         }
-        self.transform_into(subject, random, out);
-        Ok(())
+        let tokens: TokenList<'_> = subject::tokens(subject).collect();
+        self.transform_tokens_into(&tokens, random, MAX_RESULT_BYTES, out)
     }
 
     /// As [`match_into`](Self::match_into), into a new buffer.
@@ -158,10 +170,11 @@ impl SubjectTransform {
     }
 
     /// Transforms a subject known to match the source, and appends the result to `out`. If it does not match,
-    /// missing tokens are treated as empty.
+    /// missing tokens are treated as empty. Only a strict transform bounds the length of this result.
     pub fn transform_into(&self, subject: &[u8], random: impl FnMut() -> u32, out: &mut Vec<u8>) {
         let tokens: TokenList<'_> = subject::tokens(subject).collect();
-        self.transform_tokens_into(&tokens, random, out);
+        // Without a limit it cannot fail.
+        let _ = self.transform_tokens_into(&tokens, random, usize::MAX, out);
     }
 
     /// As [`transform_into`](Self::transform_into), into a new buffer.
@@ -175,10 +188,25 @@ impl SubjectTransform {
         &self,
         tokens: &[&[u8]],
         mut random: impl FnMut() -> u32,
+        max_bytes: usize,
         out: &mut Vec<u8>,
-    ) {
+    ) -> Result<(), TransformError> {
+        let (start, mut read) = (out.len(), 0_usize);
         let token_at = |position: usize| tokens.get(position).copied().unwrap_or_default();
         for (index, step) in self.steps.iter().enumerate() {
+            read = read.saturating_add(match step {
+                Step::Partition { positions, .. } if positions.is_empty() => {
+                    tokens.iter().map(|token| token.len() + 1).sum()
+                }
+                Step::Partition { positions, .. } => {
+                    positions.iter().map(|&at| token_at(at).len()).fold(0, usize::saturating_add)
+                }
+                Step::Cut { position, .. } => token_at(*position).len(),
+                _ => 0,
+            });
+            if read / MAX_READ_FACTOR > max_bytes || out.len() - start > max_bytes {
+                break;
+            }
             if index > 0 {
                 out.push(TOKEN_SEPARATOR);
             }
@@ -207,6 +235,11 @@ impl SubjectTransform {
                 }
             }
         }
+        if read / MAX_READ_FACTOR > max_bytes || out.len() - start > max_bytes {
+            out.truncate(start);
+            return Err(TransformError::ResultTooLong);
+        }
+        Ok(())
     }
 
     /// The inverse transform, from the destination back to the source. `None` if a function other than `wildcard`

@@ -496,3 +496,30 @@ proptest! {
         prop_assert_eq!(back, subject.into_bytes());
     }
 }
+
+/// Stored configurations have no length limit. This one took minutes to parse.
+#[test]
+fn unclosed_functions_are_parsed_in_linear_time() {
+    let destination = "{{split(".repeat(60_000) + &")".repeat(400_000) + "x}}";
+    assert!(validate_mapping(b"*", destination.as_bytes()).is_err());
+    assert_eq!(apply("*", "{{wildcard(\n{{wildcard(1)}}", "a"), Ok("a".to_owned()));
+}
+
+#[test]
+fn results_and_the_work_for_them_are_bounded() {
+    let subject = "a".repeat(30_000);
+    let repeated = |token: &str| [token].repeat(1_000).join(".");
+    let one_partition = format!("{{{{partition(2{})}}}}", ",1".repeat(1_000));
+    for destination in
+        [repeated("$1"), repeated("{{partition(2)}}"), repeated("{{split(1,a)}}"), one_partition]
+    {
+        assert!(apply("*", &destination, &subject) == Err(TransformError::ResultTooLong));
+        let (mut mappings, mut out) = (SubjectMappings::default(), Vec::new());
+        let mapping = SubjectMapping::new(b"*", &[MapDestination::new(destination, 100)]);
+        mappings.insert(mapping.expect("a valid mapping"));
+        assert_eq!(mappings.map_into(subject.as_bytes(), "", || 0, &mut out), Mapped::Dropped);
+        assert!(out.is_empty() && out.capacity() < 8 * MAX_RESULT_BYTES);
+    }
+    assert!(apply("*", "$1", &"a".repeat(MAX_RESULT_BYTES)).is_ok());
+    assert!(refusal("*", &repeated("$1"), true).ends_with("too many wildcards"));
+}
