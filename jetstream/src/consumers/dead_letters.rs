@@ -294,6 +294,12 @@ impl Consumer {
         let retry_at = turn.now.saturating_add(RETRY_AFTER);
         let mut attempt = Attempt { sequence, bytes: 0, retry_at, is_refused: false };
         match loaded {
+            // Whoever set the subject was checked only against the filters of that same update. The
+            // message stays pending, so a work queue does not lose it.
+            Ok(message) if !self.filter.matches(message.subject()) => {
+                attempt.is_refused = true;
+                self.note_failed_attempt("the consumer's filters no longer match it", turn.now);
+            }
             Ok(message) => {
                 let Some(letter) = self.dead_letter_of(&message) else { return };
                 attempt.bytes = letter.header.len() + letter.payload.len();
