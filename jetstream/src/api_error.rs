@@ -64,6 +64,11 @@ impl ErrorKind {
         self.with_all(&[&value])
     }
 
+    /// The error, with a reason after its description: for limits that have no error of their own.
+    pub fn because(self, reason: impl fmt::Display) -> ApiError {
+        ApiError { description: format!("{}: {reason}", self.description()).into(), ..self.into() }
+    }
+
     /// The error, with `values` in place of the placeholders of its description, in their order.
     pub fn with_all(self, values: &[&dyn fmt::Display]) -> ApiError {
         let mut description = String::new();

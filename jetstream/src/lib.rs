@@ -26,6 +26,7 @@ pub mod markers;
 pub mod memstore;
 pub mod message;
 pub mod metadata;
+pub mod meter;
 mod overlaps;
 pub mod pacing;
 pub mod positions;

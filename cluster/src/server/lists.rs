@@ -9,6 +9,7 @@ use super::{Cluster, Turn};
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use bytes::Bytes;
+use jetstream::api::limits::check_list_filter;
 use jetstream::api::requests::PageRequest;
 use jetstream::api::responses::{
     ClusterInfo, ConsumerNames, LIST_LIMIT, List, NAMES_LIMIT, Nothing, Page, Response, StreamNames,
@@ -29,6 +30,10 @@ use sublist::subject::subjects_collide;
 const PATIENCE: Time = Time::from_secs(4);
 /// The most lists that wait for answers; further lists are sent at once, incomplete.
 const MAX_LISTS: usize = 1_024;
+/// The bytes of configurations that the lists of one account may wait for; further lists are refused.
+const MAX_ACCOUNT_BYTES: usize = 16 << 20;
+/// A list counts at least this much, so that an account has at most a quarter of [`MAX_LISTS`].
+const MIN_LIST_BYTES: usize = 4 * MAX_ACCOUNT_BYTES / MAX_LISTS;
 
 /// A list that waits for answers.
 struct Pending {
@@ -46,6 +51,8 @@ struct Pending {
     found: BTreeMap<String, Option<Bytes>>,
     missing: usize,
     until: Time,
+    /// Its part of [`MAX_ACCOUNT_BYTES`].
+    bytes: usize,
     account: String,
 }
 
@@ -89,6 +96,15 @@ impl Lists {
         subject.starts_with(&self.prefix)
     }
 
+    fn check_room(&self, account: &str) -> Result<(), ApiError> {
+        let own = self.pending.values().filter(|list| list.account == account);
+        if own.map(|list| list.bytes).sum::<usize>() >= MAX_ACCOUNT_BYTES {
+            let reason = "the account has too many lists in progress";
+            return Err(ErrorKind::StreamTooManyRequests.because(reason));
+        }
+        Ok(())
+    }
+
     pub fn deadline(&self) -> Option<Time> {
         self.pending.values().map(|list| list.until).min()
     }
@@ -103,6 +119,7 @@ impl Cluster {
     ) -> Result<(Vec<String>, PageRequest), ApiError> {
         request.admit(turn)?;
         let asked: PageRequest = request.read_optional(&shapes::STREAM_NAMES_REQUEST, turn)?;
+        check_list_filter(&asked.subject)?;
         let collides = |own: &String| subjects_collide(own.as_bytes(), asked.subject.as_bytes());
         let streams = self.meta.assignments().streams(&request.account);
         let configs = streams.map(|stream| &stream.assignment.stream.config);
@@ -170,7 +187,7 @@ impl Cluster {
         asset: &dyn Fn(&str) -> Asset,
         turn: &mut Turn<'_>,
     ) {
-        let (names, asked) = match named {
+        let (names, asked) = match self.lists.check_room(&request.account).and(named) {
             Ok(named) => named,
             Err(error) => {
                 let empty: List<Nothing> = List::empty(assets);
@@ -181,6 +198,15 @@ impl Cluster {
         if part.is_empty() {
             page.total = 0;
         }
+        let (assignments, account) = (self.meta.assignments(), &request.account);
+        let bytes = if let Call::Stream { stream, .. } = call {
+            let found = part.iter().filter_map(|name| assignments.consumer(account, stream, name));
+            page.fit(found.map(|found| &found.consumer.config))
+        } else {
+            let found = part.iter().filter_map(|name| assignments.stream(account, name));
+            page.fit(found.map(|found| &found.assignment.stream.config))
+        };
+        let part = part.get(..page.limit).unwrap_or(part);
         self.lists.last += 1;
         let id = self.lists.last;
         let mut list = Pending {
@@ -194,6 +220,7 @@ impl Cluster {
             found: BTreeMap::new(),
             missing: 0,
             until: turn.time + PATIENCE,
+            bytes: bytes.max(MIN_LIST_BYTES),
             account: request.account.clone(),
         };
         let inbox = format!("{}{id}", self.lists.prefix);

@@ -31,6 +31,7 @@ mod compaction;
 mod consumers;
 mod control;
 mod groups;
+mod large_requests;
 mod lists;
 mod meta;
 mod proposing;
@@ -69,6 +70,7 @@ use jetstream::server::{
     ClientId, Closing, Incoming, JetStream, Outside, Requester, Shard, Target,
 };
 use jetstream::time::Timestamp;
+use large_requests::LargeRequests;
 use lists::Lists;
 use meta::Meta;
 use relay::Relay;
@@ -102,6 +104,7 @@ struct Cluster {
     strangers: strangers::Strangers,
     relay: Relay,
     lists: Lists,
+    large_requests: LargeRequests,
     /// The local replicas of streams, by group id.
     copies: BTreeMap<u64, Copy>,
     /// The same for consumers.
@@ -186,6 +189,7 @@ impl Member {
             strangers: strangers::Strangers::default(),
             relay,
             lists,
+            large_requests: LargeRequests::default(),
             copies: BTreeMap::new(),
             consumers: BTreeMap::new(),
             groups_of: BTreeMap::new(),

@@ -371,6 +371,10 @@ impl Cluster {
         request: &Request<'_>,
         turn: &mut Turn<'_>,
     ) {
+        let bytes = request.message.payload.len();
+        if let Err(error) = self.large_requests.admit(&request.account, bytes, turn.time) {
+            return self.refuse(call, request, error, turn);
+        }
         let outcome = match *call {
             Call::AccountInfo => self.account_info(call, request, turn),
             Call::StreamNames => return self.name_streams(request, turn),

@@ -4,6 +4,7 @@
 //! requests, [`requests`] and [`responses`] are their types. Who acts is [`crate::server`].
 
 pub mod decode;
+pub mod limits;
 pub mod requests;
 pub mod responses;
 pub mod shapes;

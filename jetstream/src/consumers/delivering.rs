@@ -471,7 +471,7 @@ impl Consumer {
         if let Mode::Pull(pull) = &self.mode {
             // One-shot requests end here, but not while only acknowledgements are missing.
             let ends = stall != Stall::MaxAckPending && pull.waiting.has_no_wait();
-            let is_due = pull.waiting.deadline().is_some_and(|deadline| deadline <= turn.now);
+            let is_due = pull.next_check().is_some_and(|deadline| deadline <= turn.now);
             if ends || is_due {
                 self.check_waiting(turn.interest, turn.now, stall != Stall::MaxAckPending);
             }

@@ -433,9 +433,7 @@ impl Consumer {
         }
         let of_mode = match &self.mode {
             Mode::Push(push) => [push.heartbeat, None],
-            Mode::Pull(pull) => {
-                [pull.waiting.deadline(), pull.pin.as_ref().and_then(|pin| pin.deadline)]
-            }
+            Mode::Pull(pull) => [pull.next_check(), pull.pin.as_ref().and_then(|pin| pin.deadline)],
         };
         [
             self.pending_deadline,
@@ -479,7 +477,7 @@ impl Consumer {
             Mode::Push(_) => {}
             Mode::Pull(pull) => {
                 let (pin, waiting) =
-                    (pull.pin.as_ref().and_then(|pin| pin.deadline), pull.waiting.deadline());
+                    (pull.pin.as_ref().and_then(|pin| pin.deadline), pull.next_check());
                 if is_due(pin) {
                     self.pin_timed_out(now);
                 }

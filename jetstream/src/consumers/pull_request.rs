@@ -4,6 +4,11 @@ use crate::time::Timestamp;
 use parser::json_input::{self, INT, Kind, Value};
 use std::time::Duration;
 
+/// A waiting request keeps its texts. All fields together take some 300 bytes.
+const MAX_OBJECT_BYTES: usize = 4096;
+/// The shortest interval between heartbeats, in nanoseconds.
+const MIN_HEARTBEAT: i64 = 10_000_000;
+
 const NAME: &str = "JSApiConsumerGetNextRequest";
 const DURATION: Kind = Kind::Integer("time.Duration", i64::MIN, i64::MAX);
 const INT64: Kind = Kind::Integer("int64", i64::MIN, i64::MAX);
@@ -81,6 +86,11 @@ impl PullRequest {
     }
 
     fn parse_object(body: &[u8]) -> Result<PullRequest, String> {
+        if body.len() > MAX_OBJECT_BYTES {
+            return Err(format!(
+                "request is too long, maximum allowed is {MAX_OBJECT_BYTES} bytes"
+            ));
+        }
         let mut request = PullRequest { batch: 0, ..PullRequest::default() };
         let mut priority = PriorityRequest::default();
         let (mut expires, mut heartbeat) = (0_i64, 0_i64);
@@ -100,6 +110,9 @@ impl PullRequest {
         .map_err(|error| error.to_string())?;
         if heartbeat > 0 && heartbeat.saturating_mul(2) > expires {
             return Err("heartbeat value too large".to_owned());
+        }
+        if (1..MIN_HEARTBEAT).contains(&heartbeat) {
+            return Err("heartbeat needs to be >= 10ms".to_owned());
         }
         request.heartbeat = Duration::from_nanos(u64::try_from(heartbeat).unwrap_or(0));
         request.expires = Some(expires).filter(|expires| *expires != 0);

@@ -13,11 +13,24 @@ use std::time::Duration;
 /// The shortest interval between searches of a full queue for expired requests.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Each expiry or heartbeat visits all waiting requests, so the next visit waits this long for each of
+/// them: 10 ms at the default `max_waiting`.
+const CHECK_INTERVAL_PER_REQUEST: Duration = Duration::from_micros(20);
+
 /// The highest rank number of a request.
 const MAX_PRIORITY: i64 = 9;
 
 /// The status line for a refused request.
 type Refusal = String;
+
+impl Pull {
+    /// When to look for expired requests and due heartbeats.
+    pub(super) fn next_check(&self) -> Option<Timestamp> {
+        let due = self.waiting.deadline()?;
+        let others = u32::try_from(self.waiting.len().saturating_sub(1)).unwrap_or(u32::MAX);
+        Some(due.max(self.last_checked.saturating_add(CHECK_INTERVAL_PER_REQUEST * others)))
+    }
+}
 
 impl Consumer {
     /// A client asks for messages, or sent `+NXT`: `reply` is where they go. A request without

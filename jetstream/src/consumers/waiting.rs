@@ -11,6 +11,9 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+/// The most requests that wait, whatever `max_waiting` says.
+const MAX_WAITING: usize = 65_536;
+
 /// A request that waits.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct WaitingRequest {
@@ -88,7 +91,7 @@ pub(super) struct Full;
 
 impl WaitingQueue {
     pub(super) fn new(max: usize, ranked: bool) -> Self {
-        WaitingQueue { max, ranked, ..WaitingQueue::default() }
+        WaitingQueue { max: max.min(MAX_WAITING), ranked, ..WaitingQueue::default() }
     }
 
     pub(super) fn len(&self) -> usize {

@@ -9,6 +9,7 @@ use super::held::Awaited;
 use super::info::Shown;
 use super::offline::{Listed, MixedPage};
 use super::{JetStream, Level, Outside, layout};
+use crate::api::limits::check_list_filter;
 use crate::api::requests::PageRequest;
 use crate::api::responses::{Initiated, LIST_LIMIT, List, NAMES_LIMIT, Page, StreamNames};
 use crate::api::shapes;
@@ -92,7 +93,8 @@ impl JetStream {
         let call = Call::StreamNames;
         let asked = self
             .admit(request)
-            .and_then(|()| self.read_optional(request, &shapes::STREAM_NAMES_REQUEST, out));
+            .and_then(|()| self.read_optional(request, &shapes::STREAM_NAMES_REQUEST, out))
+            .and_then(|asked: PageRequest| check_list_filter(&asked.subject).map(|()| asked));
         let PageRequest { offset, subject } = match asked {
             Ok(asked) => asked,
             Err(error) => return Some(answer(&call, Err(error), StreamNames::default())),
@@ -124,7 +126,8 @@ impl JetStream {
     ) -> Option<Answer> {
         let asked = self
             .admit(request)
-            .and_then(|()| self.read_optional(request, &shapes::STREAM_LIST_REQUEST, out));
+            .and_then(|()| self.read_optional(request, &shapes::STREAM_LIST_REQUEST, out))
+            .and_then(|asked: PageRequest| check_list_filter(&asked.subject).map(|()| asked));
         let PageRequest { offset, subject } = match asked {
             Ok(asked) => asked,
             Err(error) => {
@@ -155,7 +158,7 @@ impl JetStream {
         now: Timestamp,
         out: &mut dyn Outside,
     ) {
-        let MixedPage { page, online, missing, offline } = page;
+        let MixedPage { mut page, online, missing, offline } = page;
         let account = waiting.account.clone();
         let bytes = waiting.bytes() + online.iter().map(|name| name.len() + 24).sum::<usize>();
         self.gather(
@@ -171,6 +174,8 @@ impl JetStream {
             move |engine, parts, now, out| {
                 let mut infos: Vec<_> = parts.into_iter().flatten().collect();
                 infos.sort_by(|a, b| a.config.name.cmp(&b.config.name));
+                page.fit(infos.iter().map(|info| &info.config));
+                infos.truncate(page.limit);
                 let assets = BTreeMap::from([("streams", infos)]);
                 let list = List { page, assets, missing, offline };
                 waiting.answer(engine, answer_or_error(&Call::StreamList, Ok(list)), now, out);

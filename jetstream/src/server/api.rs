@@ -4,6 +4,7 @@ use super::beside::{Beside, LONG_BODY, Noted, size};
 use super::held::{Awaited, HeldAnswer};
 use super::{ClientId, Incoming, JetStream, Outgoing, Outside};
 use crate::api::decode::{Object, decode, looks_like_json};
+use crate::api::limits::check_request_size;
 use crate::api::responses::{Nothing, Response};
 use crate::api::subjects::{Call, is_direct, is_for_cluster};
 use crate::api_error::{ApiError, ErrorKind};
@@ -376,6 +377,7 @@ impl JetStream {
         shape: &'static Object,
         out: &mut dyn Outside,
     ) -> Result<T, ApiError> {
+        check_request_size(body.len())?;
         let read = Reading::of(body, shape, self.settings.strict);
         if let Some(error) = read.passed_over {
             let text = format!("Invalid JetStream request '{subject}': {error}");
@@ -403,6 +405,7 @@ impl JetStream {
         shape: &'static Object,
         out: &mut dyn Outside,
     ) -> Result<T, ApiError> {
+        check_request_size(request.body.len())?;
         let strict = self.settings.strict;
         let read = if request.body.len() <= LONG_BODY {
             Reading::of(request.body, shape, strict)

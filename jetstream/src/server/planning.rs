@@ -154,12 +154,26 @@ impl JetStream {
         let current = others.clone().find(|(name, _)| !given.is_empty() && *name == given);
         let current = current.map(|(_, config)| config);
         complete_consumer(&mut config, current, stream, &limits, &new_name, pedantic)?;
+        let tier_limit = usize::try_from(limits.account_max_consumers).ok();
+        let tier_limit = tier_limit.filter(|limit| is_tiered && *limit > 0);
+        let check_tier = || {
+            let counts = |(_, other): &(&str, &ConsumerConfig)| {
+                !other.is_internal() && other.replicas(stream) == replicas
+            };
+            if tier_limit.is_some_and(|limit| others.clone().filter(counts).count() >= limit) {
+                return Err(ApiError::from(ErrorKind::MaximumConsumersLimit));
+            }
+            Ok(())
+        };
         if let Some(current) = current {
             // An update gives a consumer from before API levels its level.
             let gets_level = action != ConsumerAction::Create
                 && current.metadata.get(api_level::REQUIRED_LEVEL).is_none();
             if is_wanted_as_it_is(&mut config, current, action)? && !gets_level {
                 return Ok(PlannedConsumer::There(given));
+            }
+            if !config.is_internal() && current.replicas(stream) != replicas {
+                check_tier()?;
             }
             if stream.retention == RetentionPolicy::WorkQueue {
                 admission::check_partition(&config, others)?;
@@ -171,15 +185,9 @@ impl JetStream {
         if action == ConsumerAction::Update {
             return Err(ErrorKind::ConsumerDoesNotExist.into());
         }
-        if let Ok(most @ 1..) = usize::try_from(limits.account_max_consumers)
-            && is_tiered
-        {
-            let counts = |(_, other): &(&str, &ConsumerConfig)| {
-                !other.is_internal() && other.replicas(stream) == replicas
-            };
-            if others.clone().filter(counts).count() >= most {
-                return Err(ErrorKind::MaximumConsumersLimit.into());
-            }
+        if tier_limit.is_some() {
+            check_tier()?;
+            admission::check_internal(&config, &limits, others.clone())?;
             (limits.account_max_consumers, limits.server_max_consumers) = (0, 0);
         }
         admission::check_new(&config, stream, &limits, others)?;

@@ -41,6 +41,8 @@ use std::time::Duration;
 
 /// How long the client may take for a chunk.
 const CHUNK_WAIT: Duration = Duration::from_secs(5);
+/// Restores of one account on a shard. On a single server they count as streams only when they end.
+const MAX_RESTORES: usize = 64;
 /// Bytes of chunks that may wait to be unpacked. Clients wait for each one to be acknowledged, or for
 /// a few together.
 const MOST_WAITING: usize = 32 << 20;
@@ -122,6 +124,10 @@ impl JetStream {
         let config = planner.restore(&self.control.assignments(), &config)?;
         if self.is_taken(account, name) {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
+        }
+        if self.restores.values().filter(|other| other.account == account).count() >= MAX_RESTORES {
+            let reason = "the account has too many restores in progress";
+            return Err(ErrorKind::StreamTooManyRequests.because(reason));
         }
         Ok(self.start_restore(account, config, None, request.requester.info(), now, out).1)
     }

@@ -381,8 +381,11 @@ impl JetStream {
         out: &mut dyn Outside,
     ) -> Answer {
         let outcome = self.consumers_of(name, request, out).map(|(asked, all)| {
-            let MixedPage { page, online, missing, offline } =
+            let MixedPage { mut page, mut online, missing, offline } =
                 MixedPage::of(all, asked.offset, LIST_LIMIT);
+            let entries = online.iter().filter_map(|id| self.streams.consumer(*id));
+            page.fit(entries.map(|entry| entry.consumer.config()));
+            online.truncate(page.limit);
             let infos = online.into_iter().filter_map(|id| self.consumer_info(id, false, now, out));
             let assets = BTreeMap::from([("consumers", infos.collect())]);
             List { page, assets, missing, offline }

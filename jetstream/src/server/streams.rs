@@ -139,6 +139,7 @@ impl JetStream {
             }),
         };
         let usage = self.accounts.get(account).map(|state| state.usage.clone()).unwrap_or_default();
+        let overhead = self.accounts.get(account).map(|state| state.counters.overhead.clone());
         let context = StreamContext {
             account: account.to_owned(),
             domain: self.settings.domain.clone(),
@@ -147,6 +148,7 @@ impl JetStream {
             batches: self.settings.batches,
             batch_count: self.control.batch_count.clone(),
             resources: Arc::new(StreamResources { server: self.usage.clone(), account: usage }),
+            overhead: overhead.unwrap_or_default(),
             staging,
             is_encrypted: self.settings.keys.is_some(),
             seed: self.random.next(),

@@ -8,6 +8,7 @@ use super::files::{Files, open_consumer};
 use super::offline::StoredConsumer;
 use super::usage::{self, Claim};
 use super::{Secrets, Settings, layout};
+use crate::api::limits::{check_request_size, encoded_size};
 use crate::api_error::{ApiError, ErrorKind};
 use crate::api_level;
 use crate::backup::{
@@ -367,6 +368,7 @@ impl Filling {
         name.clone_into(&mut config.name);
         let level = config.required_api_level();
         api_level::set_required(&mut config.metadata, level);
+        check_request_size(encoded_size(config))?;
         defaults::apply(config, stream, limits, false)?;
         validate::check(config, stream, limits, false)?;
         admission::check_new(config, stream, limits, others)

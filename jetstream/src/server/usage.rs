@@ -355,6 +355,12 @@ pub struct StreamResources {
 }
 
 impl Resources for StreamResources {
+    fn account_limit(&self, storage: StorageType) -> Option<u64> {
+        self.account.read().values().try_fold(0_u64, |sum, (limits, _)| {
+            Some(sum.saturating_add(u64::try_from(storage_limit(limits, storage)).ok()?))
+        })
+    }
+
     fn server_exhausted(&self, storage: StorageType) -> bool {
         let max = self.server.max(storage);
         max >= 0 && self.server.used.exceed(storage, max)

@@ -13,6 +13,7 @@ use crate::headers;
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
 use bytes::Bytes;
+use sublist::transform::TransformError;
 
 /// A message that may be stored: its subject is the transformed one, its header and payload are
 /// those to store. A replicated stream proposes it, others apply it at once.
@@ -52,14 +53,24 @@ impl From<ErrorKind> for Refusal {
 }
 
 impl Stream {
-    /// Applies the stream's subject transform.
+    /// Applies the stream's subject transform to a message that cannot be refused any more. If the
+    /// result is too long, the message keeps its subject.
     pub(super) fn transformed(&mut self, subject: Bytes) -> Bytes {
-        let Some(transform) = &self.transform else { return subject };
+        if self.transform.is_none() {
+            return subject;
+        }
+        self.try_transform(subject.clone()).unwrap_or(subject)
+    }
+
+    /// Applies the stream's subject transform to a publish. Fails if the result is too long.
+    pub(super) fn try_transform(&mut self, subject: Bytes) -> Result<Bytes, ApiError> {
+        let Some(transform) = &self.transform else { return Ok(subject) };
         let random = &mut self.random;
         match transform.match_subject(&subject, || random.bits()) {
-            Ok(transformed) => transformed.into(),
+            Ok(transformed) => Ok(transformed.into()),
+            Err(error @ TransformError::ResultTooLong) => Err(ErrorKind::BadRequest.because(error)),
             // A subject the transform is not for stays as it is.
-            Err(_) => subject,
+            Err(_) => Ok(subject),
         }
     }
 
@@ -70,7 +81,11 @@ impl Stream {
     pub fn check(&mut self, message: Inbound, now: Timestamp) -> Result<Proposal, Refusal> {
         let trusted = message.from.is_trusted();
         let mut proposal = Proposal {
-            subject: self.transformed(message.subject),
+            subject: if trusted {
+                self.transformed(message.subject)
+            } else {
+                self.try_transform(message.subject)?
+            },
             reply: message.reply,
             header: message.header,
             payload: message.payload,
@@ -159,12 +174,25 @@ impl Stream {
         rules::check_stream_source(&fields, trusted)?;
         if let Some(id) = given(fields.message_id)
             && self.config.mirror.is_none()
-            && let Some(sequence) = self.dedupe.find(id, now)
         {
-            return Err(Refusal::Duplicate(sequence));
+            self.check_message_id(id, now)?;
         }
         self.check_last_message_id(&fields)?;
         rules::check_rollup(&fields, &self.config, trusted)?;
+        Ok(())
+    }
+
+    /// Checks that a message id is new, and that the account has room to remember it.
+    pub(super) fn check_message_id(&self, id: &[u8], now: Timestamp) -> Result<(), Refusal> {
+        if let Some(sequence) = self.dedupe.find(id, now) {
+            return Err(Refusal::Duplicate(sequence));
+        }
+        let storage = self.config.storage;
+        let used = self.context.overhead.message_ids(storage).total();
+        if self.config.duplicate_window > 0 && !self.context.allows_overhead(storage, used) {
+            let reason = "too many message ids in duplicate windows";
+            return Err(ErrorKind::AccountResourcesExceeded.because(reason).into());
+        }
         Ok(())
     }
 

@@ -4,11 +4,15 @@ use crate::api_error::ApiError;
 use crate::config::{StorageType, StreamConfig};
 use crate::error::StoreResult;
 use crate::memstore::MemoryStore;
+use crate::meter::Meter;
 use crate::store::Store;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+
+/// Each kind of [`Overhead`] may reach this, however little the account may store.
+const MIN_OVERHEAD_BYTES: u64 = 16 << 20;
 
 /// The resource limits of the account and the server. Answers may be slightly stale.
 pub trait Resources: Send + Sync {
@@ -23,6 +27,31 @@ pub trait Resources: Send + Sync {
         replicas: i64,
         bytes: u64,
     ) -> Result<(), ApiError>;
+
+    /// The bytes that the account may store in all its tiers together; `None` without a limit.
+    fn account_limit(&self, _storage: StorageType) -> Option<u64> {
+        None
+    }
+}
+
+/// What the streams of one account hold on this server besides their messages. It is no part of the
+/// account's usage, which clients and Go servers read, and so is limited separately.
+#[derive(Debug, Default)]
+pub struct Overhead {
+    message_ids: [Meter; 2],
+    staged: [Meter; 2],
+}
+
+impl Overhead {
+    /// The duplicate windows of the streams with this kind of storage.
+    pub(super) fn message_ids(&self, storage: StorageType) -> &Meter {
+        &self.message_ids[usize::from(storage == StorageType::File)]
+    }
+
+    /// Their open atomic batches.
+    pub(super) fn staged(&self, storage: StorageType) -> &Meter {
+        &self.staged[usize::from(storage == StorageType::File)]
+    }
 }
 
 /// No resource limits.
@@ -143,12 +172,22 @@ pub struct StreamContext {
     pub batch_count: Arc<BatchCount>,
     /// What account and server have room for.
     pub resources: Arc<dyn Resources>,
+    /// Shared by all streams of the account.
+    pub overhead: Arc<Overhead>,
     /// Where atomic batches wait.
     pub staging: Box<dyn StagingArea>,
     /// Files are encrypted, so each new block needs a key.
     pub is_encrypted: bool,
     /// Seeds jitter and names.
     pub seed: u64,
+}
+
+impl StreamContext {
+    /// Whether the account may hold that much of one kind of [`Overhead`].
+    pub(super) fn allows_overhead(&self, storage: StorageType, bytes: u64) -> bool {
+        bytes <= MIN_OVERHEAD_BYTES
+            || self.resources.account_limit(storage).is_none_or(|limit| bytes <= limit)
+    }
 }
 
 impl Default for StreamContext {
@@ -162,6 +201,7 @@ impl Default for StreamContext {
             batches: BatchLimits::default(),
             batch_count: Arc::default(),
             resources: Arc::new(Unlimited),
+            overhead: Arc::default(),
             staging: Box::new(MemoryStaging),
             is_encrypted: false,
             seed: 0,

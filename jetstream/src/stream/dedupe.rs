@@ -5,15 +5,22 @@ use crate::clock::ClockStep;
 use crate::error::StoreError;
 use crate::filter::SubjectFilter;
 use crate::headers;
+use crate::meter::{Charge, Meter};
 use crate::store::{Lookup, Store};
 use crate::time::Timestamp;
 use crate::types::StreamSequence;
+use sha2::{Digest, Sha256};
+use std::borrow::Cow;
 use std::time::Duration;
 
 /// Expired ids are cleared away no more often than this.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// The most ids that one call clears away.
 const EXPIRED_AT_ONCE: usize = 4_000;
+/// Longer ids are remembered by their digest.
+const MAX_PLAIN_ID_BYTES: usize = 128;
+/// What an id is charged: about what a UUID takes with its record and its place in the index.
+const BYTES_PER_ID: u64 = 128;
 
 /// The ids of a window of time. As many are held as were stored within the window.
 #[derive(Debug, Default)]
@@ -21,6 +28,16 @@ pub(super) struct Dedupe {
     window: Duration,
     ids: IdLog,
     deadline: Option<Timestamp>,
+    /// `None` until the ids belong to a stream.
+    charge: Option<Charge>,
+}
+
+/// What is kept of an id. A digest begins with a line end, so that no header value equals it.
+fn key_of(id: &[u8]) -> Cow<'_, [u8]> {
+    if id.len() <= MAX_PLAIN_ID_BYTES {
+        return Cow::Borrowed(id);
+    }
+    Cow::Owned([&b"\r\n"[..], &Sha256::digest(id)[..]].concat())
 }
 
 /// The window a configuration asks for; nothing is remembered without one.
@@ -89,9 +106,22 @@ impl Dedupe {
         Dedupe { window: window_of(window_nanos), ..Dedupe::default() }
     }
 
+    /// Counts the ids in `meter` from now on.
+    pub(super) fn charged_to(mut self, meter: &Meter) -> Self {
+        self.charge = Some(meter.charge(0));
+        self.update_charge();
+        self
+    }
+
+    fn update_charge(&mut self) {
+        if let Some(charge) = &mut self.charge {
+            charge.set_rounded(self.ids.entries().saturating_mul(BYTES_PER_ID));
+        }
+    }
+
     /// The sequence under which a message of this id is stored.
     pub(super) fn find(&self, id: &[u8], now: Timestamp) -> Option<StreamSequence> {
-        let entry = self.ids.latest(id)?;
+        let entry = self.ids.latest(&key_of(id))?;
         (!self.is_expired(entry.stored, now)).then_some(entry.sequence)
     }
 
@@ -100,7 +130,8 @@ impl Dedupe {
         if self.window.is_zero() {
             return;
         }
-        self.ids.push(id, Entry { sequence, stored });
+        self.ids.push(&key_of(id), Entry { sequence, stored });
+        self.update_charge();
         if self.deadline.is_none() {
             self.deadline = Some(stored.saturating_add(self.window));
         }
@@ -141,6 +172,7 @@ impl Dedupe {
                 return;
             }
             self.ids.pop_oldest();
+            self.update_charge();
         }
         self.deadline = self.ids.oldest().map(|_| now);
     }

@@ -107,6 +107,11 @@ impl IdLog {
         self.tables.iter().map(HashTable::len).sum()
     }
 
+    /// The number of entries, including those of repeated and forgotten ids.
+    pub fn entries(&self) -> u64 {
+        self.records.end - self.records.first
+    }
+
     /// The latest entry of an id.
     pub fn latest(&self, id: &[u8]) -> Option<Entry> {
         let hash = self.hasher.hash_one(id);

@@ -164,7 +164,8 @@ impl Stream {
             ack: AckWriter::new(&config.name, context.domain.as_deref()),
             last_sequence: state.last_seq,
             last_message_id: Vec::new(),
-            dedupe: Dedupe::new(config.duplicate_window),
+            dedupe: Dedupe::new(config.duplicate_window)
+                .charged_to(context.overhead.message_ids(config.storage)),
             recent_ids: None,
             has_recovered_ids: false,
             interest: Interest::default(),
@@ -210,7 +211,8 @@ impl Stream {
         }
         let (window, last) = (self.config.duplicate_window, self.last_sequence);
         let read = self.recent_ids.take().and_then(|ids| ids.into_dedupe(window, last));
-        self.dedupe = read.unwrap_or_else(|| Dedupe::read(&mut *self.store, window, last, now));
+        let read = read.unwrap_or_else(|| Dedupe::read(&mut *self.store, window, last, now));
+        self.dedupe = read.charged_to(self.context.overhead.message_ids(self.config.storage));
     }
 
     /// Gives [`Stream::start`] the ids that were read before, so that it need not read the messages.

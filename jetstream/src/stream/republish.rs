@@ -12,7 +12,7 @@ use crate::types::StreamSequence;
 use bytes::Bytes;
 use std::io::Write;
 use sublist::subject::is_valid_publish_subject;
-use sublist::transform::SubjectTransform;
+use sublist::transform::{SubjectTransform, TransformError};
 
 /// A republish setting, resolved.
 #[derive(Clone, Debug)]
@@ -38,7 +38,14 @@ impl Stream {
     ) -> Option<(Bytes, StreamSequence)> {
         let republish = self.republish.as_ref()?;
         let random = &mut self.random;
-        let destination = republish.transform.match_subject(subject, || random.bits()).ok()?;
+        let destination = match republish.transform.match_subject(subject, || random.bits()) {
+            Err(error @ TransformError::ResultTooLong) => {
+                let (account, name) = (&self.context.account, &self.config.name);
+                self.warn(format!("Stream '{account} > {name}' suppressing republish: {error}"));
+                return None;
+            }
+            other => other.ok()?,
+        };
         if !is_valid_publish_subject(&destination) {
             self.warn(format!(
                 "Stream '{} > {}' suppressing republish with invalid subject {}",

@@ -184,7 +184,8 @@ fn check_pattern(
         return Err(ErrorKind::MessageSchedulesSourceInvalid.into());
     }
     let covered = |subject: &[u8]| {
-        config.subjects.iter().any(|own| subjects_collide(own.as_bytes(), subject))
+        subject.len() <= super::config::MAX_COMPARED_SUBJECT_BYTES
+            && config.subjects.iter().any(|own| subjects_collide(own.as_bytes(), subject))
     };
     if !covered(target) {
         return Err(ErrorKind::MessageSchedulesTargetInvalid.into());

@@ -12,6 +12,7 @@ mod extensions;
 mod features;
 mod foreign_entries;
 mod garbage;
+mod limits;
 mod markers;
 mod messages;
 mod mishaps;

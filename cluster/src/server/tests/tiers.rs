@@ -207,3 +207,21 @@ fn usage_and_reservations_follow_the_replicas_through_scaling_losses_and_purges(
     net.converge();
     assert_eq!((usage(&mut net, "storage"), reserved(&net)), (vec![0], 0));
 }
+
+#[test]
+fn a_stream_cannot_be_scaled_down_into_a_full_tier() {
+    let mut net = limited(&[("R1", limits(1_000, 1, 1)), ("R3", limits(1_000, 1, 1))]);
+    net.add_stream(json!({}));
+    net.call_ok("STREAM.CREATE.T", stream("T", 1, 1));
+    assert_eq!(error_code(&net.try_update("S", json!({ "num_replicas": 1 }))), 10027);
+}
+
+#[test]
+fn a_consumer_cannot_be_scaled_into_a_full_tier() {
+    let mut net = limited(&[("R1", limits(1_000, 1, 1)), ("R3", limits(1_000, 1, 1))]);
+    net.add_stream(json!({}));
+    for (name, replicas, code) in [("a", 1, 0), ("a", 3, 0), ("b", 1, 0), ("b", 3, 10026)] {
+        assert_eq!(net.consumer_refusal(name, json!({ "num_replicas": replicas })), code);
+        net.seconds(5);
+    }
+}

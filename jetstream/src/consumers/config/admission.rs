@@ -9,6 +9,27 @@ use crate::random::Random;
 const MAX_NAME_LEN: usize = 255;
 /// The length of a name made up for a consumer without one.
 const GENERATED_NAME_LEN: usize = 8;
+/// How many consumers of mirrors and sources a stream may have, if its account's limit is lower.
+const MAX_INTERNAL: usize = 1_000;
+
+/// Checks a new consumer that is marked as that of a mirror or source. These do not count towards
+/// `max_consumers`, but any client can set the mark, so a limited account has a limit for them too.
+///
+/// # Errors
+/// `10026` when there are too many.
+pub fn check_internal<'a>(
+    config: &ConsumerConfig,
+    limits: &ConsumerLimits,
+    others: impl Iterator<Item = (&'a str, &'a ConsumerConfig)>,
+) -> Result<(), ApiError> {
+    if config.is_internal()
+        && let Ok(limit @ 1..) = usize::try_from(limits.account_max_consumers)
+        && others.filter(|(_, other)| other.is_internal()).count() >= limit.max(MAX_INTERNAL)
+    {
+        return Err(ErrorKind::MaximumConsumersLimit.into());
+    }
+    Ok(())
+}
 
 /// Checks a new consumer against the others of its stream, given by name and configuration.
 ///
@@ -21,6 +42,7 @@ pub fn check_new<'a>(
     limits: &ConsumerLimits,
     others: impl Iterator<Item = (&'a str, &'a ConsumerConfig)> + Clone,
 ) -> Result<(), ApiError> {
+    check_internal(config, limits, others.clone())?;
     let of_account = limits.account_max_consumers;
     let mut allowed = stream.max_consumers;
     if allowed <= 0 || (of_account > 0 && of_account < allowed) {

@@ -106,11 +106,14 @@ fn apply_limits(
         }
         config.inactive_threshold = of_stream.inactive_threshold;
     }
+    let of_operator = [limits.server_max_ack_pending, limits.account_max_ack_pending];
+    let of_operator = of_operator.into_iter().filter(|limit| *limit > 0).min();
     if config.max_ack_pending == 0 && config.ack_policy != AckPolicy::None {
-        config.max_ack_pending = [limits.server_max_ack_pending, limits.account_max_ack_pending]
-            .into_iter()
-            .filter(|limit| *limit > 0)
-            .fold(MAX_ACK_PENDING, i64::min);
+        config.max_ack_pending = of_operator.unwrap_or(i64::MAX).min(MAX_ACK_PENDING);
+    }
+    if let Some(limit) = of_operator.filter(|_| config.max_ack_pending < 0 && config.takes_acks()) {
+        let text = "max_ack_pending can not be unlimited if the account or server limits it";
+        adjust(&mut config.max_ack_pending, limit, pedantic, text)?;
     }
     if !config.is_push() && config.max_batch == 0 && limits.server_max_request_batch > 0 {
         let text = "max_request_batch must be set if it's JetStream limits are set";

@@ -7,6 +7,7 @@ use crate::config::{
 };
 use crate::duration;
 use crate::overlaps::Subjects;
+use crate::stream::config::MAX_COMPARED_SUBJECT_BYTES;
 use sublist::subject;
 
 const MAX_DESCRIPTION_LEN: usize = 4 * 1024;
@@ -111,6 +112,7 @@ fn check_lengths(config: &ConsumerConfig) -> Result<(), ApiError> {
         ("filter subjects", config.filter_subjects.len(), MAX_FILTERS),
         ("priority groups", config.priority_groups.len(), MAX_LIST),
         ("backoff values", config.backoff.len(), MAX_LIST),
+        ("bytes in the deliver subject", config.deliver_subject.len(), MAX_COMPARED_SUBJECT_BYTES),
     ] {
         if count > most {
             return Err(invalid(&format!("too many {what}, maximum allowed is {most}")));

@@ -344,3 +344,13 @@ fn only_request_that_may_wait_still_ends_in_time() {
     fixture.publish_many(1);
     assert_eq!(fixture.take_got()[0].to, "a");
 }
+
+#[test]
+fn many_waiting_requests_share_a_bounded_rate_of_heartbeats() {
+    let mut fixture = Fixture::new(pull(|config| config.max_waiting = 2_000));
+    for _ in 0..2_000 {
+        fixture.pull("r", r#"{"expires":9000000000,"idle_heartbeat":10000000}"#);
+    }
+    fixture.advance_millis(100);
+    assert_eq!(fixture.take_statuses().len(), 4_000);
+}

@@ -21,7 +21,7 @@ use crate::api_error::{ApiError, ErrorKind};
 use crate::config::{StorageType, StreamConfig};
 use crate::overlaps::have_collision;
 use crate::steps;
-use crate::stream::context::BatchCount;
+use crate::stream::context::{BatchCount, Overhead};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -59,6 +59,8 @@ pub(super) struct AccountCounters {
     pub snapshots: AtomicUsize,
     /// Bytes of removed messages that these snapshots keep.
     pub kept_bytes: AtomicI64,
+    /// Message ids and open atomic batches.
+    pub overhead: Arc<Overhead>,
     /// An entry lives as long as some shard has the tier.
     tiers: Mutex<BTreeMap<String, Weak<Bytes>>>,
 }

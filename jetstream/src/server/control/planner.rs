@@ -179,8 +179,10 @@ impl Planner<'_> {
         let streams = Visible { scope, account: self.account };
         let reserved = streams.config(&old.name).unwrap_or(old).max_bytes;
         let added = config.max_bytes.max(0).saturating_sub(reserved.max(0)).max(0);
-        // With more replicas, a stream is new in its tier.
-        self.check_limits(scope, &config, added, config.num_replicas > old.num_replicas)?;
+        // With another number of replicas, a stream is new in its tier.
+        let is_new = config.num_replicas > old.num_replicas
+            || (self.is_tiered() && config.num_replicas < old.num_replicas);
+        self.check_limits(scope, &config, added, is_new)?;
         let limits =
             consumers.map(|(name, own)| (name, own.inactive_threshold, own.max_ack_pending));
         check_consumer_limits(old, &config, limits)?;

@@ -97,12 +97,12 @@ fn subjects() -> Vec<String> {
         let token = |bit: usize| if n >> bit & 1 == 1 { "*." } else { "a." };
         (0..14).map(token).collect()
     };
-    // As many as there may be, which make a megabyte.
+    // As many as there may be, which fill the largest request.
     let most = |text: &dyn Fn(usize) -> String| {
         let all: Vec<String> = (0..10_000).map(|n| format!("\"{}\"", text(n))).collect();
         format!("[{}]", all.join(","))
     };
-    let long = "t".repeat(80);
+    let long = "t".repeat(39);
     vec![
         most(&|n| format!("l.{n}.{long}")),
         most(&|n| format!("*.{n}.{long}")),

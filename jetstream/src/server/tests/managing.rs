@@ -483,6 +483,19 @@ fn only_a_stream_of_a_cluster_has_several_replicas() {
     assert_eq!(update(&mut net, 3), 10074);
 }
 
+#[test]
+fn a_stored_stream_beyond_the_size_limits_runs_and_can_be_corrected() {
+    let mut net = Net::new();
+    net.stream(json!({"name": "TEST", "subjects": ["s.*"]}));
+    net.publish("s.a", "kept");
+    let republish = json!({"src": "s.*", "dest": (["$1"].repeat(200_000).join("."))});
+    net.down_while(|disk| reconfigure(disk, &json!({"republish": republish})));
+    assert_eq!(net.publish("s.b", "new"), 2);
+    assert_eq!(net.api("STREAM.LIST", "")["streams"][0]["state"]["messages"], 2);
+    let updated = net.api("STREAM.UPDATE.TEST", json!({"name": "TEST", "subjects": ["s.*"]}));
+    assert!(updated["error"].is_null(), "{updated}");
+}
+
 /// A Go server takes any number of subjects. Clients create their streams again when they start: that was
 /// refused for a stream of such a server, as if it were a new one.
 #[test]

@@ -9,6 +9,7 @@ use crate::config::StorageType;
 use crate::disk::DiskJob;
 use crate::error::StoreError;
 use crate::headers;
+use crate::meter::Charge;
 use crate::schedules::next_firing;
 use crate::steps;
 use crate::store::{NewMessage, Store};
@@ -25,6 +26,10 @@ use crate::types::StreamSequence;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use std::sync::Arc;
+
+/// The most that the open batches of an account hold, even if it may store more: those of
+/// replicated streams are in memory. The largest batch that the default limits allow fits.
+const MAX_STAGED_BYTES: u64 = 1 << 30;
 
 /// Ends a batch without a message of its own.
 const END_OF_BATCH: &[u8] = b"eob";
@@ -67,6 +72,8 @@ struct AtomicBatch {
     last: u64,
     deadline: Timestamp,
     store: Box<dyn Store>,
+    /// The bytes of `store`.
+    charge: Charge,
 }
 
 /// A batch that is complete, on its way into the stream.
@@ -369,6 +376,14 @@ impl Stream {
             self.abandon(id, Abandoned::Incomplete, now);
             return Err(ErrorKind::AtomicPublishIncompleteBatch.into());
         }
+        batch.charge.set_rounded(batch.store.fast_state().bytes);
+        let storage = self.config.storage;
+        let used = self.context.overhead.staged(storage).total();
+        if used > MAX_STAGED_BYTES || !self.context.allows_overhead(storage, used) {
+            self.abandon(id, Abandoned::Large, now);
+            let reason = "too many bytes in open atomic batches";
+            return Err(ErrorKind::AccountResourcesExceeded.because(reason));
+        }
         Ok(end)
     }
 
@@ -395,7 +410,8 @@ impl Stream {
         let deadline = now.saturating_add(limits.timeout);
         // Copy the id, so that it does not keep the read buffer alive.
         let id = Bytes::copy_from_slice(id);
-        self.atomic.open.insert(id, AtomicBatch { last: 0, deadline, store });
+        let charge = self.context.overhead.staged(self.config.storage).charge(0);
+        self.atomic.open.insert(id, AtomicBatch { last: 0, deadline, store, charge });
         self.atomic.deadline = Some(self.atomic.deadline.map_or(deadline, |d| d.min(deadline)));
         Ok(())
     }
@@ -569,7 +585,7 @@ impl Stream {
         if self.must_load(self.access_of(message.subject(), &header, &payload)) {
             return Ok(None);
         }
-        let subject = self.transformed(message.subject_bytes());
+        let subject = self.try_transform(message.subject_bytes())?;
         let reply = Bytes::new();
         let proposal = Proposal { subject, reply, header: header.clone(), payload, trusted: false };
         let checked = self.check_staged(staged, proposal, now);

@@ -162,7 +162,10 @@ impl Stream {
     ) -> Published {
         self.fast.expire(now);
         let subject = message.subject.clone();
-        message.subject = self.transformed(message.subject);
+        message.subject = match self.try_transform(message.subject) {
+            Ok(subject) => subject,
+            Err(error) => return self.refuse(&message.reply, error),
+        };
         let fast = match self.admit_fast(&message, fast, now) {
             Ok(fast) => fast,
             Err(error) => return self.refuse(&message.reply, error),

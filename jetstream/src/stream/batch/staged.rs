@@ -127,9 +127,7 @@ impl Stream {
         if staged.message_ids.contains(id) {
             return Err(ErrorKind::AtomicPublishContainsDuplicateMessage.into());
         }
-        if let Some(sequence) = self.dedupe.find(id, now) {
-            return Err(Refusal::Duplicate(sequence));
-        }
+        self.check_message_id(id, now)?;
         staged.message_ids.insert(Bytes::copy_from_slice(id));
         Ok(())
     }

@@ -36,6 +36,10 @@ pub const MAX_SUBJECTS: usize = 10_000;
 pub const MAX_SOURCES: usize = 1_000;
 /// The most subject transforms across all sources.
 pub const MAX_TRANSFORMS: usize = 1_000;
+/// The longest subject that is compared with each subject of a stream: either side of a transform,
+/// a deliver subject or prefix, the target or source of a schedule, the filter of a list. It is the
+/// default length of a whole control line.
+pub const MAX_COMPARED_SUBJECT_BYTES: usize = 4096;
 /// The most placement tags.
 const MAX_TAGS: usize = 1_000;
 /// Most replicas of a stream.
@@ -193,11 +197,21 @@ pub fn check_lengths(config: &StreamConfig, subjects: usize) -> Checked {
     let origins = || config.mirror.iter().chain(&config.sources);
     let transforms = origins().map(|origin| origin.subject_transforms.len()).sum::<usize>();
     let tags = config.placement.as_ref().map_or(0, |placement| placement.tags.len());
+    let longest_transform = origins()
+        .flat_map(|origin| origin.subject_transforms.iter())
+        .chain(&config.subject_transform)
+        .map(|transform| transform.source.len().max(transform.destination.len()))
+        .chain(config.republish.iter().map(|to| to.source.len().max(to.destination.len())))
+        .fold(0, usize::max);
+    let externals = origins().filter_map(|origin| origin.external.as_ref());
+    let longest_prefix = externals.map(|to| to.deliver_prefix.len()).fold(0, usize::max);
     for (what, count, most) in [
         ("subjects", config.subjects.len(), MAX_SUBJECTS.max(subjects)),
         ("sources", config.sources.len(), MAX_SOURCES),
         ("subject transforms of sources", transforms, MAX_TRANSFORMS),
         ("placement tags", tags, MAX_TAGS),
+        ("bytes in a subject transform", longest_transform, MAX_COMPARED_SUBJECT_BYTES),
+        ("bytes in a deliver prefix", longest_prefix, MAX_COMPARED_SUBJECT_BYTES),
     ] {
         if count > most {
             return Err(invalid(format_args!("too many {what}, maximum allowed is {most}")));

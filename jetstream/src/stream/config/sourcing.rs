@@ -194,8 +194,10 @@ fn check_prefixes(seen: &Seen<'_>) -> Checked {
         if !is_valid_publish_subject(prefix.as_bytes()) {
             return Err(ErrorKind::StreamInvalidExternalDeliverySubj.with(prefix));
         }
-        steps::count(open_ended.len());
-        left = left.checked_sub(open_ended.len()).ok_or_else(|| {
+        // Long subjects count as several comparisons.
+        let cost = open_ended.iter().map(|subject| 1 + (prefix.len() + subject.len()) / 128).sum();
+        steps::count(cost);
+        left = left.checked_sub(cost).ok_or_else(|| {
             invalid("too many deliver prefixes to be compared with the subjects of their origins")
         })?;
         for subject in &open_ended {

@@ -1,0 +1,55 @@
+//! Counting the memory that many owners hold for one account (docs/limits.md).
+//!
+//! Invariant: the total of a [`Meter`] is the sum of its live [`Charge`]s. A charge is stored beside
+//! what it counts, so no way of dropping that can forget to release it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// A sum of bytes that threads share. A clone is the same meter.
+#[derive(Clone, Debug, Default)]
+pub struct Meter(Arc<AtomicU64>);
+
+impl Meter {
+    /// The bytes of all charges.
+    pub fn total(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Counts `bytes` until the result is dropped.
+    pub fn charge(&self, bytes: u64) -> Charge {
+        let mut charge = Charge { meter: self.clone(), bytes: 0 };
+        charge.set(bytes);
+        charge
+    }
+}
+
+/// One owner's part of a [`Meter`].
+#[derive(Debug)]
+pub struct Charge {
+    meter: Meter,
+    bytes: u64,
+}
+
+impl Charge {
+    /// Replaces the number of bytes. The meter is written only if that changes it.
+    pub fn set(&mut self, bytes: u64) {
+        if bytes != self.bytes {
+            // The addition wraps too, so this subtracts if the charge shrinks.
+            self.meter.0.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+            self.bytes = bytes;
+        }
+    }
+
+    /// Like [`Charge::set`], rounded down to 64 KiB. For the message path, where shards must seldom
+    /// write what they share.
+    pub fn set_rounded(&mut self, bytes: u64) {
+        self.set(bytes - bytes % (64 << 10));
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
