@@ -451,6 +451,10 @@ impl Connection {
     }
 
     fn look_for_session(&mut self, io: &mut Io<'_>) {
+        if !self.will_within_rate(io) {
+            // The timer that ends the pause leads here again.
+            return;
+        }
         self.stage = Stage::Connects;
         let server = self.shared().server.clone();
         let account = self.client.account().clone();

@@ -835,6 +835,17 @@ impl Connection {
         })))
     }
 
+    /// Charges the will to the rate limits; see [`Client::within_rate`]. That happens at CONNECT, because
+    /// no connection is left to slow down when the will is published.
+    pub(super) fn will_within_rate(&mut self, io: &mut Io<'_>) -> bool {
+        let Some(will) = self.peer.as_ref().and_then(|peer| peer.will.as_ref()) else {
+            return true;
+        };
+        let subject = to_subject(&will.topic).unwrap_or_default();
+        let bytes = will.header.len() + will.payload.len();
+        !self.client.prepare_throttle() || self.client.within_rate(io, subject.as_bytes(), bytes)
+    }
+
     /// Publishes the will of a closed connection, or returns it if it has a delay.
     pub(super) fn send_will(
         &mut self,
@@ -875,6 +886,11 @@ impl Connection {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let mut header = Vec::new();
         message::put_header(&mut header, published, &extra);
+        let (size, max) = (header.len() + will.payload.len(), self.client.max_payload());
+        if usize::try_from(max).is_ok_and(|max| size > max) {
+            self.shared().error(format_args!("maximum payload exceeded: {size} vs {max}"));
+            return None;
+        }
         let (subject, body) = (&self.target.subject, &will.payload);
         let checked = read_permissions::Published { subject, reply: b"", header: &header, body };
         if !self.client.may_publish(subject) || self.client.check_request(checked).is_err() {

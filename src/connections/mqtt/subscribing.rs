@@ -22,6 +22,7 @@ use parser::mqtt::{
     packet_type,
 };
 use parser::quote::quote;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 /// The polling interval for a client that reads retained messages slowly.
@@ -32,6 +33,8 @@ const SHARED: &str = "$share/";
 const ANY_DELIVERY: &[u8] = b"$MQTT.sub.any";
 /// The code of 3.1.1 for a filter that is refused.
 const REFUSED: u8 = 0x80;
+/// The filters of one SUBSCRIBE that are served, all in one turn of the reactor; the rest is refused.
+const MAX_FILTERS: usize = 4_096;
 
 /// A filter of the SUBSCRIBE that was sent to the session engine.
 struct Asked {
@@ -122,8 +125,20 @@ impl Connection {
         let mut codes = Vec::new();
         let mut asked = Vec::new();
         let mut wanted = Vec::new();
+        let refusal = |reason: Reason| match version {
+            Version::V311 => REFUSED,
+            Version::V5 => reason as u8,
+        };
         for filter in packet.filters.iter() {
             let at = codes.len();
+            if at >= MAX_FILTERS {
+                if at == MAX_FILTERS {
+                    let text = "too many filters in one SUBSCRIBE, maximum allowed is";
+                    self.shared().error(format_args!("{text} {MAX_FILTERS}"));
+                }
+                codes.push(refusal(Reason::QuotaExceeded));
+                continue;
+            }
             let mut qos = filter.qos;
             if qos == QoS::ExactlyOnce && self.hub.downgrade_qos2_subscribe {
                 self.shared().warn(format_args!(
@@ -132,10 +147,6 @@ impl Connection {
                 ));
                 qos = QoS::AtLeastOnce;
             }
-            let refusal = |reason: Reason| match version {
-                Version::V311 => REFUSED,
-                Version::V5 => reason as u8,
-            };
             let parsed = match Parsed::new(filter.topic, version) {
                 Ok(parsed) => parsed,
                 Err(error) => {
@@ -368,6 +379,9 @@ impl Connection {
         while session.take_held(io.reply()) {
             io.hand_over_now();
         }
+        // These filters may have had consumers before their QoS was lowered.
+        let lowered = subscribing.asked.iter().filter(|a| !a.is_new && a.consumers.is_empty());
+        self.end_consumers(lowered.map(|asked| &asked.filter));
         for asked in subscribing.asked {
             asked.filter.set_new(false);
             let group = asked.group.as_deref();
@@ -386,8 +400,7 @@ impl Connection {
     ) {
         let Some(session) = self.session.clone() else { return };
         if consumers.is_empty() {
-            // The filter may have had consumers before its QoS was lowered.
-            return self.end_consumers(filter);
+            return;
         }
         if filter.qos() == QoS::ExactlyOnce && !self.has_releases {
             let subject = session.hash.release_delivery();
@@ -415,14 +428,16 @@ impl Connection {
         }
     }
 
-    /// Ends the deliveries of a filter's consumers.
-    fn end_consumers(&mut self, filter: &Arc<Filter>) {
-        if !self.has_consumers {
+    /// Ends the deliveries of these filters' consumers. It visits all subscriptions, so call it once
+    /// for a packet.
+    fn end_consumers<'a>(&mut self, filters: impl Iterator<Item = &'a Arc<Filter>>) {
+        let filters: HashSet<_> = filters.map(Arc::as_ptr).collect();
+        if !self.has_consumers || filters.is_empty() {
             return;
         }
         for sub in self.shared().subscriptions() {
             if let Some(Receiver::Consumer(session, of, consumer)) = Receiver::of(&sub)
-                && Arc::ptr_eq(of, filter)
+                && filters.contains(&Arc::as_ptr(of))
             {
                 session.deliveries().abandon(*consumer);
                 self.client.end_subscription(&sub);
@@ -430,14 +445,13 @@ impl Connection {
         }
     }
 
-    /// Ends the subscriptions of a filter. Returns whether there were any.
-    fn end_filter(&mut self, parsed: &Parsed) -> bool {
-        let mut found = false;
+    /// Ends the live subscriptions of a filter, and returns it if there were any.
+    fn end_filter(&mut self, parsed: &Parsed) -> Option<Arc<Filter>> {
+        let mut found = None;
         for (sid, _) in parsed.parts() {
             if let Some((sub, filter)) = self.live(&sid) {
                 self.client.end_subscription(&sub);
-                self.end_consumers(&filter);
-                found = true;
+                found = Some(filter);
             }
         }
         found
@@ -477,6 +491,7 @@ impl Connection {
         let Some(version) = self.session.as_ref().map(|session| session.version) else { return };
         let mut codes = Vec::new();
         let mut filters = Vec::new();
+        let mut ended = Vec::new();
         for filter in packet.filters.iter() {
             let parsed = match Parsed::new(filter.topic, version) {
                 Ok(parsed) => parsed,
@@ -486,9 +501,11 @@ impl Connection {
                 }
             };
             let found = self.end_filter(&parsed);
-            codes.push(if found { 0 } else { Reason::NoSubscriptionExisted as u8 });
+            codes.push(if found.is_some() { 0 } else { Reason::NoSubscriptionExisted as u8 });
+            ended.extend(found);
             filters.push(parsed.key());
         }
+        self.end_consumers(ended.iter());
         let packet_id = packet.packet_id;
         let asked = Vec::new();
         self.subscribing = Some(Box::new(Subscribing {

@@ -17,6 +17,12 @@ use crate::connections::mqtt::record::{
     ConsumerSettings, MAX_ACK_PENDING_TOTAL, Mqtt5, Record, subscription_key,
 };
 
+/// The filters that a session's record may hold. Every change loads and stores the whole record, on
+/// the one thread that serves the sessions of all accounts.
+const MAX_FILTER_BYTES: usize = 1 << 20;
+/// What a filter counts besides its text.
+const FILTER_OVERHEAD_BYTES: usize = 32;
+
 /// The progress of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -220,6 +226,10 @@ impl Flow {
                 Task::Connect(connect) => {
                     let connect = connect.clone();
                     self.connect(&connect, hash, session, context)
+                }
+                // There is a step for each retained message, too many to copy the filters for.
+                Task::Subscribe(_) if self.stage == Stage::Retaining => {
+                    self.retain(hash, session, context)
                 }
                 Task::Subscribe(subscribe) => {
                     let subscribe = subscribe.clone();
@@ -520,15 +530,24 @@ impl Flow {
             total = after;
             Ok(())
         };
+        let size = |key: &String| key.len() + FILTER_OVERHEAD_BYTES;
+        let mut bytes: usize = record.subs.keys().chain(record.mqtt5.shared.keys()).map(size).sum();
         for (at, wanted) in filters.iter().enumerate() {
             let refuse = |flow: &mut Flow, text: String| {
                 if let Some(granted) = flow.granted.get_mut(at) {
                     granted.refused = Some(text);
                 }
             };
+            let key = subscription_key(wanted.group.as_deref(), &wanted.filter);
+            if !record.subs.contains_key(&key) && !record.mqtt5.shared.contains_key(&key) {
+                if bytes + size(&key) > MAX_FILTER_BYTES {
+                    refuse(self, format!("the session's filters exceed {MAX_FILTER_BYTES} bytes"));
+                    continue;
+                }
+                bytes += size(&key);
+            }
             if let Some(group) = &wanted.group {
                 if wanted.qos > 0 {
-                    let key = subscription_key(Some(group), &wanted.filter);
                     let is_counted = record.mqtt5.shared.get(&key).is_some_and(|qos| *qos > 0);
                     let configs = settings.shared(group, &wanted.filter);
                     if !is_counted && let Err(text) = configs.iter().try_for_each(|_| admit()) {

@@ -20,6 +20,7 @@ mod streams;
 mod sweeping;
 #[cfg(test)]
 mod tests;
+mod timers;
 
 pub use context::MAX_ASKED;
 pub use sweeping::Judge;
@@ -32,14 +33,20 @@ use ahash::RandomState;
 use context::{Purpose, SessionContext};
 use flow::Flow;
 use jetstream::config::ConsumerConfig;
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use jetstream::meter::{Charge, Meter};
+use std::collections::{HashMap, VecDeque};
 use streams::Streams;
 use sweeping::Sweep;
+use timers::Timers;
 
 /// How long after a takeover a client id counts as flapping, and how long a flapping client waits for its rejection.
 const JAIL_MS: u64 = 1_000;
 /// How long a new connection waits for the old one of the same client id to leave.
 const EVICTION_MS: u64 = 5_000;
+/// The memory for the delayed wills of an account. A will that does not fit is published at once.
+const MAX_WILL_BYTES: u64 = 32 << 20;
+/// About what a delayed will takes besides its messages: its session and its timer.
+const WILL_OVERHEAD_BYTES: usize = 256;
 
 /// The configuration of an account's sessions.
 #[derive(Clone, Debug)]
@@ -288,8 +295,7 @@ struct Session {
 /// The will of a client that has left, until its delay has passed.
 struct PendingWill {
     messages: Vec<Prepared>,
-    /// When to publish it. Timers of earlier wills are not cancelled.
-    due: u64,
+    _charge: Charge,
 }
 
 /// Work that waits for its turn.
@@ -341,7 +347,9 @@ pub struct Sessions {
     flappers: HashMap<IdHash, u64, RandomState>,
     /// Connections of flapping clients, with the time at which they are rejected.
     jailed: HashMap<u64, u64, RandomState>,
-    due: BTreeSet<(u64, Due)>,
+    due: Timers<Due>,
+    /// The bytes of all delayed wills.
+    wills: Meter,
     /// The queued sweeps, which run one at a time.
     sweeps: VecDeque<Sweep>,
 }
@@ -356,7 +364,8 @@ impl Sessions {
             sessions: HashMap::default(),
             flappers: HashMap::default(),
             jailed: HashMap::default(),
-            due: BTreeSet::new(),
+            due: Timers::new(),
+            wills: Meter::default(),
             sweeps: VecDeque::new(),
         }
     }
@@ -384,7 +393,7 @@ impl Sessions {
 
     /// When [`Sessions::tick`] is to be called.
     pub fn next_deadline(&self) -> Option<u64> {
-        let due = self.due.first().map(|(at, _)| *at);
+        let due = self.due.next_deadline();
         due.into_iter().chain(self.context.next_deadline()).min()
     }
 
@@ -396,7 +405,7 @@ impl Sessions {
             Work::Connect(connect) => {
                 if self.is_jailed(hash, now) {
                     self.jailed.insert(connection, now + JAIL_MS);
-                    self.due.insert((now + JAIL_MS, Due::Jailed(connection)));
+                    self.due.set(Due::Jailed(connection), now + JAIL_MS);
                     return;
                 }
                 Task::Connect(connect)
@@ -430,18 +439,16 @@ impl Sessions {
     }
 
     fn leave(&mut self, hash: IdHash, connection: u64, leave: Box<Leave>) {
-        if let Some(at) = self.jailed.remove(&connection) {
+        if self.jailed.remove(&connection).is_some() {
             // The flapping client disconnected before its rejection.
-            self.due.remove(&(at, Due::Jailed(connection)));
+            self.due.cancel(Due::Jailed(connection));
             return;
         }
         let Some(session) = self.sessions.get_mut(&hash) else { return };
         if session.evicting == Some(connection) {
             // The new connection decides what becomes of the session.
-            self.due.extend(
-                session.delay_will(&leave, self.context.now).map(|at| (at, Due::Will(hash))),
-            );
             session.evicted();
+            self.delay_will(hash, &leave);
         } else if session.connection == Some(connection) {
             self.flappers.remove(&hash);
             self.left(hash, connection, &leave);
@@ -454,11 +461,10 @@ impl Sessions {
 
     /// The connection of a session has ended.
     fn left(&mut self, hash: IdHash, connection: u64, leave: &Leave) {
-        let now = self.context.now;
+        self.delay_will(hash, leave);
         let Some(session) = self.sessions.get_mut(&hash) else { return };
         session.connection = None;
         session.interrupt_retained();
-        self.due.extend(session.delay_will(leave, now).map(|at| (at, Due::Will(hash))));
         let work = if leave.ends {
             Task::End { has_consumers: leave.has_consumers, has_staged: leave.has_staged }
         } else if let Some(expiry) = leave.expiry {
@@ -468,6 +474,27 @@ impl Sessions {
         };
         // This runs before the jobs of connections that wait for the session.
         session.jobs.push_front(Job { connection, work });
+    }
+
+    /// Keeps the delayed will of a connection that has left, until its delay has passed or the
+    /// session expires.
+    fn delay_will(&mut self, hash: IdHash, leave: &Leave) {
+        let (Some(will), Some(session)) = (&leave.will, self.sessions.get_mut(&hash)) else {
+            return;
+        };
+        let messages = will.messages.clone();
+        let sizes = messages.iter().map(|m| m.subject.len() + m.header.len() + m.payload.len());
+        let charge = self.wills.charge((sizes.sum::<usize>() + WILL_OVERHEAD_BYTES) as u64);
+        if self.wills.total() > MAX_WILL_BYTES {
+            let account = &self.context.settings.account;
+            let text =
+                format!("Too many delayed wills in account {account:?}: publishing one early");
+            self.context.effect(Effect::Log(Level::Warn, text));
+            return self.context.effect(Effect::Publish(messages));
+        }
+        session.will = Some(Box::new(PendingWill { messages, _charge: charge }));
+        let lifetime = leave.expiry.map_or(u64::MAX, |seconds| u64::from(seconds) * 1000);
+        self.due.set(Due::Will(hash), self.context.now.saturating_add(will.after_ms.min(lifetime)));
     }
 
     /// Handles JetStream's response to a request.
@@ -551,10 +578,7 @@ impl Sessions {
             let (hash, purpose, failure) = late;
             self.take_answer(hash, purpose, Err(failure));
         }
-        while let Some((at, due)) = self.due.first().copied()
-            && at <= now
-        {
-            self.due.remove(&(at, due));
+        while let Some(due) = self.due.pop_due(now) {
             self.come_due(due);
         }
         self.context.delete_due_markers();
@@ -576,7 +600,7 @@ impl Sessions {
             }
             Due::Will(hash) => {
                 if let Some(session) = self.sessions.get_mut(&hash)
-                    && let Some(will) = session.will.take_if(|will| will.due <= self.context.now)
+                    && let Some(will) = session.will.take()
                 {
                     self.context.effect(Effect::Publish(will.messages));
                 }
@@ -620,13 +644,17 @@ impl Sessions {
             }
             match flow.step(hash, session, &mut self.context) {
                 Step::Goes => session.flow = Some(flow),
+                Step::Done if session.connection.is_some() => {
+                    self.due.cancel(Due::Will(hash));
+                    self.due.cancel(Due::Expiry(hash));
+                }
                 Step::Done => {}
                 Step::Evict(old, by) => {
                     self.flappers.insert(hash, self.context.now);
                     self.context.effect(Effect::TellReplaced { by, old });
                     self.context.effect(Effect::Expel(old, None));
                     session.flow = Some(flow);
-                    self.due.insert((self.context.now + EVICTION_MS, Due::Eviction(hash, old)));
+                    self.due.set(Due::Eviction(hash, old), self.context.now + EVICTION_MS);
                 }
                 Step::Left(connection, leave) => {
                     // A connection that was refused never owned the session.
@@ -636,7 +664,7 @@ impl Sessions {
                 }
                 Step::Rests(ms) => {
                     let at = self.context.now.saturating_add(ms);
-                    self.due.insert((at, Due::Expiry(hash)));
+                    self.due.set(Due::Expiry(hash), at);
                 }
             }
         }
@@ -679,16 +707,6 @@ impl Session {
         let connects =
             |job: &Job| job.connection == connection && matches!(job.work, Task::Connect(_));
         self.flow.as_ref().is_some_and(|flow| connects(&flow.job)) || self.jobs.iter().any(connects)
-    }
-
-    /// Keeps the delayed will of a connection that has left, and returns when it is due: after its delay, or when
-    /// the session expires.
-    fn delay_will(&mut self, leave: &Leave, now: u64) -> Option<u64> {
-        let will = leave.will.as_ref()?;
-        let lifetime = leave.expiry.map_or(u64::MAX, |seconds| u64::from(seconds) * 1000);
-        let due = now.saturating_add(will.after_ms.min(lifetime));
-        self.will = Some(Box::new(PendingWill { messages: will.messages.clone(), due }));
-        Some(due)
     }
 
     fn interrupt_retained(&mut self) {

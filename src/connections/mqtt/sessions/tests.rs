@@ -702,3 +702,17 @@ fn a_connected_client_is_answered_when_the_streams_cannot_be_looked_up() {
         assert!(matches!(world.last(), Outcome::Failed(_)));
     }
 }
+
+#[test]
+fn a_client_that_comes_back_leaves_neither_timers_nor_a_charge() {
+    let mut world = World::new();
+    let expiry = Some(1_000_000);
+    for connection in 1..4 {
+        let connect = Connect { client_id: "v5".into(), start_clean: false, ends: false, expiry };
+        world.order(connection, "v5", Work::Connect(connect));
+        assert_eq!((world.sessions.due.next_deadline(), world.sessions.wills.total()), (None, 0));
+        let will = Some(DelayedWill { after_ms: 1_000_000, messages: Vec::new() });
+        world.leave(connection, "v5", Leave { expiry, will, ..Leave::default() });
+        world.pass(10);
+    }
+}
