@@ -178,6 +178,8 @@ enum Target {
     Sequence(StreamSequence),
     Last(SubjectFilter),
     Next(SubjectFilter, StreamSequence),
+    /// The message of that sequence, if the filter matches it.
+    Matching(SubjectFilter, StreamSequence),
 }
 
 #[derive(Debug)]
@@ -456,6 +458,9 @@ impl Target {
     fn load(&self, store: &mut dyn Store) -> Option<StoredMessage> {
         match self {
             Target::Sequence(sequence) => store.load(*sequence).ok(),
+            Target::Matching(filter, sequence) => {
+                store.load(*sequence).ok().filter(|message| filter.matches(message.subject()))
+            }
             Target::Last(filter) => store.load_last(filter).ok(),
             Target::Next(filter, start) => store.load_next(filter, *start).ok()?.found(),
         }
@@ -478,7 +483,10 @@ impl GetRequest {
 
     /// What a request for one message is about.
     fn target(&self, start: StreamSequence) -> Target {
-        if !self.next_for.is_empty() {
+        if !self.next_for.is_empty() && self.seq > 0 && self.up_to_seq == self.seq {
+            // The form in which `read_permissions` passes on the get of a key's revision.
+            Target::Matching(SubjectFilter::new(&self.next_for), start)
+        } else if !self.next_for.is_empty() {
             Target::Next(SubjectFilter::new(&self.next_for), start)
         } else if start.is_zero() || !self.last_for.is_empty() {
             Target::Last(SubjectFilter::new(&self.last_for))

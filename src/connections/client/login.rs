@@ -1,13 +1,13 @@
 //! CONNECT: records the client's options and applies the result of its login (spec 01 §4, spec 03 §3). The
-//! connection's [`Login`](crate::core::auth::login::Login) authenticates it.
+//! connection's [`Login`] authenticates it.
 
 use super::{Client, FIRST_PING_MS, TIMER_SUBSCRIPTIONS, effective_limit};
 use crate::base::closed::ClosedState;
 use crate::base::logging::ConnectIdentity;
 use crate::base::logging::label::user_label;
-use crate::core::account::Account;
+use crate::core::account::{Account, AccountLimits};
 use crate::core::auth::callout::Outcome;
-use crate::core::auth::login::{LoginTrigger, Step};
+use crate::core::auth::login::{Login, LoginTrigger, Step};
 use crate::core::auth::token_user::Fetched;
 use crate::core::auth::{Denial, User};
 use crate::core::server::TOO_MANY_CONNECTIONS;
@@ -182,20 +182,7 @@ impl Client {
     /// Computes the connection's limits from those of its user, its account and the server.
     pub(super) fn apply_limits(&mut self) {
         let settings = self.shared.server.settings();
-        let mut limits = self.account.limits();
-        if let Some(token) = self.login.user().and_then(|user| user.token.as_ref()) {
-            // A signing key's scope does not apply to users admitted by an auth callout.
-            let own = !self.login.options.jwt.is_empty();
-            let trust = self.account.trust().filter(|_| own);
-            let current = trust.and_then(|trust| {
-                let scope = trust.signer(&token.issuer).flatten();
-                scope.map(|scope| (scope.template.max_payload, scope.template.max_subscriptions))
-            });
-            let (payload, subscriptions) =
-                current.unwrap_or((token.max_payload, token.max_subscriptions));
-            limits.max_payload = effective_limit(payload, limits.max_payload);
-            limits.max_subscriptions = effective_limit(subscriptions, limits.max_subscriptions);
-        }
+        let limits = self.login.limits(&self.account);
         self.limits.max_payload = effective_limit(settings.max_payload, limits.max_payload);
         self.max_subscriptions =
             effective_limit(settings.max_subscriptions, limits.max_subscriptions);
@@ -311,5 +298,26 @@ impl Client {
             events.refused(&self.shared, account, denial.reason);
         }
         self.close(io, denial.reason);
+    }
+}
+
+impl Login {
+    /// The limits of the account, lowered to those of the user's JWT. They hold on every port.
+    pub(crate) fn limits(&self, account: &Account) -> AccountLimits {
+        let mut limits = account.limits();
+        if let Some(token) = self.user().and_then(|user| user.token.as_ref()) {
+            // A signing key's scope does not apply to users admitted by an auth callout.
+            let own = !self.options.jwt.is_empty();
+            let trust = account.trust().filter(|_| own);
+            let current = trust.and_then(|trust| {
+                let scope = trust.signer(&token.issuer).flatten();
+                scope.map(|scope| (scope.template.max_payload, scope.template.max_subscriptions))
+            });
+            let (payload, subscriptions) =
+                current.unwrap_or((token.max_payload, token.max_subscriptions));
+            limits.max_payload = effective_limit(payload, limits.max_payload);
+            limits.max_subscriptions = effective_limit(subscriptions, limits.max_subscriptions);
+        }
+        limits
     }
 }

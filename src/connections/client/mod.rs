@@ -25,7 +25,7 @@ use crate::core::account::imports::shadows;
 use crate::core::account::{Account, Mapped, Mappings, StreamImport, TrafficBatch};
 use crate::core::auth::login::Login;
 use crate::core::auth::permissions::Permissions;
-use crate::core::auth::read_permissions::Published;
+use crate::core::auth::read_permissions::{Published, confine_to_bucket};
 use crate::core::auth::verdicts::Verdicts;
 use crate::core::delivery::{CachedMatch, Fanout, Kind, Message, Origin};
 use crate::core::message_trace::trigger::may_ask;
@@ -830,6 +830,11 @@ impl Client {
         p: &Pub<'_>,
         trace: bool,
     ) {
+        if let Some(check) = self.permissions.as_ref().filter(|check| check.checks_reads)
+            && let Some(body) = confine_to_bucket(&check.permissions, p.subject, p.body())
+        {
+            return self.publish_confined(fanout, own, io, p, &body, trace);
+        }
         if self.admit(own, io, p, trace).is_err() {
             return;
         }

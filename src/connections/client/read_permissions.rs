@@ -1,14 +1,14 @@
 //! Refusing requests to JetStream that read what the user may not subscribe to.
 
 use super::Client;
+use crate::core::account::TrafficBatch;
 use crate::core::auth::read_permissions::{self, Published, Refusal};
+use crate::core::delivery::{Fanout, OwnedMessage};
 use eventloop::Io;
+use parser::client::Pub;
 use parser::encode::{self, Decimal};
 use parser::quote::quote;
 use std::sync::atomic::Ordering;
-
-/// The API's `err_code` for a bad request, the closest one that clients know.
-const BAD_REQUEST: u16 = 10003;
 
 impl Client {
     /// Checks the content of a message against the user's permissions; a refusal is logged and counted.
@@ -25,6 +25,23 @@ impl Client {
         })
     }
 
+    /// Publishes a request with the body that [`read_permissions::confine_to_bucket`] gave it.
+    #[cold]
+    pub(super) fn publish_confined(
+        &mut self,
+        fanout: &mut Fanout,
+        own: &mut TrafficBatch,
+        io: &mut Io<'_>,
+        p: &Pub<'_>,
+        body: &str,
+        trace: bool,
+    ) {
+        let payload = [p.header(), body.as_bytes()].concat();
+        if self.admit(own, io, &Pub { payload: &payload, ..*p }, trace).is_ok() {
+            self.deliver_owned(fanout, io, p, &OwnedMessage::new(p.header(), body.as_bytes()));
+        }
+    }
+
     /// Sends the usual permissions error, and also replies to the request so that it does not time out.
     #[cold]
     pub(super) fn refuse_request(
@@ -36,18 +53,13 @@ impl Client {
     ) {
         self.send_error(io, &format!("Permissions Violation for Publish to {}", quote(subject)));
         let Some(inbox) = self.own_subscription(reply) else { return };
-        let description = format!("permissions violation: {}", refusal.text);
+        let (header, json) = refusal.reply(self.limits.headers);
         let out = io.reply();
-        if refusal.is_direct_get && self.limits.headers {
-            let header = format!("NATS/1.0 403 {description}\r\n\r\n");
+        if json.is_empty() {
             let size = Decimal::new(header.len() as u64);
             encode::hmsg_line(out, reply, inbox.sid(), b"", size.as_bytes(), size.as_bytes());
             out.extend_from_slice(header.as_bytes());
         } else {
-            let error = serde_json::json!({
-                "error": {"code": 403, "err_code": BAD_REQUEST, "description": description},
-            });
-            let json = error.to_string();
             let size = Decimal::new(json.len() as u64);
             encode::msg_line(out, reply, inbox.sid(), b"", size.as_bytes());
             out.extend_from_slice(json.as_bytes());

@@ -142,7 +142,7 @@ impl Client {
         }
     }
 
-    fn deliver_owned(
+    pub(super) fn deliver_owned(
         &mut self,
         fanout: &mut Fanout,
         io: &mut Io<'_>,

@@ -1,6 +1,6 @@
 //! Code that routes, gateways and leafnodes share: logging, TLS, pings, compression and closing.
 
-use super::s2::Compression;
+use super::s2::{Compression, InputBudget};
 use super::tls::LinkTls;
 use crate::base::closed::ClosedState;
 use crate::base::config::options::listen::WriteTimeout;
@@ -97,6 +97,8 @@ pub struct Common {
     is_websocket: bool,
     /// The level of compression, if there is any.
     pub level: Option<compression::Level>,
+    /// What may be decompressed until the link is registered.
+    pub input_budget: InputBudget,
     /// Output was pending when the last PING was sent, so the PONG overstates the round-trip time.
     pinged_busy: bool,
     /// The TLS configuration, once the handshake has begun.
@@ -161,6 +163,7 @@ impl Common {
             auto: None,
             is_websocket: false,
             level: None,
+            input_budget: InputBudget::unlimited(),
             pinged_busy: false,
             tls: None,
             secured: None,
@@ -277,6 +280,7 @@ impl Common {
         link.shown.set_round_trip(self.heart.round_trip().unwrap_or(self.started.elapsed()));
         self.server.links.add(link.clone());
         self.link = Some(link.clone());
+        self.input_budget.set(u64::MAX);
         self.start_pings(io);
     }
 
@@ -305,11 +309,13 @@ impl Common {
         if self.is_websocket {
             // Compression wraps the WebSocket frames, not their payload.
             let has_spoken = !io.reply().is_empty();
-            io.add_layer_below(Box::new(Compression::below(level.clone(), has_spoken)));
+            let layer = Compression::below(level.clone(), has_spoken);
+            io.add_layer_below(Box::new(layer.within(self.input_budget.clone())));
         } else {
             // Output written so far must stay uncompressed, and may still be waiting for TLS.
             let first = std::mem::take(io.reply());
-            io.add_layer(Box::new(Compression::new(level.clone(), first)));
+            let layer = Compression::new(level.clone(), first);
+            io.add_layer(Box::new(layer.within(self.input_budget.clone())));
         }
         self.level = Some(level);
     }

@@ -10,6 +10,8 @@ use cluster::links::compression::Mode;
 use eventloop::{Chunk, Decoded, Farewell, Framer, Layer, Staged};
 use minlz::s2::{Encoder, decode_into, decode_len};
 use std::cell::RefCell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The largest uncompressed size of a sent block.
 const BLOCK_BYTES: usize = 256 * 1024;
@@ -30,9 +32,33 @@ thread_local! {
     static ENCODER: RefCell<Encoder> = RefCell::new(Encoder::new());
 }
 
+/// How many more bytes a connection may decompress. A few hundred bytes can stand for megabytes, so a
+/// peer gets little before its login. The protocol and the layer share it, on one thread.
+#[derive(Clone)]
+pub struct InputBudget(Arc<AtomicU64>);
+
+impl InputBudget {
+    /// A budget that never runs out.
+    pub fn unlimited() -> InputBudget {
+        InputBudget(Arc::new(AtomicU64::new(u64::MAX)))
+    }
+
+    /// Replaces the bytes that are left.
+    pub fn set(&self, bytes: u64) {
+        self.0.store(bytes, Ordering::Relaxed);
+    }
+
+    /// What would be left after `bytes` more.
+    fn after(&self, bytes: usize) -> Result<u64, String> {
+        let left = self.0.load(Ordering::Relaxed).checked_sub(bytes as u64);
+        left.ok_or_else(|| "s2: too much input before login".to_owned())
+    }
+}
+
 /// The S2 compression layer of one connection.
 pub struct Compression {
     level: Level,
+    budget: InputBudget,
     /// Bytes to send uncompressed before everything else.
     first: Vec<u8>,
     /// The next flush is sent uncompressed.
@@ -52,6 +78,7 @@ impl Compression {
     pub fn new(level: Level, first: Vec<u8>) -> Compression {
         Compression {
             level,
+            budget: InputBudget::unlimited(),
             first,
             spares_one: false,
             begun: false,
@@ -69,6 +96,12 @@ impl Compression {
         Compression { spares_one, ..Compression::new(level, Vec::new()) }
     }
 
+    /// Makes input beyond `budget` an error.
+    #[must_use]
+    pub fn within(self, budget: InputBudget) -> Compression {
+        Compression { budget, ..self }
+    }
+
     /// Unpacks the next chunk; `false` if it is not complete.
     fn unpack(&mut self) -> Result<bool, String> {
         let rest = self.input.get(self.at..).unwrap_or_default();
@@ -77,6 +110,7 @@ impl Compression {
         if len > MAX_CHUNK_BYTES {
             return Err("s2: chunk is too long".to_owned());
         }
+        self.budget.after(len)?;
         let Some(body) = rest.get(4..4 + len) else { return Ok(false) };
         let corrupt = || "s2: corrupt input".to_owned();
         self.output.clear();
@@ -96,6 +130,7 @@ impl Compression {
                     if len > MAX_BLOCK_BYTES {
                         return Err("s2: block is too long".to_owned());
                     }
+                    self.budget.set(self.budget.after(len)?);
                     self.output.resize(len, 0);
                     decode_into(&mut self.output, content).map_err(|_| corrupt())?;
                 }

@@ -21,6 +21,7 @@ use ::sublist::subject::{
     is_subset_match, is_valid_subject, subject_has_wildcard, subjects_collide, subjects_overlap,
 };
 use ::sublist::{Matches, Sublist};
+use std::borrow::Cow;
 use std::sync::Arc;
 
 /// An entry of a list: a subject, for subscriptions perhaps with a queue group.
@@ -105,6 +106,11 @@ pub struct Permissions {
 
 /// The subjects that JetStream and what is built on it use.
 const JETSTREAM: [&str; 5] = ["$JSC.>", "$NRG.>", "$JS.API.>", "$KV.>", "$OBJ.>"];
+
+/// Stored and retained MQTT messages; the topic follows the second token.
+const MQTT_COPIES_BY_TOPIC: [&str; 2] = ["$MQTT.msgs.>", "$MQTT.rmsgs.>"];
+/// Unreleased QoS 2 messages, and JetStream's replies to sessions, which carry loaded messages.
+const MQTT_COPIES_OF_ANY_TOPIC: [&str; 2] = ["$MQTT.qos2.in.*.>", "$MQTT.JSA.*.*.>"];
 
 impl Permissions {
     /// What they were compiled from.
@@ -227,9 +233,36 @@ impl Permissions {
     /// Whether a client may get every stored message that a filter matches. Unlike a subscription, a
     /// filter must not reach into what is denied: nothing screens the answers to a direct get.
     pub fn may_read(&self, filter: &[u8]) -> bool {
+        let widest = &*widest_reading(filter);
         is_valid_subject(filter)
-            && self.may_subscribe(filter, b"")
-            && !self.denied_subjects.iter().any(|denied| subjects_overlap(denied, filter))
+            && self.may_subscribe(widest, b"")
+            && !self.overlaps_denied(widest)
+            && self.may_read_mqtt_copies(widest)
+    }
+
+    /// MQTT keeps copies of messages under subjects of its own. Whether the user may read the topics
+    /// of all those that a subject or filter matches.
+    pub fn may_read_mqtt_copies(&self, filter: &[u8]) -> bool {
+        let names_mqtt = filter.starts_with(b"$MQTT.");
+        if !names_mqtt && !filter.starts_with(b"*.") {
+            return true;
+        }
+        let reaches = |copies: [&str; 2]| {
+            copies.iter().any(|copies| subjects_overlap(copies.as_bytes(), filter))
+        };
+        let topics: &[u8] = if reaches(MQTT_COPIES_OF_ANY_TOPIC) {
+            b">"
+        } else if reaches(MQTT_COPIES_BY_TOPIC) {
+            filter.splitn(3, |byte| *byte == b'.').nth(2).unwrap_or(b">")
+        } else {
+            return true;
+        };
+        // A user who is allowed `*.*.orders` must not need the right to `orders` as well.
+        !self.overlaps_denied(topics) && (!names_mqtt || self.may_subscribe(topics, b""))
+    }
+
+    fn overlaps_denied(&self, filter: &[u8]) -> bool {
+        self.denied_subjects.iter().any(|denied| subjects_overlap(denied, filter))
     }
 
     /// Whether subscribing is restricted at all.
@@ -256,6 +289,23 @@ impl Permissions {
     pub fn responses(&self) -> Option<&ResponsePermission> {
         self.responses.as_ref()
     }
+}
+
+/// The filter with a wildcard for each token that contains a wildcard character. A subscription takes
+/// `*z` literally, but a transform takes it for `*`.
+fn widest_reading(filter: &[u8]) -> Cow<'_, [u8]> {
+    if memchr::memchr2(b'*', b'>', filter).is_none() {
+        return Cow::Borrowed(filter);
+    }
+    let mut tokens: Vec<&[u8]> = Vec::new();
+    for token in ::sublist::subject::tokens(filter) {
+        if token.contains(&b'>') {
+            tokens.push(b">");
+            break;
+        }
+        tokens.push(if token.contains(&b'*') { b"*" } else { token });
+    }
+    Cow::Owned(tokens.join(&b'.'))
 }
 
 fn insert(entries: &Entries, subject: &[u8], queue: Option<&str>) -> Result<(), ()> {

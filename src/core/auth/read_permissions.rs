@@ -18,9 +18,10 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::BTreeMap;
 
-/// Longer requests are refused unread, because reading them holds up a reactor. This has room for the
-/// most filters and metadata that a consumer may have.
-const MAX_BODY_BYTES: usize = 512 * 1024;
+/// Longer requests are refused unread, because reading them holds up a reactor.
+const MAX_BODY_BYTES: usize = jetstream::api::limits::MAX_REQUEST_BYTES;
+/// The API's `err_code` for a bad request, the closest one that clients know.
+const BAD_REQUEST: u16 = 10003;
 const EVERYTHING: &str = ">";
 const INTO_THE_API: &str = "no right to send messages on to the JetStream API";
 
@@ -31,6 +32,20 @@ pub struct Refusal {
     pub text: String,
     /// The client expects a status in a header, not the API's JSON.
     pub is_direct_get: bool,
+}
+
+impl Refusal {
+    /// Header and body of the reply to the refused request; one of them is empty.
+    pub fn reply(&self, takes_headers: bool) -> (String, String) {
+        let description = format!("permissions violation: {}", self.text);
+        if self.is_direct_get && takes_headers {
+            return (format!("NATS/1.0 403 {description}\r\n\r\n"), String::new());
+        }
+        let error = serde_json::json!({
+            "error": {"code": 403, "err_code": BAD_REQUEST, "description": description},
+        });
+        (String::new(), error.to_string())
+    }
 }
 
 /// A message that a client publishes.
@@ -72,6 +87,25 @@ pub fn check(
             .map_err(|text| Refusal { text, is_direct_get: call.starts_with(b"DIRECT.") }),
         None => Ok(()),
     }
+}
+
+/// For a get of a key's revision, which names only a sequence: the body to check and send in its
+/// place, which is confined to the subjects of the bucket. The name `KV_<bucket>` alone proves nothing,
+/// because a stream of that name can store any subject.
+#[inline]
+pub fn confine_to_bucket(permissions: &Permissions, subject: &[u8], body: &[u8]) -> Option<String> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct BySequence {
+        seq: std::num::NonZeroU64,
+    }
+    let call = std::str::from_utf8(api_call(subject)?).ok()?;
+    let bucket = ["DIRECT.GET.KV_", "STREAM.MSG.GET.KV_"].iter().find_map(|p| call.strip_prefix(p));
+    let keys = format!("$KV.{}.>", bucket.filter(|bucket| !bucket.contains('.'))?);
+    let BySequence { seq } = read(body).ok()?;
+    (!permissions.may_read(EVERYTHING.as_bytes())).then(|| {
+        serde_json::json!({"seq": seq, "up_to_seq": seq, "next_by_subj": keys}).to_string()
+    })
 }
 
 /// What follows `$JS.API.` or `$JS.<domain>.API.`.
@@ -276,10 +310,13 @@ impl StreamRequest {
             subjects.extend(source.consumer.map(|_| EVERYTHING.to_owned()));
             subjects.extend(named(source.filter_subject, Some(filters)));
         }
-        // The first token must be literal, or else it could become `$JS`.
+        // The first token must be literal, or else it could become `$JS`. So could what follows a
+        // gateway's routing prefix.
         let may_reach_api = |dest: &str| {
             let first = dest.split('.').next().unwrap_or_default();
-            first.is_empty() || first.starts_with('$') || first.contains(['{', '*', '>'])
+            matches!(first, "" | "_GR_")
+                || first.starts_with('$')
+                || first.contains(['{', '*', '>'])
         };
         if self.republish.as_ref().is_some_and(|to| to.dest.as_deref().is_none_or(may_reach_api)) {
             return Err(INTO_THE_API.to_owned());
@@ -361,6 +398,10 @@ mod tests {
             (false, STREAM, r#"{"mirror":{"name":"A","filter_subject":"ok.a","consumer":{}}}"#),
             (false, STREAM, r#"{"subjects":["no"],"republish":{"dest":"ok.a"}}"#),
             (false, STREAM, r#"{"subjects":["ok.a"],"subject_transform":{"dest":"ok.a"}}"#),
+            (false, STREAM, r#"{"republish":{"src":"ok.*z.>","dest":"copy.>"}}"#),
+            (false, STREAM, r#"{"subject_transform":{"src":"ok.deep.*z","dest":"ok.a"}}"#),
+            (false, STREAM, r#"{"republish":{"src":"ok.a","dest":"_GR_.cluste.server.$JS.API.INFO"}}"#),
+            (true, "DIRECT.GET.S.ok.a.b*", ""),
             (true, "STREAM.INFO.S", "anything"),
         ];
         let permissions = permissions();

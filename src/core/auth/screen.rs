@@ -88,8 +88,10 @@ impl Screen {
     pub fn passes(&mut self, subject: &[u8], queue: &[u8]) -> bool {
         let Some(denied) = &mut self.denied else { return true };
         let permissions = &self.permissions;
-        let is_allowed =
-            || [b"", queue].iter().any(|queue| permissions.may_subscribe(subject, queue));
+        let is_allowed = || {
+            [b"", queue].iter().any(|queue| permissions.may_subscribe(subject, queue))
+                && permissions.may_read_mqtt_copies(subject)
+        };
         let is_held =
             || permissions.denies(subject, queue) || (self.checks_allowed && !is_allowed());
         !denied.get(subject, queue, is_held)

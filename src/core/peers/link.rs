@@ -158,6 +158,19 @@ pub struct Link {
     pub shown: Shown,
 }
 
+/// Whether `read_permissions` keeps a consumer's delivery, or MQTT's copy of a message, from a
+/// leafnode. The link's filter sees only the subject that a message is routed by.
+fn is_unreadable(peer: &ClientShared, message: &Message<'_>) -> bool {
+    if !peer.traits().holds_denied() {
+        return false;
+    }
+    if message.subject != message.routed_by() {
+        return !peer.passes_screen(message.subject, b"");
+    }
+    message.subject.starts_with(b"$MQTT.")
+        && peer.permissions().is_some_and(|of| !of.may_read_mqtt_copies(message.subject))
+}
+
 impl Link {
     /// The connection in the form that the forwarding rules take.
     pub fn side(&self) -> Side {
@@ -214,6 +227,7 @@ impl Link {
             || subject.len() + message.reply.len() > MAX_SUBJECT_BYTES
             || self.egress.is_closed()
             || (queues.is_empty() && !self.filter.sends(account.name.as_bytes(), subject, None))
+            || self.peer.as_ref().is_some_and(|peer| is_unreadable(peer, message))
         {
             return None;
         }

@@ -4,9 +4,19 @@ use super::*;
 use crate::base::tls::dn::DistinguishedName;
 use crate::core::server::Notice;
 
+/// A server sends one INFO before it logs in. Compressed, thousands cost a stranger a few bytes.
+const MAX_EARLY_INFOS: u8 = 8;
+
 impl Leaf {
     /// Handles an INFO from an accepted peer, which asks for compression.
     pub(super) fn accepted_info(&mut self, io: &mut Io<'_>, info: &Info) {
+        if self.stage == Stage::AwaitsConnect {
+            self.early_infos = self.early_infos.saturating_add(1);
+            if self.early_infos > MAX_EARLY_INFOS {
+                let text = "Authorization Violation";
+                return self.common.refuse(io, text, ClosedState::ProtocolViolation);
+            }
+        }
         // Only the first one counts.
         if self.stage != Stage::AwaitsConnect || self.info.is_some() {
             if self.stage == Stage::AwaitsConnect

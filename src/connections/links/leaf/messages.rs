@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::connections::links::gateways::Leads;
+use crate::core::delivery::OwnedMessage;
 use cluster::links::gateways::replies::way_back;
+use parser::quote::quote;
 
 impl Leaf {
     pub(super) fn subscribe(&mut self, io: &mut Io<'_>, what: &Interest<'_>) {
@@ -36,7 +38,7 @@ impl Leaf {
             }
             return;
         }
-        let max = in_use.account.limits().max_subscriptions;
+        let max = in_use.max_subscriptions;
         let cluster = &in_use.origin;
         let is_new = self.interest.weight(what.subject, what.queue, cluster) == 0;
         if is_new && usize::try_from(max).is_ok_and(|max| self.interest.count() >= max) {
@@ -128,7 +130,28 @@ impl Leaf {
             payload_crlf: message.payload_crlf,
             tail: if plain { tail_of(input.bytes(), message) } else { None },
         };
-        let mut share = || input.slice(start, len);
+        let check = |of: &Permissions| requests::check_request(of, in_use.checks_reads, &message);
+        let confined = match self.permissions.as_deref().map_or(Ok(None), check) {
+            Ok(confined) => confined,
+            Err(refusal) => {
+                // The link stays: its server cannot know this rule, and has other clients too.
+                server.stats.read_violations.fetch_add(1, Ordering::Relaxed);
+                let (quoted, text) = (quote(subject), &refusal.text);
+                let line = format_args!("Publish Violation - Subject {quoted}: {text}");
+                self.shared.error_about(subject, line);
+                let (header, body) = refusal.reply(in_use.link.headers);
+                let owned = OwnedMessage::new(header.as_bytes(), body.as_bytes());
+                let error = owned.message(far_reply.unwrap_or(reply), b"");
+                let mut share = || owned.payload();
+                in_use.link.send(io.stager, &in_use.account, &origin, &error, &[], &mut share);
+                return;
+            }
+        };
+        if let Some(confined) = &confined {
+            message = Message { far_reply, ..confined.instead_of(&message) };
+        }
+        let mut share =
+            || confined.as_ref().map_or_else(|| input.slice(start, len), OwnedMessage::payload);
         if let Some(gateways) = server.gateways()
             && let Some(way) = way_back(message.routed_by())
         {

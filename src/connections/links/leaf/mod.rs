@@ -9,6 +9,7 @@ mod accepting;
 mod dialing;
 mod messages;
 mod reload;
+mod requests;
 
 use super::cluster::{TRACES_SINCE, mode, thresholds};
 use super::common::{
@@ -110,6 +111,10 @@ struct InUse {
     mark: Arc<[u8]>,
     /// The origin cluster of the peer's subscriptions, as sent to routes.
     origin: Box<[u8]>,
+    /// `read_permissions` applies to the peer's user.
+    checks_reads: bool,
+    /// The lower one of the account's and the user's limits; negative for none.
+    max_subscriptions: i64,
 }
 
 /// The results of the handshake, needed to bind a peer to an account.
@@ -142,6 +147,8 @@ pub struct Leaf {
     login: Login,
     /// The peer's CONNECT, until it is authenticated.
     connect: Option<Box<LeafConnect>>,
+    /// How many INFOs an accepted peer has sent before its login.
+    early_infos: u8,
     /// The permissions of an accepted peer's user.
     permissions: Option<Arc<Permissions>>,
     /// The account to bind to if the pending check of a password from the leafnode block succeeds.
@@ -241,6 +248,10 @@ impl Leaf {
             ..Rules::new(LinkKind::Leaf, link_control_line_limit(line))
         };
         let mut common = Common::new(server.clone(), reactor, peer, Kind::Leaf, pings);
+        if dialed.is_none() {
+            // Room for the longest CONNECT, and for what the peer sends along with it.
+            common.input_budget.set(rules.max_control_line.saturating_mul(2));
+        }
         let (kind, connected_by) = if is_websocket {
             common.is_over_websocket();
             (ConnectionKind::LeafWebSocket, ConnectionType::LeafnodeWs)
@@ -279,6 +290,7 @@ impl Leaf {
             shared: Arc::new(shared.connected_by(connected_by)),
             login: Login::new(nonce),
             connect: None,
+            early_infos: 0,
             permissions: None,
             checking: None,
             info: None,
@@ -538,7 +550,18 @@ impl Leaf {
         } else {
             link.cluster.clone()
         };
-        let in_use = InUse { link, account, mappings, rules, teller, telling, mark, origin };
+        let in_use = InUse {
+            link,
+            account,
+            mappings,
+            rules,
+            teller,
+            telling,
+            mark,
+            origin,
+            checks_reads: false,
+            max_subscriptions: -1,
+        };
         self.in_use = Some(Box::new(in_use));
         self.stage = Stage::InUse;
         self.apply_account(io);
@@ -551,8 +574,13 @@ impl Leaf {
         let Some(in_use) = &mut self.in_use else { return };
         let account = &in_use.account;
         in_use.mappings = account.mappings();
-        let limits =
-            [i64::from(self.common.server.options().max_payload), account.limits().max_payload];
+        let own = self.login.limits(account);
+        in_use.max_subscriptions = own.max_subscriptions;
+        let is_on = self.common.server.settings().read_permissions;
+        let restricted = self.permissions.as_ref().filter(|p| is_on && p.restrict_subscribe());
+        in_use.checks_reads = restricted.is_some();
+        self.shared.set_permissions(restricted, in_use.checks_reads);
+        let limits = [i64::from(self.common.server.options().max_payload), own.max_payload];
         self.rules.max_payload =
             limits.into_iter().filter(|limit| *limit >= 0).min().unwrap_or(i64::MAX);
         let services = account.service_imports();
