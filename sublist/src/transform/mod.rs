@@ -23,7 +23,7 @@ const FULL: &[u8] = &[FULL_WILDCARD];
 const PARTIAL: &[u8] = &[PARTIAL_WILDCARD];
 
 /// The longest subject that a stream's transform or an account's mapping produces.
-pub const MAX_RESULT_BYTES: usize = 32 * 1024;
+pub const MAX_RESULT_BYTES: usize = subject::MAX_SUBJECT_BYTES;
 /// Functions may read this multiple of the longest result. A partition or a split can read a long
 /// token again and again and add next to nothing to the result.
 const MAX_READ_FACTOR: usize = 8;
