@@ -182,7 +182,7 @@ impl Client {
     /// Computes the connection's limits from those of its user, its account and the server.
     pub(super) fn apply_limits(&mut self) {
         let settings = self.shared.server.settings();
-        let limits = self.login.limits(&self.account);
+        let limits = limits_of(&self.login, &self.account);
         self.limits.max_payload = effective_limit(settings.max_payload, limits.max_payload);
         self.max_subscriptions =
             effective_limit(settings.max_subscriptions, limits.max_subscriptions);
@@ -301,23 +301,21 @@ impl Client {
     }
 }
 
-impl Login {
-    /// The limits of the account, lowered to those of the user's JWT. They hold on every port.
-    pub(crate) fn limits(&self, account: &Account) -> AccountLimits {
-        let mut limits = account.limits();
-        if let Some(token) = self.user().and_then(|user| user.token.as_ref()) {
-            // A signing key's scope does not apply to users admitted by an auth callout.
-            let own = !self.options.jwt.is_empty();
-            let trust = account.trust().filter(|_| own);
-            let current = trust.and_then(|trust| {
-                let scope = trust.signer(&token.issuer).flatten();
-                scope.map(|scope| (scope.template.max_payload, scope.template.max_subscriptions))
-            });
-            let (payload, subscriptions) =
-                current.unwrap_or((token.max_payload, token.max_subscriptions));
-            limits.max_payload = effective_limit(payload, limits.max_payload);
-            limits.max_subscriptions = effective_limit(subscriptions, limits.max_subscriptions);
-        }
-        limits
+/// The limits of the account, lowered to those of the user's JWT. They hold on every port.
+pub(crate) fn limits_of(login: &Login, account: &Account) -> AccountLimits {
+    let mut limits = account.limits();
+    if let Some(token) = login.user().and_then(|user| user.token.as_ref()) {
+        // A signing key's scope does not apply to users admitted by an auth callout.
+        let own = !login.options.jwt.is_empty();
+        let trust = account.trust().filter(|_| own);
+        let current = trust.and_then(|trust| {
+            let scope = trust.signer(&token.issuer).flatten();
+            scope.map(|scope| (scope.template.max_payload, scope.template.max_subscriptions))
+        });
+        let (payload, subscriptions) =
+            current.unwrap_or((token.max_payload, token.max_subscriptions));
+        limits.max_payload = effective_limit(payload, limits.max_payload);
+        limits.max_subscriptions = effective_limit(subscriptions, limits.max_subscriptions);
     }
+    limits
 }

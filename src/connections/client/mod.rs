@@ -4,7 +4,7 @@
 
 pub(crate) mod changes;
 mod hosted;
-mod login;
+pub(crate) mod login;
 mod opening;
 mod read_permissions;
 mod reload;

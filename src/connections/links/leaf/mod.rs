@@ -33,6 +33,7 @@ use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
 use crate::base::tls::TlsState;
 use crate::base::tls::peer::Candidate;
 use crate::connections::client::changes::{Verdict, judge};
+use crate::connections::client::login::limits_of;
 use crate::connections::server::HubEvent;
 use crate::connections::server::ServerConnections;
 use crate::connections::websocket::close_code;
@@ -205,7 +206,7 @@ fn lists(permission: Option<&SubjectPermission>, none_is_nothing: bool) -> Optio
 
 /// The largest payload that a leafnode of this account and user may send, in bytes.
 fn max_payload(server: &ServerConnections, account: &Account, login: &Login) -> i32 {
-    let of_account = i32::try_from(login.limits(account).max_payload).unwrap_or(i32::MAX);
+    let of_account = i32::try_from(limits_of(login, account).max_payload).unwrap_or(i32::MAX);
     let limits = [server.options().max_payload, of_account];
     limits.into_iter().filter(|limit| *limit >= 0).min().unwrap_or(i32::MAX)
 }
@@ -589,7 +590,7 @@ impl Leaf {
         let Some(in_use) = &mut self.in_use else { return };
         let account = &in_use.account;
         in_use.mappings = account.mappings();
-        in_use.max_subscriptions = self.login.limits(account).max_subscriptions;
+        in_use.max_subscriptions = limits_of(&self.login, account).max_subscriptions;
         let is_on = self.common.server.settings().read_permissions;
         let restricted = self.permissions.as_ref().filter(|p| is_on && p.restrict_subscribe());
         in_use.checks_reads = restricted.is_some();
