@@ -36,6 +36,7 @@ mod control;
 mod digests;
 mod disk_reserve;
 mod groups;
+mod large_requests;
 mod lists;
 mod meta;
 mod proposing;
@@ -76,6 +77,7 @@ use jetstream::server::{
     ClientId, Closing, Incoming, JetStream, Outside, Requester, Shard, Target,
 };
 use jetstream::time::Timestamp;
+use large_requests::LargeRequests;
 use lists::Lists;
 use meta::Meta;
 use relay::Relay;
@@ -109,6 +111,7 @@ struct Cluster {
     strangers: strangers::Strangers,
     relay: Relay,
     lists: Lists,
+    large_requests: LargeRequests,
     /// The local replicas of streams, by group id.
     copies: BTreeMap<u64, Copy>,
     /// The same for consumers.
@@ -196,6 +199,7 @@ impl Member {
             strangers: strangers::Strangers::default(),
             relay,
             lists,
+            large_requests: LargeRequests::default(),
             copies: BTreeMap::new(),
             consumers: BTreeMap::new(),
             groups_of: BTreeMap::new(),

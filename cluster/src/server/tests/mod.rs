@@ -14,6 +14,7 @@ mod features;
 mod foreign_entries;
 mod full_disks;
 mod garbage;
+mod limits;
 mod markers;
 mod messages;
 mod mishaps;

@@ -4,9 +4,19 @@ use super::*;
 use crate::base::tls::dn::DistinguishedName;
 use crate::core::server::Notice;
 
+/// A server sends one INFO before it logs in. Compressed, thousands cost a stranger a few bytes.
+const MAX_EARLY_INFOS: u8 = 8;
+
 impl Leaf {
     /// Handles an INFO from an accepted peer, which asks for compression.
     pub(super) fn accepted_info(&mut self, io: &mut Io<'_>, info: &Info) {
+        if self.stage == Stage::AwaitsConnect {
+            self.early_infos = self.early_infos.saturating_add(1);
+            if self.early_infos > MAX_EARLY_INFOS {
+                let text = "Authorization Violation";
+                return self.common.refuse(io, text, ClosedState::ProtocolViolation);
+            }
+        }
         // Only the first one counts.
         if self.stage != Stage::AwaitsConnect || self.info.is_some() {
             if self.stage == Stage::AwaitsConnect
@@ -246,7 +256,7 @@ impl Leaf {
         let subscribe = lists(configured.and_then(|c| c.subscribe.as_ref()), false);
         let welcome = Info {
             connect_info: true,
-            max_payload: max_payload(&server, &account),
+            max_payload: max_payload(&server, &account, &self.login),
             remote_account: account.name.clone(),
             acc_is_sys: server.is_system_account(&account),
             export: publish.clone(),

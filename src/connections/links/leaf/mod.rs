@@ -9,6 +9,7 @@ mod accepting;
 mod dialing;
 mod messages;
 mod reload;
+mod requests;
 
 use super::cluster::{TRACES_SINCE, mode, thresholds};
 use super::common::{
@@ -32,6 +33,7 @@ use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
 use crate::base::tls::TlsState;
 use crate::base::tls::peer::Candidate;
 use crate::connections::client::changes::{Verdict, judge};
+use crate::connections::client::login::limits_of;
 use crate::connections::server::HubEvent;
 use crate::connections::server::ServerConnections;
 use crate::connections::websocket::close_code;
@@ -115,6 +117,10 @@ struct InUse {
     mark: Arc<[u8]>,
     /// The origin cluster of the peer's subscriptions, as sent to routes.
     origin: Box<[u8]>,
+    /// `read_permissions` applies to the peer's user.
+    checks_reads: bool,
+    /// The lower one of the account's and the user's limits; negative for none.
+    max_subscriptions: i64,
 }
 
 /// The results of the handshake, needed to bind a peer to an account.
@@ -147,6 +153,8 @@ pub struct Leaf {
     login: Login,
     /// The peer's CONNECT, until it is authenticated.
     connect: Option<Box<LeafConnect>>,
+    /// How many INFOs an accepted peer has sent before its login.
+    early_infos: u8,
     /// The permissions of an accepted peer's user.
     permissions: Option<Arc<Permissions>>,
     /// The account to bind to if the pending check of a password from the leafnode block succeeds.
@@ -196,9 +204,9 @@ fn lists(permission: Option<&SubjectPermission>, none_is_nothing: bool) -> Optio
     Some(lists)
 }
 
-/// The largest payload that a leafnode of this account may send, in bytes.
-fn max_payload(server: &ServerConnections, account: &Account) -> i32 {
-    let of_account = i32::try_from(account.limits().max_payload).unwrap_or(i32::MAX);
+/// The largest payload that a leafnode of this account and user may send, in bytes.
+fn max_payload(server: &ServerConnections, account: &Account, login: &Login) -> i32 {
+    let of_account = i32::try_from(limits_of(login, account).max_payload).unwrap_or(i32::MAX);
     let limits = [server.options().max_payload, of_account];
     limits.into_iter().filter(|limit| *limit >= 0).min().unwrap_or(i32::MAX)
 }
@@ -253,6 +261,10 @@ impl Leaf {
             ..Rules::new(LinkKind::Leaf, link_control_line_limit(line))
         };
         let mut common = Common::new(server.clone(), reactor, peer, Kind::Leaf, pings);
+        if dialed.is_none() {
+            // Room for the longest CONNECT, and for what the peer sends along with it.
+            common.input_budget.set(rules.max_control_line.saturating_mul(2));
+        }
         let (kind, connected_by) = if is_websocket {
             common.is_over_websocket();
             (ConnectionKind::LeafWebSocket, ConnectionType::LeafnodeWs)
@@ -291,6 +303,7 @@ impl Leaf {
             shared: Arc::new(shared.connected_by(connected_by)),
             login: Login::new(nonce),
             connect: None,
+            early_infos: 0,
             permissions: None,
             checking: None,
             info: None,
@@ -396,10 +409,9 @@ impl Leaf {
             auth_required: true,
             tls_required: self.websocket.is_none() && self.leafnodes.tls().accepted.is_some(),
             tls_verify: options.leafnode.tls.as_ref().is_some_and(|tls| tls.verify),
-            max_payload: self
-                .in_use
-                .as_ref()
-                .map_or(options.max_payload, |in_use| max_payload(server, &in_use.account)),
+            max_payload: self.in_use.as_ref().map_or(options.max_payload, |in_use| {
+                max_payload(server, &in_use.account, &self.login)
+            }),
             jetstream: own.jetstream,
             ip: acceptor.url(),
             client_id: self.common.id,
@@ -554,7 +566,18 @@ impl Leaf {
         } else {
             link.cluster.clone()
         };
-        let in_use = InUse { link, account, mappings, rules, teller, telling, mark, origin };
+        let in_use = InUse {
+            link,
+            account,
+            mappings,
+            rules,
+            teller,
+            telling,
+            mark,
+            origin,
+            checks_reads: false,
+            max_subscriptions: -1,
+        };
         self.in_use = Some(Box::new(in_use));
         self.stage = Stage::InUse;
         self.apply_account(io);
@@ -567,7 +590,12 @@ impl Leaf {
         let Some(in_use) = &mut self.in_use else { return };
         let account = &in_use.account;
         in_use.mappings = account.mappings();
-        let own = max_payload(&self.common.server, account);
+        in_use.max_subscriptions = limits_of(&self.login, account).max_subscriptions;
+        let is_on = self.common.server.settings().read_permissions;
+        let restricted = self.permissions.as_ref().filter(|p| is_on && p.restrict_subscribe());
+        in_use.checks_reads = restricted.is_some();
+        self.shared.set_permissions(restricted, in_use.checks_reads);
+        let own = max_payload(&self.common.server, account, &self.login);
         self.rules.max_payload =
             if in_use.link.is_dialed_hub() { own.max(MAX_PAYLOAD_OF_HUB) } else { own }.into();
         let services = account.service_imports();
