@@ -161,6 +161,7 @@ fn random_bytes_on_any_port_close_that_connection_only() {
          accounts { SYS { users: [{ user: s, password: s }] } }\n\
          cluster { name: A, listen: \"127.0.0.1:-1\" }\nleafnodes { listen: \"127.0.0.1:-1\" }",
     );
+    ["rid:", "gid:", "lid:"].into_iter().for_each(|link| server.allow_fault(link));
     let mut random = 0x9e37_79b9_7f4a_7c15_u64;
     let connects = [
         ("route", "CONNECT {\"cluster\":\"A\"}\r\nINFO {\"server_id\":\"X\"}\r\n"),

@@ -107,6 +107,7 @@ fn headers_are_left_out_for_a_cluster_without_them() {
 #[test]
 fn what_makes_no_sense_ends_the_connection() {
     let server = start("", "");
+    server.allow_fault("NONSENSE");
     let at = listening(&server, "gateways");
     for (said, error) in [
         ("CONNECT {}\r\n", "attempted to connect to gateway port"),
@@ -126,6 +127,7 @@ fn what_makes_no_sense_ends_the_connection() {
         ("RMSG $G foo x y z 2\r\n", "Bad or Missing Reply Indicator"),
         ("-ERR 'over'\r\n", "Gateway Error 'over'"),
     ] {
+        server.allow_fault(log);
         let mut wire = Wire::open(at);
         wire.send(
             "CONNECT {\"gateway\":\"B\"}\r\nINFO {\"gateway\":\"B\",\"server_id\":\"G\"}\r\n",

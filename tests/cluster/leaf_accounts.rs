@@ -284,6 +284,7 @@ fn the_payload_limit_of_the_account_holds_for_its_leafnodes() {
     for_each(
         &["LMSG foo 17", "HMSG foo 4 17"],
         r#"start H hub account=X{limits { max_payload: 16 }}
+        fault H maximum payload exceeded
         leaf l H {"user":"x","pass":"p"}
         l: %1~
         l~ -ERR 'Maximum Payload Violation'

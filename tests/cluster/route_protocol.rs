@@ -279,6 +279,7 @@ fn what_makes_no_sense_ends_the_route() {
         ("NONSENSE", "parser ERROR"),
         ("-ERR 'it is over'", "Route Error 'it is over'"),
     ] {
+        server.allow_fault(log);
         let mut wire = Wire::open(at);
         wire.send("CONNECT {\"cluster\":\"C\",\"name\":\"X\"}\r\nINFO {\"server_id\":\"X\"}\r\n");
         wire.try_send(format!("{line}\r\n"));

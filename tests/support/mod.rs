@@ -113,12 +113,33 @@ impl Log {
     }
 }
 
-/// A running server. Killed when dropped.
+/// Whether a log line reports a crash, or input that a route, gateway or leafnode could not parse.
+/// Servers recover from both by reconnecting or electing, so a test would pass without noticing.
+pub fn is_fault(line: &str) -> bool {
+    const CRASHES: [&str; 3] = ["panicked", "has overflowed its stack", "memory allocation of"];
+    const LINKS: [&str; 4] = ["rid:", "gid:", "lid:", "lid_ws:"];
+    const PARSE_ERRORS: [&str; 7] = [
+        "parser ERROR",
+        // Without the colon, it is the reason for closing after any `-ERR` of the peer.
+        "Parse Error:",
+        "parse error:",
+        "Bad or Missing",
+        "Header Size larger",
+        "maximum control line exceeded",
+        "maximum payload exceeded",
+    ];
+    let has_any = |texts: &[&str]| texts.iter().any(|text| line.contains(text));
+    has_any(&CRASHES) || (has_any(&LINKS) && has_any(&PARSE_ERRORS))
+}
+
+/// A running server. Dropping it kills it, and fails the test if it has logged a fault (see
+/// [`is_fault`]) that [`Server::allow_fault`] has not announced.
 pub struct Server {
     child: Child,
     log: Arc<Log>,
     pub dir: tempfile::TempDir,
     address: Option<SocketAddr>,
+    allowed_faults: Mutex<Vec<String>>,
 }
 
 impl Server {
@@ -196,7 +217,7 @@ impl Server {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("server starts");
         let log = Log::of(&mut child);
-        Server { child, log, dir, address: None }
+        Server { child, log, dir, address: None, allowed_faults: Mutex::default() }
     }
 
     /// Where clients connect.
@@ -308,6 +329,27 @@ impl Server {
         self.log.read().lines.clone()
     }
 
+    /// What was printed after the first `count` lines.
+    pub fn log_lines_after(&self, count: usize) -> Vec<String> {
+        self.log.read().lines[count..].to_vec()
+    }
+
+    /// Announces that the test provokes faults whose log lines contain `text`.
+    pub fn allow_fault(&self, text: &str) {
+        self.allowed_faults.lock().unwrap().push(text.to_owned());
+    }
+
+    /// Fails if one of these lines of the log is a fault that the test has not announced.
+    pub fn assert_no_fault_in(&self, lines: &[String]) {
+        let allowed = self.allowed_faults.lock().unwrap().clone();
+        let is_allowed = |line: &str| allowed.iter().any(|text| line.contains(text));
+        if let Some(at) = lines.iter().position(|line| is_fault(line) && !is_allowed(line)) {
+            // The message of a panic follows the line that reports it.
+            let shown: Vec<_> = lines[at..].iter().take(5).map(|l| format!("{l:.400}")).collect();
+            panic!("a server has logged a fault:\n{}", shown.join("\n"));
+        }
+    }
+
     /// Waits for the process to end; returns its exit code and everything it printed.
     pub fn wait_for_exit(&mut self) -> (Option<i32>, String) {
         let status = wait_until("the server exits", || self.child.try_wait().expect("waits"));
@@ -338,6 +380,9 @@ impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+        if !std::thread::panicking() {
+            self.assert_no_fault_in(&self.log_lines());
+        }
     }
 }
 

@@ -9,6 +9,7 @@
 //! | `let name text` | defines `%name` |
 //! | `peers A=2`, `routes A=8`, `leafs A=1`, `gateways A=1/2` | waits for these counts (outbound/inbound) |
 //! | `see A /path checks`, `log A,B text`, `nolog A text` | looks at monitoring ([`json`]) or the log of one of them |
+//! | `fault A text` | the script provokes a parse error with that text on a link of `A` |
 //! | `interest A subject 1` | waits until links have told `A` of that many such subscriptions |
 //! | `remember A`, `same A`, `new A` | whether `A` has the same links as before, or only new ones |
 //! | `sub`, `unsub`, `close`, `pub`, `ask`, `request`, `event`, `trace` | clients, see [`traffic`] |
@@ -182,6 +183,7 @@ impl Topology {
                 let mut lines = name.split(',').flat_map(|name| self.server(name).log_lines());
                 lines.any(|line| line.contains(more)).then_some(()).ok_or("no such line".to_owned())
             }),
+            "fault" => self.server(name).allow_fault(more),
             "nolog" => {
                 let lines = self.server(name).log_lines();
                 assert_eq!(lines.iter().find(|line| line.contains(more)), None);
