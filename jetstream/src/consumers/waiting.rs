@@ -189,7 +189,7 @@ impl WaitingQueue {
             }
         }
         request.delivered += 1;
-        request.remaining -= 1;
+        request.remaining = request.remaining.saturating_sub(1);
         let served = Served {
             reply: request.reply.clone(),
             remaining: request.remaining,
