@@ -18,7 +18,7 @@ pub mod state;
 
 use crate::clock::ClockStep;
 use crate::config::ConsumerConfig;
-use crate::disk::DiskJob;
+use crate::disk::{DiskJob, is_file_name};
 use crate::error::{StoreError, StoreResult};
 use crate::time::{DateTime, Timestamp};
 use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
@@ -60,8 +60,8 @@ impl ConsumerStore {
     /// A store in files, made or recovered.
     ///
     /// # Errors
-    /// [`StoreError::BadConsumerConfig`] without a name; what keeps the directory from being
-    /// made or read; [`StoreError::CorruptState`] and [`StoreError::UnsupportedVersion`] for a
+    /// [`StoreError::BadConsumerConfig`] for a name that is no file name; what keeps the directory
+    /// from being made or read; [`StoreError::CorruptState`] and [`StoreError::UnsupportedVersion`] for a
     /// state that cannot be understood.
     pub fn in_files(
         directory: Arc<ConsumerDirectory>,
@@ -80,7 +80,7 @@ impl ConsumerStore {
         config: ConsumerConfig,
         open: impl FnOnce(&ConsumerConfig) -> StoreResult<(Option<ConsumerFiles>, ConsumerState)>,
     ) -> StoreResult<Self> {
-        if name.is_empty() {
+        if !is_file_name(name) {
             return Err(StoreError::BadConsumerConfig);
         }
         let (files, state) = open(&config)?;

@@ -279,6 +279,11 @@ pub fn remove_file_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     }
 }
 
+/// Whether joining `name` to a directory gives an entry of that directory, and no other path.
+pub fn is_file_name(name: &str) -> bool {
+    Path::new(name).file_name().is_some_and(|last| last == name)
+}
+
 /// Removes a directory with its content. Returns false if it did not exist.
 pub fn remove_dir_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     match disk.remove_dir_all(path) {

@@ -21,7 +21,7 @@ pub enum RestoreError {
     Compression(CompressionError),
     /// The archive is damaged.
     Archive(ArchiveError),
-    /// An entry's path escapes the directory, or the entry is not a regular file.
+    /// An entry is not one of a snapshot's regular files, or is oversized metadata.
     UnexpectedContent(String),
     /// The archive ended before it was complete.
     Incomplete,
@@ -48,6 +48,8 @@ impl std::error::Error for RestoreError {}
 
 /// Bytes that one call of [`Restore::unpack`] processes; its last chunk may exceed this.
 const BYTES_AT_A_TIME: usize = 1 << 20;
+/// The largest metadata file, which is read into memory as a whole.
+const MAX_META_BYTES: u64 = 8 << 20;
 /// Files that one call creates at most; each is synced.
 const FILES_AT_A_TIME: usize = 16;
 /// The cost of creating a file, expressed in bytes copied.
@@ -149,6 +151,9 @@ impl Restore {
                 let Some(path) = self.inside(&name).filter(|_| regular) else {
                     return Err(RestoreError::UnexpectedContent(name));
                 };
+                if path.file_stem().is_some_and(|stem| stem == "meta") && len > MAX_META_BYTES {
+                    return Err(RestoreError::UnexpectedContent(name));
+                }
                 self.total = self.total.saturating_add(len);
                 if self.total > self.max_bytes {
                     return Err(RestoreError::TooLarge);
@@ -184,7 +189,7 @@ impl Restore {
         Ok(())
     }
 
-    /// An entry's destination; `None` if its path escapes the directory.
+    /// An entry's destination; `None` unless it is a file that snapshots contain.
     fn inside(&self, name: &str) -> Option<PathBuf> {
         let mut path = self.dir.clone();
         for component in Path::new(name).components() {
@@ -194,7 +199,15 @@ impl Restore {
                 Component::ParentDir | Component::RootDir | Component::Prefix(_) => return None,
             }
         }
-        (path != self.dir).then_some(path)
+        let parts = path.strip_prefix(&self.dir).ok()?.iter().map(|part| part.to_str());
+        // The server trusts other files in these directories, such as the name of a log to replay.
+        let is_expected = matches!(
+            parts.collect::<Option<Vec<_>>>()?[..],
+            ["meta.inf" | "meta.sum" | "errors.txt"]
+                | ["msgs", _]
+                | ["obs", _, "meta.inf" | "meta.sum" | "o.dat"]
+        );
+        is_expected.then_some(path)
     }
 }
 

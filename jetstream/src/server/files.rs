@@ -297,12 +297,15 @@ impl Files<'_> {
         let meta: StreamMeta = serde_json::from_slice(&content).map_err(|error| {
             format!("  Error unmarshalling stream metafile {:?}: {error}", dir.join(META))
         })?;
+        if !crate::disk::is_file_name(&meta.config.name) {
+            return Err(format!("  Invalid stream name in metafile {:?}", dir.join(META)));
+        }
         let offline = offline::stream_reason(&content, &meta.config);
         Ok(FoundStream { meta, offline, consumers: Vec::new() })
     }
 
     /// The directories of a stream's consumers.
-    fn consumer_dirs(&self, stream: &Path) -> Vec<PathBuf> {
+    pub fn consumer_dirs(&self, stream: &Path) -> Vec<PathBuf> {
         let dir = layout::consumers(stream);
         let entries = self.disk.list(&dir).unwrap_or_default();
         entries.into_iter().filter(|entry| entry.is_dir).map(|entry| dir.join(entry.name)).collect()
@@ -321,6 +324,10 @@ impl Files<'_> {
         })?;
         let offline = offline::consumer_reason(&content, &meta);
         let name = if meta.name.is_empty() { name } else { meta.name.clone() };
+        // The file may have come in a client's archive, and the name decides what is deleted.
+        if !crate::disk::is_file_name(&name) {
+            return Err(format!("    Invalid consumer name in metafile {:?}", dir.join(META)));
+        }
         Ok(StoredConsumer { name, meta, offline })
     }
 

@@ -159,12 +159,37 @@ impl Unpacker {
                 if meta.config.name != plan.config.name {
                     return Err(failed("stream names do not match"));
                 }
+                check_archived_consumers(&plan)?;
                 let consumers_in_memory = Vec::new();
                 Ok(Complete { meta, plan, memory: None, consumers: None, consumers_in_memory })
             }
             Form::Backup(filling) => filling.finish(plan, now),
         }
     }
+}
+
+/// Validates the consumers of an unpacked file archive. They are recovered from their files like the
+/// server's own, but a client has written these.
+fn check_archived_consumers(plan: &Plan) -> Result<(), ApiError> {
+    let (files, mut checked) = (plan.files(), Vec::new());
+    for dir in files.consumer_dirs(&plan.dir) {
+        let refuse =
+            |error: &str| failed(format!("error restoring consumer: {}", error.trim_start()));
+        let found = files.find_consumer(&plan.account, &plan.config.name, &dir);
+        let mut consumer = found.map_err(|error| refuse(&error))?;
+        let StoredConsumer { name, meta, offline } = &mut consumer;
+        let refuse = |error: &str| refuse(&format!("consumer {name:?}: {error}"));
+        if let Some(reason) = offline {
+            return Err(refuse(reason));
+        }
+        if !dir.ends_with(&*name) || !(meta.config.name.is_empty() || meta.config.name == *name) {
+            return Err(refuse("consumer names do not match"));
+        }
+        Filling::check_consumer(&checked, plan, name, &mut meta.config)
+            .map_err(|error| refuse(&error.description))?;
+        checked.push(consumer);
+    }
+    Ok(())
 }
 
 fn form_of(plan: &Plan, decoder: StreamDecoder, content: &[u8]) -> Form {
@@ -333,7 +358,7 @@ impl Filling {
     ) -> Result<(), Refused> {
         let ConsumerBackup { name, created, mut config, state } = backup;
         let refuse = |error: &dyn Display| Refused("add", format!(": {error}"));
-        self.check_consumer(plan, &name, &mut config)
+        Filling::check_consumer(&self.consumers, plan, &name, &mut config)
             .map_err(|error| refuse(&error.description))?;
         let created = created.unwrap_or_else(|| now.to_date_time());
         let stream = &plan.config;
@@ -353,12 +378,12 @@ impl Filling {
 
     /// Validates a consumer as a create request would.
     fn check_consumer(
-        &self,
+        others: &[StoredConsumer],
         plan: &Plan,
         name: &str,
         config: &mut ConsumerConfig,
     ) -> Result<(), ApiError> {
-        let others = self.consumers.iter().map(|other| (other.name.as_str(), &other.meta.config));
+        let others = others.iter().map(|other| (other.name.as_str(), &other.meta.config));
         if !is_valid_name(name) || name.contains(['/', '\\']) {
             return Err(ErrorKind::ConsumerBadDurableName.into());
         }
@@ -453,7 +478,9 @@ impl Complete {
     ) -> Result<Placed, ApiError> {
         let Complete { mut meta, plan, memory, consumers, consumers_in_memory } = self;
         meta.created = created.unwrap_or(meta.created);
-        let is_changed = created.is_some() || meta.config != *config;
+        // An archive's metadata files are replaced: the next start must read what was validated.
+        let is_archive = consumers.is_none();
+        let is_changed = is_archive || created.is_some() || meta.config != *config;
         let update = |mut store: Box<dyn Store>| {
             if is_changed {
                 store.update_config(config.clone(), now)?;

@@ -515,3 +515,51 @@ fn others_are_served_while_a_snapshot_is_read() {
     bench.engine.finish(&job, bench.now, &mut bench.world);
     assert_ne!(bench.arrived().chunks.len(), 0);
 }
+
+/// The name in an archived consumer's metadata became its directory, which went when it expired.
+#[test]
+fn consumers_of_a_file_archive_are_validated() {
+    let mut bench = Bench::on(Arc::new(SimDisk::new(1)));
+    bench.create("OTHER", "");
+    let created = r#""Created":"2020-01-01T00:00:00Z""#;
+    let oversized = format!(r#""Name":"c"{}"#, " ".repeat(8 << 20));
+    for (fields, error) in [
+        (r#""Name":"../../OTHER""#, "Invalid consumer name"),
+        (r#""Name":"/js""#, "Invalid consumer name"),
+        (r#""Name":"..""#, "Invalid consumer name"),
+        (r#""Name":"d""#, "names do not match"),
+        (r#""Name":"c","name":"../d""#, "names do not match"),
+        (r#""Name":"c","durable_name":"../d""#, "durable name"),
+        (r#""Name":"c","deliver_subject":"a.>""#, "wildcards"),
+        (oversized.as_str(), "unexpected content"),
+        (r#""Name":"c""#, "null"),
+    ] {
+        let meta = format!("{{{created},{fields}}}");
+        let files = [("obs/c/meta.inf", meta.as_str()), ("obs/c/meta.sum", "")];
+        let response = restore_files(&mut bench, &files);
+        assert!(response["error"].to_string().contains(error), "{fields:.50}: {response}");
+    }
+}
+
+#[test]
+fn a_file_archive_cannot_plant_files_that_the_server_trusts() {
+    let mut bench = Bench::on(Arc::new(SimDisk::new(1)));
+    for name in ["last-log", "obs/c/last-log", "meta.inf.tmp", "meta.key", "batches/b/meta.inf"] {
+        let response = restore_files(&mut bench, &[(name, "_meta_")]);
+        assert!(response.to_string().contains("unexpected content"), "{name}: {response}");
+    }
+}
+
+/// Restores the stream `S` from an archive of its metadata and these files.
+fn restore_files(bench: &mut Bench, files: &[(&str, &str)]) -> Value {
+    let meta = ("meta.inf", r#"{"Created":"2020-01-01T00:00:00Z","name":"S"}"#);
+    let (mut writer, mut tar) = (ArchiveWriter::new(Timestamp::from_seconds(1)), Vec::new());
+    for (name, content) in [meta].iter().chain(files) {
+        writer.entry(&Entry { name, content: content.as_bytes() }, &mut tar);
+    }
+    writer.finish(&mut tar);
+    let (mut encoder, mut archive) = (StreamEncoder::default(), Vec::new());
+    encoder.write(&tar, &mut archive);
+    encoder.finish(&mut archive);
+    bench.restore("S", r#"{"config":{"name":"S"},"state":{}}"#, &archive)
+}
