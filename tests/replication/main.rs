@@ -22,6 +22,7 @@ mod extensions;
 mod faults;
 mod forming;
 mod health;
+mod hostile;
 mod isolation;
 mod layouts;
 mod members;
