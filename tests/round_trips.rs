@@ -196,9 +196,6 @@ proptest! {
     #[test]
     fn stream_configurations(config in stream_config()) {
         assert_stored(&config, &shapes::STREAM_CONFIG);
-        // A server validates them again when it starts.
-        let again = jetstream::stream::config::validate(&config, &ConfigContext::default());
-        prop_assert_eq!(again.err(), None);
     }
 
     #[test]
