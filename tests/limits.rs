@@ -328,6 +328,7 @@ fn the_limits_of_a_user_hold_on_the_leafnode_port() {
         "CONNECT {}\r\n",
         json!({"jwt": user.jwt, "sig": signature, "name": "edge"})
     ));
+    server.allow_fault("maximum payload exceeded");
     leaf.send("LS+ a\r\nLS+ b\r\nLMSG a 5\r\n12345\r\n");
     server.wait_for_log("maximum subscriptions exceeded");
     server.wait_for_log("maximum payload exceeded");

@@ -265,7 +265,8 @@ impl FileStore {
         if seq == 0 {
             return self.purge_to(None);
         }
-        if seq > MAX_SEQUENCE {
+        // An empty stream that has used all sequences begins after the last one.
+        if seq > MAX_SEQUENCE + 1 {
             return Err(StoreError::SequencesExhausted);
         }
         if seq > self.totals.last.seq {

@@ -318,7 +318,7 @@ impl MemoryStore {
         let first = match first {
             0 => self.last.saturating_add(1),
             first if first < self.last => return Err(StoreError::PartialPurgeUnsupported),
-            first if first > MAX_SEQUENCE => return Err(StoreError::SequencesExhausted),
+            first if first > MAX_SEQUENCE + 1 => return Err(StoreError::SequencesExhausted),
             first => first,
         };
         let (messages, bytes) = (self.slots.len(), self.bytes);

@@ -244,3 +244,17 @@ fn an_assignment_that_would_be_offline_is_not_proposed() {
     net.seconds(1);
     assert_eq!(net.assignment("S").stream.unsupported(), None);
 }
+
+#[test]
+fn an_empty_stream_without_sequences_left_gains_replicas() {
+    use jetstream::filestore::record::MAX_SEQUENCE;
+    for storage in ["file", "memory"] {
+        let mut net = Net::with_stream(json!({ "num_replicas": 1, "storage": storage }));
+        net.call_ok("STREAM.PURGE.S", json!({ "seq": MAX_SEQUENCE }));
+        assert_has!(net.send("s.a", "", "last"), { "seq": MAX_SEQUENCE });
+        net.call_ok("STREAM.PURGE.S", Value::Null);
+        assert!(net.try_update("S", json!({ "num_replicas": 3 }))["error"].is_null());
+        net.settled("S");
+        assert_eq!([0, 1, 2].map(|server| net.health_problem(server)), [None, None, None]);
+    }
+}

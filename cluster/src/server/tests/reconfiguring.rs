@@ -428,7 +428,7 @@ fn an_older_move_whose_only_replica_is_down_can_be_cancelled_but_not_changed() {
         assert_refused(&net.try_update("S", change), 10124, "");
     }
     assert_eq!(net.assignment("S").group, group);
-    net.publish_as_system(net.any(), "$JS.API.ACCOUNT.STREAM.CANCEL_MOVE.A.S", "", b"");
+    net.publish_as_system(net.any(), "$JS.API.ACCOUNT.STREAM.CANCEL_MOVE.A.S", "reply", b"");
     net.seconds(1);
     let desired = net.assignment("S").group.desired.expect("a desired state");
     assert_eq!(

@@ -408,7 +408,12 @@ fn skipping_almost_all_sequences_does_no_harm() {
             assert_eq!(code(&bench.api("CONSUMER.INFO.S.c", "")), 0);
             let purged = bench.api("STREAM.PURGE.S", &format!(r#"{{"seq":{}}}"#, last + 1));
             assert_eq!(code(&purged), 0, "{purged}");
-            assert!(code(&bench.api("STREAM.PURGE.S", &format!(r#"{{"seq":{}}}"#, u64::MAX))) > 0);
+            assert_eq!(
+                code(&bench.api("STREAM.PURGE.S", &format!(r#"{{"seq":{}}}"#, u64::MAX))),
+                0
+            );
+            let state = &bench.api("STREAM.INFO.S", "")["state"];
+            assert_eq!([&state["messages"], &state["last_seq"]], [0, last + 1]);
             bench.api("STREAM.DELETE.S", "");
             bench.api("STREAM.DELETE.T", "");
         }
