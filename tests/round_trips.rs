@@ -21,10 +21,11 @@ use jetstream::consumers::config::{ConsumerLimits, defaults, validate};
 use jetstream::deletes::{DeleteBlock, ReplicatedState};
 use jetstream::filestore::record::{self, MAX_SEQUENCE, NamedHash, NewRecord, RecordKind};
 use jetstream::gojson;
+use jetstream::limits::Limits;
 use jetstream::positions::SourcePosition;
 use jetstream::schedules::Schedules;
 use jetstream::stream::config::ConfigContext;
-use jetstream::stream::{Agreed, BatchPlace, Verdict};
+use jetstream::stream::{Agreed, BatchPlace, StoreRules, Verdict};
 use jetstream::time::{DateTime, Timestamp};
 use nats_server::connections::mqtt::record::Record;
 use nats_server::connections::mqtt::retained::{NewRetained, Retained};
@@ -146,10 +147,30 @@ fn group() -> impl Strategy<Value = Group> {
 
 fn message() -> impl Strategy<Value = Agreed> {
     let verdict = select(vec![Verdict::Open, Verdict::Store, Verdict::NoInterest]);
-    (unsigned(), timestamp(), [bytes(), bytes(), bytes(), bytes()], any::<bool>(), verdict)
-        .prop_map(|(after, timestamp, [subject, reply, header, payload], from_mirror, verdict)| {
-            Agreed { after, timestamp, subject, reply, header, payload, from_mirror, verdict }
-        })
+    let limit = || unsigned().prop_map(|limit| limit.min(i64::MAX.unsigned_abs()));
+    let rules = ([limit(), limit(), limit()], any::<bool>(), bytes()).prop_map(
+        |([messages, bytes, per_subject], allows_rollup, subject)| StoreRules {
+            limits: Limits { messages, bytes, per_subject },
+            allows_rollup,
+            subject,
+        },
+    );
+    let parts = [bytes(), bytes(), bytes(), bytes()];
+    (unsigned(), timestamp(), parts, any::<bool>(), verdict, proptest::option::of(rules)).prop_map(
+        |(after, timestamp, [subject, reply, header, payload], from_mirror, verdict, rules)| {
+            Agreed {
+                after,
+                timestamp,
+                subject,
+                reply,
+                header,
+                payload,
+                from_mirror,
+                verdict,
+                rules,
+            }
+        },
+    )
 }
 
 fn stream_op() -> impl Strategy<Value = StreamOp> {
