@@ -18,6 +18,9 @@
 //! body       records: 0 u8 kind · 1 u16 length of group · 3 u32 length of data · 7 group · data
 //! ```
 //!
+//! The last record of a frame is an end marker. Zeros at the end of a part therefore never belong to a
+//! whole frame, and recovery can take them for a write that did not reach the disk.
+//!
 //! With encryption the key file holds the part's own key, and everything behind it is encrypted.
 //!
 //! Replay must allow for logs that were truncated and rewritten. The last record for an index wins and discards
@@ -61,6 +64,7 @@ pub const DIR: &str = "_journal_";
 
 const ENTRY: u8 = 1;
 const HARD_STATE: u8 = 2;
+const END: u8 = 3;
 
 /// Counts the logs that depend on a part of the journal.
 #[derive(Debug, Default)]
@@ -104,6 +108,7 @@ impl Frame {
 
     /// The frame as it stands in a part.
     fn finish(mut self, number: u64) -> StoreResult<Vec<u8>> {
+        self.add(END, "", &[0xff])?;
         let (head, body) = self.0.split_at_mut(FRAME_HEAD);
         let len = u32::try_from(body.len()).map_err(|_| StoreError::MessageTooLarge)?;
         head[..4].copy_from_slice(&len.to_le_bytes());
@@ -514,7 +519,7 @@ impl Parts {
         while let Some(body) = take_frame(&mut rest, number) {
             let mut body = body;
             while let Some((kind, group, data)) = take_record(&mut body) {
-                if is_wanted(&group) {
+                if kind != END && is_wanted(&group) {
                     records.entry(group).or_default().add(kind, data);
                 }
             }

@@ -387,6 +387,25 @@ fn a_flipped_bit_in_the_journal_is_damage_without_a_mark() {
     flip_each_byte(true);
 }
 
+/// Messages without limits and terms without a vote end in zeros, as a torn write does.
+#[test]
+fn a_flipped_bit_is_damage_also_in_a_last_entry_that_ends_in_zeros() {
+    let disk = SimDisk::new(1);
+    let (journal, _) = journal(&disk, None).expect("opened");
+    let mut logs = [open(&disk, GROUP, None).expect("opened").0];
+    let last = LogWrite::Append(entry(Position::START, 1, "data\0\0\0\0\0\0"));
+    let writes = |_| vec![LogWrite::HardState(VOTE), last.clone()];
+    assert_eq!(write_together(&journal, &mut logs, writes), [true]);
+    set_len(&disk, &dir(GROUP).join("msgs/1.blk"), 0);
+    let part = dir(JOURNAL_DIR).join("1");
+    for offset in 0..disk.read(&part).expect("there").len() {
+        let disk = disk.fork(0);
+        disk.flip_bit(&part, offset, (offset % 8) as u8);
+        let found = recover(&disk, &None).expect("opened");
+        assert_ne!(found.condition, Condition::Sound, "offset {offset}: {found:?}");
+    }
+}
+
 #[test]
 fn a_last_write_that_ends_early_or_in_zeros_is_no_damage() {
     for keys in with_and_without_keys() {
